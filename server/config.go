@@ -236,8 +236,9 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.ListenAddr = cmp.Or(c.ListenAddr, "127.0.0.1:7400")
-	// A cache node ignores BootstrapExpect, so that servers and cache nodes can use the same
-	// settings.
+	// BootstrapExpect, the number of servers that form a new cluster, does not apply to a node that
+	// only caches data. Such a node ignores the setting instead of rejecting it, so that all nodes
+	// can share one configuration.
 	if c.isCache() {
 		c.BootstrapExpect = 0
 	}

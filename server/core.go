@@ -95,8 +95,8 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 		}
 	}
 	n.drives.Open(n.ClusterID())
-	// The disk tier has no drives, because drives need background goroutines, which a Core must not
-	// start.
+	// A Core is a node that starts no background goroutines. Caching chunks on a drive needs such
+	// goroutines, so the Core gets a disk cache with no drives.
 	n.openServices(diskcache.Open(diskcache.Config{}))
 	n.life.Set(lifecycle.Serving)
 	return c, nil

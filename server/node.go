@@ -201,8 +201,9 @@ func (n *Node) open(context.Context) error {
 
 // serve starts Raft and the background tasks.
 func (n *Node) serve(ctx context.Context) error {
-	// Once the node enters the Hosting phase, it stops with an error if it learns that it was
-	// removed from the cluster. CheckNotRemoved catches a removal that arrived before this phase.
+	// A node that learns of its own removal from the cluster stops with an error, but only from the
+	// Hosting phase on. Check for an earlier removal after entering that phase, so that none is
+	// missed.
 	n.life.Set(lifecycle.Hosting)
 	if err := n.cluster.Members.CheckNotRemoved(); err != nil {
 		return err

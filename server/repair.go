@@ -87,7 +87,8 @@ func (n *Node) join(ctx context.Context) error {
 	var previous *datadir.Quarantine
 	if all := n.dir.Quarantined(); len(all) > 0 {
 		previous = &all[len(all)-1]
-		// Count the damage again, because the restart has reset the metrics.
+		// The node restarted after it found corrupt data, which reset its metrics. Count the
+		// corruption again, so that monitoring still sees it.
 		n.store.Alarm.Count()
 		n.life.SetDamaged(errors.New(previous.Reason))
 		defer n.life.SetDamaged(nil)

@@ -221,14 +221,15 @@ func (m *Mount) Quiesce(ctx context.Context) bool {
 // commitForRestart commits the files that are open for appending, and reports whether a restart
 // would now lose nothing.
 func (m *Mount) commitForRestart() bool {
-	// Files that are open for writing (other than appending) and file locks do not survive a
-	// restart of this process, so the restart must wait for them. It must also wait while a program
-	// is blocked on a lock. That request may never finish, and Quiesce would repeatedly pause all
-	// other requests to wait for it.
+	// A restart of this process would lose file locks and files that are open for writing (other
+	// than appending), so it must wait until there are none. It must also wait while a program is
+	// blocked on acquiring a lock. Quiesce pauses new requests until the running ones finish, and a
+	// lock request may never finish, so programs would be paused again and again in vain.
 	if len(m.fs.BusyKeys()) > 0 || m.conn.AwaitsLock() {
 		return false
 	}
-	// The error can be ignored: a failed commit is reported to the file's writer by its next call.
+	// The error can be ignored, because a program whose appended data could not be committed gets
+	// the error from its next operation on the file.
 	_ = m.fs.CommitLogs()
 	return len(m.fs.DirtyKeys()) == 0
 }

@@ -127,8 +127,8 @@ func (p Point) mount(cfg Config) (int, error) {
 	if err != nil {
 		return -1, fmt.Errorf("mount on %s: %w", p, err)
 	}
-	// Check again that the directory beneath the mount is empty. Until the mount covered it, a
-	// program could still create files there.
+	// The mount point was empty when it was checked before mounting, but a program may have created
+	// files in it since. Check the underlying directory again, because the mount would hide them.
 	if err := p.checkEmpty(beneath); err != nil {
 		_ = unix.Close(fd)
 		return -1, errors.Join(err, p.detach())

@@ -257,7 +257,8 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 			if o.ready {
 				s.forward(cmd.Process, syscall.SIGHUP)
 			} else {
-				// A process that is not ready has served no request, so killing it loses nothing.
+				// The child process is still starting and has served no request, so killing it
+				// loses nothing.
 				_ = cmd.Process.Kill()
 			}
 		case sig := <-s.Signals:

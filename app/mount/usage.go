@@ -18,9 +18,10 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 	for syncutil.Sleep(ctx, reportInterval) {
 		usage := c.TakeUsage(time.Since(last))
 		last = time.Now()
-		// The cluster shows the sender of each report as a job that loads data. Skip the report if
-		// no program began to read a file and waiting took at most a tenth of the time. Otherwise a
-		// program that only writes, or occasionally lists a directory, would appear as such a job.
+		// The cluster's status page shows every mount that reports usage as a job that loads data.
+		// Skip the report if, in this interval, no program began to read a file and programs waited
+		// for the mount at most a tenth of the time. Otherwise a mount that is used only for
+		// writing, or for an occasional directory listing, would appear as such a job.
 		if usage.Files == 0 && usage.Wait <= usage.Elapsed/10 {
 			continue
 		}

@@ -41,8 +41,9 @@ const attributesOnly = -1
 // removeMarker deletes it, so that other clients do not see it among the files.
 func (e *fileEnv) removeMarker(dir *inode) {
 	if e.inodes.setHasMarker(dir, false) {
-		// The error is ignored. If the key that represented the empty directory stays behind, the
-		// mount still omits it from listings.
+		// A failure to delete the directory marker, the key that represented dir while it was
+		// empty, is ignored. A leftover marker does no harm to the mount, which never lists it as a
+		// file.
 		_, _ = e.tree.remove(e.inodes.key(dir))
 	}
 }
@@ -139,7 +140,7 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 		}
 	case !f.dirtyLocked() && f.base == nil:
 		// The file was replaced or removed in the cluster, and f has no Reader that could still
-		// read the old contents. Every read after the open would fail.
+		// read the old contents. Report f as unusable, because every read from it would fail.
 		return false
 	case !f.dirtyLocked() && !n.unlinked && n.changed <= opened:
 		return false
@@ -534,8 +535,9 @@ func (t *fileTable) release(f *file) {
 // to releaseLater.
 func (t *fileTable) releaseLater(f *file) {
 	t.mu.Lock()
-	// unneeded is the reference to release now. If t.recent already holds f, that is the caller's
-	// reference. Otherwise f joins t.recent and displaces the oldest file.
+	// t.recent keeps files open by holding one reference to each. If f is already in t.recent, the
+	// caller's reference is redundant and is released. Otherwise t.recent takes over the caller's
+	// reference, and releases the one to its oldest file to make room.
 	unneeded := f
 	if c := t.open[f.node]; !c.isRecent {
 		c.isRecent = true

@@ -63,9 +63,10 @@ func (f *file) grow(r *client.Reader) bool {
 func (f *file) growLocked(r *client.Reader) (bool, error) {
 	f.mu.RLock()
 	base := f.base
-	// Measure growth from the inode's size, which is what the kernel was told. After a restart of
-	// the mount, f.base may have been reopened on a version that already includes other hosts'
-	// appends, and comparing with its size would hide them.
+	// To decide whether the file has grown, compare r's size with the inode's, which is the size
+	// that the kernel knows. f.base, the Reader of the committed contents, is not a safe reference:
+	// after a restart of the mount, it may already include other hosts' appends, and the kernel
+	// would then never be told about them.
 	size := f.inodes.copyOf(f.node).size
 	var ok bool
 	var err error
@@ -98,8 +99,9 @@ func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) 
 	f.base = r
 	f.mu.Unlock()
 
-	// The kernel has padded the cached last page with zeros. Drop that page before publishing the
-	// new size, or readers would see the zeros in place of the appended bytes.
+	// In the kernel's cache, the file's last page is filled with zeros beyond the old end of the
+	// file. Drop the pages from the offset from onward before recording the new size, or readers
+	// would see those zeros in place of the appended bytes.
 	f.dropCache(f.node, from)
 
 	f.mu.Lock()

@@ -103,8 +103,9 @@ func New(cfg Config, kernel Kernel) *FS {
 	return fs
 }
 
-// Admit implements [fuseconn.FileSystem]. It rejects requests for unknown inodes, and changes while
-// the mount is read-only or while programs rely on locks that were lost in a restart.
+// Admit implements [fuseconn.FileSystem]. It rejects a request for an unknown inode. It also
+// rejects a request that would modify files if the mount is read-only, or if programs still rely on
+// file locks that were lost when the mount restarted.
 func (fs *FS) Admit(in *fuse.InHeader, changesFiles bool) fuse.Status {
 	switch {
 	case in.NodeId != 0 && fs.inodes.get(in.NodeId) == nil:
@@ -188,10 +189,11 @@ func (fs *FS) prefetchDirAttr(n *inode) {
 // that the repeated open will get.
 func (fs *FS) find(caller fuseconn.Thread, key string) (*attr, error) {
 	if fs.retries.takeAbsent(caller, key) {
-		// The caller's open failed with ESTALE because the file was gone, and this lookup is part
-		// of the kernel's only retry. If the file exists again, open it now and keep the Reader for
-		// the retried open. Otherwise another host could remove the file once more in between, as
-		// is common with lock files, and the program would get ESTALE.
+		// The calling thread tried to open a file that had been removed, and the mount answered
+		// ESTALE. The kernel retries such an open only once, starting with this lookup. If the file
+		// exists again, open it now and keep the Reader for the retried open. Otherwise another
+		// host could remove the file again between the lookup and the open, as is common with lock
+		// files, and the program would get ESTALE.
 		if r, err := fs.tree.open(key); err == nil {
 			fs.retries.put(caller, key, r)
 		}
@@ -227,8 +229,9 @@ func (fs *FS) attrTTL(node *inode) time.Duration {
 		// gives every version that another host writes a new inode.
 		return forever
 	case !n.isDir:
-		// Other hosts may append to the file. Once the attributes have expired, the kernel asks for
-		// the size again before it reports the end of the file.
+		// Other hosts may append to the file, but the kernel asks for its size again only after the
+		// cached attributes have expired. The attributes must therefore expire, or readers would
+		// keep stopping at the old end of the file.
 		return fs.cfg.TTL
 	}
 	return max(fs.cfg.TTL-time.Since(n.modTimeCheckedAt), 0)

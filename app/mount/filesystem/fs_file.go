@@ -139,13 +139,14 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 	data, err := f.read(buf[:in.Size], int64(in.Offset))
 	switch current := fs.inodes.copyOf(n); {
 	case fs.immutable && int64(len(data)) < current.size:
-		// Further reads of this file are likely. Keep its Reader open, so that they continue its
-		// read-ahead.
+		// This read returned only part of the file, so more reads are likely to follow. Keep the
+		// file's Reader open, so that those reads can use the data that it has fetched ahead.
 		fs.files.releaseLater(f)
 	case err == nil && current.hasDigest():
-		// The file was opened before the mount restarted, so this process may have no handle that
-		// keeps its Reader open between reads. Keep the Reader for a while. If the file has grown,
-		// each reopening would hash the old contents to verify that they are unchanged.
+		// A program opened the file before the mount restarted, so this process may have no handle
+		// that keeps the file's Reader open between reads. If the file has grown since the restart,
+		// opening a Reader requires hashing the old contents to verify that they are unchanged.
+		// Keep the Reader open for a while, so that not every read pays that cost.
 		fs.files.releaseLater(f)
 	default:
 		fs.files.release(f)
@@ -181,8 +182,9 @@ func (h *handle) write(in *fuse.WriteIn, data []byte) error {
 	} else {
 		err = f.write(data, from, false)
 	}
-	// Drop the cached pages that the write has changed, because not all kernels do so after a
-	// direct write.
+	// This write used direct I/O, which bypasses the page cache. Not all kernels drop the affected
+	// pages after such a write, so drop them explicitly, or other readers of the file could see the
+	// old bytes.
 	f.dropCache(f.node, from)
 	return err
 }

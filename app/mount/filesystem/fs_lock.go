@@ -277,9 +277,9 @@ func (f *file) refresh() error {
 	if n.unlinked {
 		return nil
 	}
-	// This mount may change the file while the current version is being opened, which would make
-	// that version out of date. unchanged reports whether the file has had no such change and no
-	// error.
+	// A program on this mount may modify the file while the call below is opening the cluster's
+	// version of it. Switching to that version would then undo the modification. unchanged guards
+	// against this by reporting whether the file is still unmodified and has no error.
 	unchanged := func() bool { return f.err == nil && f.inodes.copyOf(f.node).changed == n.changed }
 	r, err := f.tree.open(f.inodes.key(f.node))
 	if errors.Is(err, client.ErrNotFound) {
@@ -298,11 +298,12 @@ func (f *file) refresh() error {
 		return err
 	}
 	allowed := func() bool {
-		// Switching to another host's version drops this host's uncommitted changes, so it is
-		// normally allowed only if there are none. A file that was just created and is still empty
-		// has nothing to lose, and may switch too. The exception is a file created with O_EXCL when
-		// the other version has data. Its program believes that the file is new and would overwrite
-		// that data, so the file stays as it is and its commit fails.
+		// Switching the inode to the version that another host wrote drops this host's uncommitted
+		// writes, so it is normally allowed only if there are none. A file that was just created
+		// and is still empty has nothing to lose, and may switch too, unless it was created with
+		// O_EXCL and the other host's version has data. The program that created such a file
+		// believes that it is new and would overwrite that data, so the inode is left as it is, and
+		// committing it later fails because the key exists.
 		replaceable := false
 		if f.isNewAndEmptyLocked() {
 			exclusive := f.writeBuf.condition == ifAbsent && !f.sharedAppend
@@ -348,8 +349,9 @@ func (fs *FS) refreshNames(locked *inode) error {
 	}
 	var g errgroup.Group
 	g.SetLimit(parallelChecks)
-	// Check every name that the kernel may still have cached. The extra second allows for the
-	// kernel starting a name's TTL a little later than the mount recorded it.
+	// Compare every name that the kernel may still have cached with the cluster, because another
+	// host may have replaced or removed that file. The kernel starts a name's TTL slightly later
+	// than the mount records it, so include names up to a second past their TTL.
 	for _, n := range fs.inodes.expireLookups(fs.cfg.TTL + time.Second) {
 		g.Go(func() error { return fs.checkName(n) })
 	}

@@ -129,15 +129,16 @@ func (h *handle) flush(by fuseconn.Thread) error {
 	if !h.writable {
 		return nil
 	}
-	// Read from /proc which process is closing and whether it was killed before waiting for h.mu. A
-	// killed thread may exit without waiting for the reply to its close, and its entry in /proc
-	// could be gone by the time that the mutex is free.
+	// Look up in /proc which process is closing and whether it was killed. This must happen before
+	// locking h.mu, because a killed thread may exit without waiting for the reply to its close,
+	// and its entry in /proc could be gone by the time that the mutex is free.
 	closer := by.Process()
 	killed := by.Killed()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// Only a process that opened the handle or wrote through it decides the commit. A child that
-	// merely inherited the descriptor closes it without knowing whether the file is complete.
+	// Closing a descriptor commits the file only if the closing process opened the handle or wrote
+	// through it. A child that merely inherited the descriptor may close it while the parent is
+	// still writing, and committing then would publish an incomplete file.
 	responsible := h.modified && (closer == fuseconn.UnknownProcess || slices.Contains(h.usersLocked(), closer))
 	switch {
 	case !responsible && !h.file.isPendingCloser(closer):

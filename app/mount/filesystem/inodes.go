@@ -35,7 +35,7 @@ type inode struct {
 	lookups   uint64 // the number of references that the kernel holds
 	changed   seqNum // when the file, or the directory's entries, last changed through this mount
 	unlinked  bool   // the file was removed, but may still be open
-	hasMarker bool   // this mount wrote the marker key that represents the empty directory
+	hasMarker bool   // this mount wrote a key that keeps this empty directory in existence
 	// modTimeCheckedAt is when a directory's modification time was last derived from its keys or
 	// changed through this mount.
 	modTimeCheckedAt time.Time
@@ -81,8 +81,8 @@ type inodeTable struct {
 	// at a lower value may have missed another host's changes, so the kernel must not cache its
 	// result.
 	expiredBelow seqNum
-	// records keeps a copy of each inode in the state file, for the next serving process. It is nil
-	// until restore is called.
+	// records saves each inode in a file, so that the table can be rebuilt when the mount process
+	// restarts. It is nil until restore is called.
 	records *recordStore
 }
 
@@ -163,8 +163,8 @@ func (t *inodeTable) observe(l dentry, found *attr, started seqNum) *inode {
 		t.removeNameLocked(l)
 		return nil
 	case found == nil:
-		// The cluster has no key under this directory, but it exists because it holds uncommitted
-		// files.
+		// The cluster has no key under this directory, but the directory holds files that this
+		// mount has not yet committed. Keep its inode, so that those files stay reachable.
 	case n == nil || !n.sameKind(*found) || n.tag != found.tag:
 		n = t.addLocked(l, *found, found.tag)
 	case !n.isDir:
@@ -252,7 +252,8 @@ func (t *inodeTable) advanceLocked() {
 	t.changedAt = time.Now()
 }
 
-// isIdle reports whether all changes are committed and the latest one is at least d old.
+// isIdle reports whether no file has uncommitted writes and nothing has been modified through this
+// mount for at least d.
 func (t *inodeTable) isIdle(d time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -431,8 +432,8 @@ func (t *inodeTable) isDirty(n *inode) bool {
 	return t.dirty[n]
 }
 
-// setHasMarker records whether this mount has written the marker key that represents dir while it
-// is empty, and returns the previous setting.
+// setHasMarker records whether this mount has written a directory marker for dir, and returns the
+// previous setting. A directory marker is a key that keeps an empty directory in existence.
 func (t *inodeTable) setHasMarker(dir *inode, marked bool) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

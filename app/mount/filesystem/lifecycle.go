@@ -63,7 +63,8 @@ func (fs *FS) Start(ctx context.Context) {
 	}
 }
 
-// Idle reports whether all changes are committed and the latest one is at least d old.
+// Idle reports whether no file has uncommitted writes and nothing has been modified through this
+// mount for at least d.
 func (fs *FS) Idle(d time.Duration) bool { return fs.inodes.isIdle(d) }
 
 // CommitLogs commits the files that are open for appending. It returns an error after commitTimeout

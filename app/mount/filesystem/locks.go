@@ -296,8 +296,9 @@ func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 			continue
 		}
 		ctx, cancel := t.tree.context()
-		// Errors other than ErrLockLost can be ignored, because the client keeps trying to release
-		// the lock in the background.
+		// This call releases or downgrades the mount's lock on key in the cluster. If the request
+		// fails, the client keeps retrying it in the background, so the only error worth reporting
+		// is ErrLockLost, which means that the lock was lost while programs relied on it.
 		if lost := t.service.Lock(ctx, []byte(key), mode); errors.Is(lost, client.ErrLockLost) {
 			err = lost
 		}

@@ -181,7 +181,8 @@ func (f *file) commitAppends() error {
 	}
 	err := f.commitLocked()
 	f.mu.Unlock()
-	// The commit may have picked up other hosts' appends, so the kernel's cached size may be wrong.
+	// Committing also adds to the inode whatever other hosts have appended to the file. Drop the
+	// kernel's cached attributes, because the size in them may now be too small.
 	f.dropCache(f.node, attributesOnly)
 	return err
 }
@@ -234,9 +235,10 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		if err == nil {
 			break
 		}
-		// On a write-through mount, hosts share only the bucket, so losing a race with another
-		// host's append shows up as the bucket refusing the conditional upload. The refused write
-		// has been dropped from this host's node, so retrying cannot append the bytes twice.
+		// With write-through mounts, each host runs its own kvd node and the hosts share only the
+		// bucket. If another host appends first, the bucket refuses this host's conditional upload.
+		// This host's node then drops the refused write, so the append can be retried without
+		// adding its bytes twice.
 		refused := errors.Is(err, client.ErrOriginConflict)
 		// A bucket normally refuses to create an object because another host created it first, and
 		// the next attempt then finds that object and sets f.base. If two attempts in a row are

@@ -21,8 +21,8 @@ const (
 	cellUnit = 32
 )
 
-// A record is the copy of an inode in the state file, which outlives the serving process. The
-// nameLen bytes of the inode's name follow the record in memory.
+// A record holds an inode's fields in the state file, from which a restarted mount process rebuilds
+// its inode table. The nameLen bytes of the inode's name follow the record in memory.
 type record struct {
 	parent, number, lookups, tag uint64
 	size, modTime                int64
@@ -179,8 +179,9 @@ func (s *recordStore) remove(ref cellRef) {
 	s.free[int(c.capacity)] = append(s.free[int(c.capacity)], ref)
 }
 
-// saveLocked copies n to the state file. Call it after changing n and before answering the kernel,
-// so that the next serving process knows everything that the kernel has been told.
+// saveLocked writes n to the state file, from which a restarted mount process rebuilds its inode
+// table. Call it after modifying n and before answering the kernel. Otherwise a crash could leave
+// the kernel using an inode that the restarted process does not know, or knows in an older form.
 func (t *inodeTable) saveLocked(n *inode) {
 	if t.records == nil || t.byID[n.id] != n || n.id == rootID {
 		return
@@ -222,9 +223,10 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 	for ref, c := range records.all() {
 		id := c.id.Load()
 		if t.byID[id] != nil {
-			// The inode has two records, because the previous serving process crashed after adding
-			// the updated one and before removing the old one. It had not yet told the kernel of
-			// the update, so either record is consistent with what the kernel knows.
+			// The state file has two records of this inode, because the previous mount process
+			// crashed after adding an updated record and before removing the old one. That process
+			// had not yet told the kernel of the update, so either record is consistent with what
+			// the kernel knows, and the second one found can be dropped.
 			records.remove(ref)
 			continue
 		}

@@ -178,8 +178,8 @@ func (fs restoredHandles) lostChanges(n *inode) bool {
 	return current.tag == 0 && !fs.inodes.isDirty(n)
 }
 
-// checkCommitted answers the operation op on a handle of an earlier serving process. It returns
-// ESTALE if changes to n were lost, and otherwise OK.
+// checkCommitted returns the status of the operation op on a handle that was opened before the
+// mount restarted. The status is ESTALE if uncommitted writes to n were lost, and otherwise OK.
 func (fs restoredHandles) checkCommitted(op string, n *inode) fuse.Status {
 	if fs.lostChanges(n) {
 		return fs.status(op, n, errRestarted)
@@ -187,8 +187,9 @@ func (fs restoredHandles) checkCommitted(op string, n *inode) fuse.Status {
 	return fuse.OK
 }
 
-// failChange rejects a change through a handle of an earlier serving process. It also marks the
-// file's changes as discarded, so that the program's close fails too.
+// failChange rejects a write, truncation or allocation through a handle that was opened before the
+// mount restarted. It also discards the file's uncommitted writes and records the error, so that
+// the program's close fails too.
 func (fs restoredHandles) failChange(op string, n *inode) fuse.Status {
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)

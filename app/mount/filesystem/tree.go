@@ -131,10 +131,12 @@ type entry struct {
 // named like its key.
 type tree struct {
 	client  *client.Client
-	timeout time.Duration        // bounds each request to the cluster
-	uploads *writethrough.Waiter // waits for uploads to the origin; nil unless changes must wait for them
-	// revalidates makes stat, open and readSymlink on a mount with its own kvd node ask the origin,
-	// even if the node's cached answer has not expired.
+	timeout time.Duration // bounds each request to the cluster
+	// uploads waits until a write has reached the bucket. It is nil unless writes through this
+	// mount must reach the bucket before they return.
+	uploads *writethrough.Waiter
+	// revalidates makes stat, open and readSymlink check the bucket even if the answer cached by
+	// the mount's own kvd node has not expired. It applies only to a mount that runs such a node.
 	revalidates bool
 }
 
@@ -467,7 +469,9 @@ func (c *cursor) next() (entries []entry, hidden []string, err error) {
 		key := string(item.Key)
 		advanced.after = key
 		if key == c.dir {
-			continue // This key is the directory's own marker, which keeps it in existence, not an entry.
+			// This key is a directory marker, which only keeps the listed directory in existence.
+			// Skip it, because it is not an entry of that directory.
+			continue
 		}
 		e, err := advanced.entryOf(item, items[i:])
 		switch {

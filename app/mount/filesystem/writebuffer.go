@@ -85,9 +85,10 @@ func (b *writeBuffer) streamed() int64 {
 }
 
 func (b *writeBuffer) write(p []byte, off int64) error {
-	// Sequential writes are sent straight to the cluster instead of being buffered on the local
-	// disk. Such a stream can begin only at offset zero of an empty file, or as an append at the
-	// end of the opened version, provided that the file has not been truncated.
+	// Sequential writes are streamed straight to the cluster instead of being buffered on the local
+	// disk. A stream starts out either empty or with the whole version of the file that was opened.
+	// It can therefore begin only with a write at offset zero of an empty file, or with an append
+	// to a file that has not been truncated since the open.
 	startsStream := off == b.baseLen && (off == 0 || off == b.original.Size)
 	if b.writer == nil && b.key != "" && b.spooled.empty() && startsStream {
 		if err := b.begin(off > 0); err != nil {
@@ -255,10 +256,11 @@ func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
 	if err := b.checkHoles(); err != nil {
 		return client.Info{}, err
 	}
-	// A commit reuses long unchanged ranges of the previous version, which can fail if the result
-	// has too many extents. In that case, try again with a new writer and copy every byte. That is
-	// possible only if no writer existed before the commit, because aborting a writer loses the
-	// bytes that were sent only to it.
+	// The new version of the file refers to long unchanged ranges of the previous version instead
+	// of copying them. If that splits the file into too many extents, the commit fails, and is
+	// retried with a new writer that copies every byte. The retry is possible only if no writer
+	// existed before the commit, because bytes that were streamed to an earlier writer are not kept
+	// locally and would be lost with it.
 	repeatable := b.writer == nil
 	err := b.finish(unixMS, minShared)
 	if repeatable && errors.Is(err, client.ErrTooManyExtents) {

@@ -46,10 +46,11 @@ func (t Thread) Process() Process {
 
 // Killed reports whether the thread is exiting because of a signal.
 func (t Thread) Killed() bool {
-	// An exiting thread releases its memory before it closes its files, so a thread that still has
-	// a VmSize is not closing them because it was killed. Return early in that case, without
-	// reading /proc/PID/stat. That read blocks while the process is in exec, and the exec may
-	// itself be waiting for the mount to answer a close.
+	// The thread may be waiting for the mount to answer the close of a file. An exiting thread
+	// releases its memory before it closes its files, so a thread that still has memory (VmSize) is
+	// not exiting. Return without reading /proc/PID/stat in that case. The thread may be closing
+	// the file as part of an exec, and the read would block until the exec ends, causing a
+	// deadlock.
 	if t.status("VmSize") != "" {
 		return false
 	}
@@ -104,9 +105,9 @@ func (p Process) findWritable(name string, number uint64) bool {
 	dir := fmt.Sprintf("/proc/%d/", p)
 	descriptors, _ := os.ReadDir(dir + "fd")
 	for _, fd := range descriptors {
-		// Compare only the base name of the descriptor's target, because the process may see the
-		// mount at another path. Calling stat on the descriptor instead could block on an unrelated
-		// file system.
+		// Compare only the base name of the file that the descriptor refers to, because the process
+		// may see the mount at another path. Identifying the file with stat is not an option,
+		// because the descriptor may belong to an unrelated file system that hangs.
 		target, _ := os.Readlink(dir + "fd/" + fd.Name())
 		// The kernel appends "(deleted)" to the path once the mount has invalidated the file's
 		// name, even if the file still exists.

@@ -171,9 +171,9 @@ func (c *Conn) read() *call {
 	r := c.takeFree()
 	for {
 		// Zeroing the slot clears the previous request, and also faults in the first page of the
-		// buffer before the kernel copies the next request there. If this process were killed
-		// during a page fault in that copy, the kernel would fail the request, and the next serving
-		// process could not answer it.
+		// buffer, so that the kernel can copy the next request there without a page fault. If this
+		// process were killed during such a fault, the kernel would fail the request instead of
+		// leaving it for the process that takes over the mount.
 		*r.slot = slot{}
 		_, err := unix.Read(c.device, r.slot.buffer())
 		switch {
@@ -257,9 +257,10 @@ func (c *Conn) answer(r *call) {
 		return
 	}
 	if r.slot.started != 0 && !repeatable(r.slot.buffer()) {
-		// An earlier serving process started this request, and running it twice could repeat a
-		// change. On ESTALE, the kernel looks the path up again and repeats the system call if it
-		// still applies.
+		// A previous process that served this mount began the request but exited without answering
+		// it. The request may already have modified the file system, so running it again is unsafe.
+		// Fail it with ESTALE, which makes the kernel look the path up again and retry the system
+		// call against the file system's current contents.
 		c.fail(r.header.Unique, syscall.ESTALE)
 		c.end(r)
 		return

@@ -55,16 +55,18 @@ func (cfg DiskConfig) ownDirs() []string {
 		return []string{filepath.Join(cfg.DataDir, "cache")}
 	}
 	// Several nodes may be configured with the same directories, which are not locked, so each node
-	// uses its own subdirectory. The name contains the ID by which hashing assigns chunks to the
-	// node. A replacement node inherits that ID, and so finds the chunks that its predecessor
-	// cached. For a server, the name also contains the cluster's hash seed, which differs between
-	// clusters but survives a restore from saved state.
+	// uses its own subdirectory. The subdirectory is named after the ID that is hashed to assign
+	// chunks to the node. A replacement node inherits that ID, and therefore finds the chunks that
+	// its predecessor cached. Server IDs repeat across clusters, so a server's subdirectory is also
+	// named after the cluster's hash seed. The seed differs between clusters, but stays the same
+	// when a cluster is restored from a backup of its metadata.
 	nodes, _ := cfg.Members.Nodes()
 	id := cmp.Or(meta.CacheShares(nodes)[cfg.Members.NodeID()].ID, cfg.Members.NodeID())
 	name := fmt.Sprintf("%016x-%d", cfg.Members.Spec().GetHashSeed(), id)
 	if cfg.ShareID != 0 && cfg.Members.Node(cfg.Members.NodeID()) == nil {
-		// This cache node is no longer in the cluster's list of nodes. It is about to rejoin with
-		// cfg.ShareID, so use the subdirectory for that ID.
+		// This cache node has been removed from the cluster's list of nodes, so the list cannot
+		// supply the ID by which chunks are assigned to it. The node is about to rejoin with
+		// cfg.ShareID as that ID, so use the subdirectory for cfg.ShareID.
 		id = cfg.ShareID
 	}
 	if id >= minCacheID {

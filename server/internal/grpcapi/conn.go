@@ -74,7 +74,8 @@ func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 	if err != nil {
 		_ = c.Close()
 	} else if cc.srv.cfg.Auth.Config.Mode != auth.ModeTokens {
-		// The server does not use tokens, so the handshake is the only authentication.
+		// The server does not require tokens, so a client that has completed the handshake has
+		// nothing more to prove. Lift the limits on unauthenticated connections now.
 		c.markAuthenticated()
 	}
 	return secured, info, err

@@ -16,7 +16,8 @@ import (
 func ServeFullDisk(l net.Listener, creds credentials.TransportCredentials, message string) (stop func()) {
 	s := grpc.NewServer(grpc.Creds(creds), grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
-			reason := kvdv1.ErrorDetail_REASON_NOT_READY // sends a client to another node
+			// REASON_NOT_READY makes a client retry on another node.
+			reason := kvdv1.ErrorDetail_REASON_NOT_READY
 			if method, _ := grpc.MethodFromServerStream(stream); method == kvdv1.Cluster_Status_FullMethodName {
 				reason = kvdv1.ErrorDetail_REASON_READ_ONLY
 			}
@@ -25,7 +26,9 @@ func ServeFullDisk(l net.Listener, creds credentials.TransportCredentials, messa
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		_ = s.Serve(l) // the node is down either way
+		// This server only explains why the node has stopped. If serving fails, the node merely
+		// looks dead, so the error is ignored.
+		_ = s.Serve(l)
 	}()
 	return func() {
 		s.Stop()

@@ -52,7 +52,8 @@ func (s relayService) Tunnel(stream kvdv1.Relay_TunnelServer) error {
 	if err != nil {
 		return status.Errorf(codes.Unavailable, "relay the connection to %s: %v", addr, err)
 	}
-	// gRPC cancels ctx when this method returns, which also ends the goroutine below.
+	// gRPC cancels ctx when the client goes away or this method returns. Close conn then, to
+	// unblock any read or write that is relaying data on it.
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
 	if err := stream.Send(&kvdv1.TunnelResponse{}); err != nil {
 		return err

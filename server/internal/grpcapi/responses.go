@@ -121,11 +121,11 @@ type endMarker struct {
 func (m *endMarker) Ref() { m.refs.Add(1) }
 
 func (m *endMarker) Free() {
-	// If an RPC is canceled just before its response is queued, gRPC never drops one of its
-	// references, and the response would count against the memory limit until the connection
-	// closes. The first call to Free comes before an RPC can end normally, so a context error at
-	// that point means cancellation. In that case, release the response without waiting for the
-	// count to reach zero.
+	// A response counts against the node's memory limit until gRPC has dropped all references to m.
+	// If the RPC is canceled just before the response is queued, gRPC leaks one reference, and the
+	// memory would stay reserved until the connection closes. So if the RPC was canceled, release
+	// the memory without waiting for the count to reach zero. An RPC's context also ends on
+	// success, but never before the first call to Free, so only that call checks it.
 	canceled := !m.freedOnce.Swap(true) && m.rpc.Err() != nil
 	if m.refs.Add(-1) == 0 || canceled {
 		m.queue.mu.Lock()

@@ -193,7 +193,8 @@ func (s *Server) Serve(l net.Listener) {
 		// A large write buffer lets value chunks be sent with few system calls. A connection holds
 		// the buffer only while it writes.
 		grpc.WriteBufferSize(256<<10),
-		// gRPC needs no read buffer, because each conn has a readBuffer.
+		// This package wraps each accepted connection in its own buffer (see readBuffer), so
+		// disable gRPC's to avoid copying the data twice.
 		grpc.ReadBufferSize(0),
 		experimental.BufferPool(protoalias.Buffers),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
@@ -263,7 +264,8 @@ func (s *Server) registerBackend(r grpc.ServiceRegistrar, desc *grpc.ServiceDesc
 			return m.Handler(component(b), ctx, decode, next)
 		}
 	}
-	// The stream interceptor has already rejected the request if the node is not ready.
+	// Unlike the unary handlers, the stream handlers need not check that s.backend() is non-nil,
+	// because interceptStream runs first and rejects requests while the node is starting.
 	for i, st := range d.Streams {
 		d.Streams[i].Handler = func(_ any, ss grpc.ServerStream) error { return st.Handler(component(s.backend()), ss) }
 	}

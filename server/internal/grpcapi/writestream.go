@@ -98,7 +98,9 @@ func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
 		if len(results) == 0 {
 			return err // returning ends the stream, which unblocks w.receive
 		}
-		_ = stream.Send(&kvdv1.WriteResults{Results: results}) // w.receive reports stream errors
+		// If Send fails, the stream is broken. The goroutine that runs w.receive then fails too and
+		// ends the stream, so the error can be ignored.
+		_ = stream.Send(&kvdv1.WriteResults{Results: results})
 	}
 }
 
@@ -172,8 +174,9 @@ func (w *writeStream) startAll(frames []*kvdv1.WriteFrame) (err error) {
 	}
 	w.mu.Unlock()
 	if w.ctx.Err() != nil {
-		// The stream was canceled, possibly before the new proposals were recorded in w. Stop
-		// waiting for them now, because the cancellation will not call expire a second time.
+		// When the stream is canceled, w.expire runs once to stop waiting for the stream's Raft
+		// proposals. That may have happened before this function stored the new proposals in their
+		// streamedWrites, so call w.expire again to cover them.
 		w.expire()
 	}
 	return err

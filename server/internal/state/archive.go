@@ -55,13 +55,15 @@ func (a *Archive) OpenIndex(id uint64) index.File {
 	return archivedIndex{archive: a, segments: segments, id: id}
 }
 
-// open opens the state in the bucket on first use. It returns nil if the cluster has no state, or
-// if this node lacks the state's store.
+// open returns a cache for reading the cluster's saved metadata from the bucket, and creates it on
+// first use. It returns nil if the cluster saves no metadata, or if this node cannot open the store
+// (the configured bucket or directory) that holds it.
 func (a *Archive) open() *segmentCache {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if name := a.name(); a.segments == nil && name != "" {
-		// The error can be ignored, because health checks report the nodes that lack a store.
+		// openStore fails if this node is not configured with the bucket or directory that holds
+		// the saved metadata. Health checks report such nodes, so the error can be ignored.
 		if s, err := openStore(a.stores, name); err == nil {
 			a.segments = newSegmentCache(s)
 		}
@@ -93,8 +95,8 @@ func (a *Archive) find(ctx context.Context, s *store, id uint64) (*kvdv1.StateBl
 	}
 }
 
-// archivedIndex implements index.File for a listing index that is read from the state in the
-// bucket.
+// archivedIndex is an index.File that reads a listing index (a list of a namespace's objects) from
+// the backup copy that the cluster saved in the bucket.
 type archivedIndex struct {
 	archive  *Archive
 	segments *segmentCache

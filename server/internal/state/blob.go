@@ -80,8 +80,9 @@ func (s *store) writeSegment(ctx context.Context, key string, data []byte) (err 
 			break
 		}
 	}
-	// Blob names are random, so an existing segment can only come from an earlier attempt of this
-	// call.
+	// ErrConflict means that the object already exists. Its key contains a random name that no
+	// other writer uses, so an earlier attempt in the loop must have created it, and the write has
+	// succeeded.
 	if errors.Is(err, origin.ErrConflict) {
 		return nil
 	}
@@ -102,7 +103,8 @@ func (s *store) readSegment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]b
 	return data, nil
 }
 
-// objectSizes maps the key of each object under the state's prefix in the bucket to its size.
+// objectSizes maps the key of each object under the bucket prefix where the cluster saves its
+// metadata to that object's size.
 type objectSizes map[string]int64
 
 func newObjectSizes(objects []origin.Object) objectSizes {

@@ -16,8 +16,9 @@ type Settings struct {
 	Stores []origin.Store
 	// Name is where the cluster saves its own state.
 	Name string
-	// From is the source state, another cluster's saved state, which is only read. A new cluster
-	// copies its read-only namespaces, unless the cluster's own state has a snapshot.
+	// From is where another cluster has saved its metadata. This cluster never writes there. A new
+	// cluster copies the definitions of the read-only namespaces from there, unless a snapshot of
+	// metadata has already been saved under Name.
 	From string
 }
 

@@ -23,13 +23,14 @@ import (
 const (
 	// leaderPollInterval is how often a node checks whether it leads the meta group.
 	leaderPollInterval = 50 * time.Millisecond
-	// minStoreTimeout is the shortest timeout for reading or appending a lease record in the
-	// bucket.
+	// minStoreTimeout is the shortest timeout for reading or writing a lease record, an object in
+	// the bucket that says which cluster may upload.
 	minStoreTimeout = 3 * time.Second
 )
 
-// A leaseManager runs a leaderTerm, which renews the cluster's lease and saves its state, whenever
-// this node leads the Raft group for cluster metadata. It passes requests to that leaderTerm.
+// A leaseManager runs a leaderTerm whenever this node leads the Raft group for cluster metadata,
+// and passes requests to it. The leaderTerm renews the cluster's lease on uploading, which keeps
+// other clusters from uploading at the same time, and saves the cluster's metadata in the bucket.
 type leaseManager struct {
 	cfg *Config
 
@@ -121,15 +122,17 @@ func (m *leaseManager) status() *kvdv1.StateStatus {
 // next leaderTerm reads everything from the state again.
 type leaderTerm struct {
 	cfg *Config
-	// id is random. It identifies the lease records that this leaderTerm appends in the bucket.
+	// id is a random string that this leaderTerm puts in each record that it writes to the bucket
+	// to renew the cluster's lease on uploading, so that it can recognize its own records.
 	id string
 	// term is the Raft term of the meta group.
 	term uint64
 	// began is when this leaderTerm started. Permits to write that earlier leaders granted are
 	// unknown to it, but were all requested before this time, which bounds when they expire.
 	began time.Time
-	// store accesses the state in the bucket. It is nil if that cannot be opened, or if the cluster
-	// only copies another's state (--state-from).
+	// store accesses the bucket prefix that holds the cluster's saved metadata and its lease on
+	// uploading. It is nil if the prefix cannot be opened, or if the cluster saves nothing and only
+	// loads the metadata that another cluster saved (--state-from).
 	store *store
 
 	// ctx is done once the term has ended.
@@ -138,8 +141,8 @@ type leaderTerm struct {
 
 	renewals *rounds[error]
 	saves    *rounds[saveResult]
-	// appending lets one goroutine at a time append a record to the log in the bucket, and guards
-	// stoppingAt.
+	// appending lets one goroutine at a time write a record of the cluster's lease on uploading to
+	// the bucket. It also guards stoppingAt.
 	appending *semaphore.Weighted
 	// stoppingAt is when the cluster was last known to be stopping.
 	stoppingAt time.Time
@@ -151,8 +154,8 @@ type leaderTerm struct {
 
 	mu struct {
 		sync.Mutex
-		// record is the latest record that this leaderTerm has appended to the log in the bucket,
-		// or nil.
+		// record is the latest record of the cluster's lease on uploading that this leaderTerm has
+		// written to the bucket, or nil.
 		record *kvdv1.StateRecord
 		// lease is when the cluster's right to upload ends unless it is renewed.
 		lease deadline
@@ -166,13 +169,15 @@ type leaderTerm struct {
 		requested map[uint32]time.Time
 		// stopping counts the Stop requests in flight, by node ID.
 		stopping map[uint64]int
-		// fault is the error of the latest renewal of the lease. Until faultEnd, a request for a
-		// permit that needs a renewal gets this error instead of waiting for the next attempt.
+		// fault is the error of the latest attempt to renew the cluster's lease on uploading. Until
+		// faultEnd, a node whose request for permission to write or upload needs a renewal gets
+		// this error instead of waiting for the next attempt.
 		fault    error
 		faultEnd deadline
 		// saveFault is the error of the latest attempt to save the cluster's state in the bucket.
 		saveFault error
-		// contested is set once another cluster has renewed the lease while this one waits for it.
+		// contested is set if, while this cluster waits for another cluster's lease on uploading to
+		// expire, the other cluster renews it and so proves to be still running.
 		contested bool
 	}
 }
@@ -194,7 +199,8 @@ func newLeaderTerm(cfg *Config, term uint64) *leaderTerm {
 	return t
 }
 
-// run renews the cluster's lease and saves its state in the bucket until the term ends.
+// run renews the cluster's lease on uploading and saves the cluster's metadata in the bucket, until
+// this leaderTerm ends.
 func (t *leaderTerm) run(ctx context.Context) {
 	var openErr error
 	if name := t.cfg.name(); name != "" {
@@ -234,8 +240,8 @@ func (t *leaderTerm) run(ctx context.Context) {
 	}
 }
 
-// confirmLeadership returns nil if this node has led the meta group throughout the term, and has
-// applied every change that was acknowledged before the call.
+// confirmLeadership returns nil if this node is still the meta group's leader in Raft term t.term,
+// and has applied every Raft entry that was acknowledged before the call.
 func (t *leaderTerm) confirmLeadership(ctx context.Context) error {
 	err := t.cfg.Meta.Barrier(ctx)
 	if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
@@ -271,8 +277,10 @@ func (t *leaderTerm) endIfRestored() {
 	}
 }
 
-// recordRenewal stores the outcome of a lease renewal for requests for permits and health checks.
-// It stops the node if a new cluster finds that it can never load its state.
+// recordRenewal stores the outcome of an attempt to acquire or renew the cluster's lease on
+// uploading, so that a failure can be reported to health checks and to nodes that ask for
+// permission to write. It stops this node if the cluster is new and can never load the metadata
+// that is saved in the bucket.
 func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 	if t.ctx.Err() != nil || errors.Is(err, errSuperseded) {
 		return
@@ -302,7 +310,10 @@ func (c *Config) storeTimeout() time.Duration { return max(c.LeaseDuration/2, mi
 func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, error) {
 	ctx, cancel := context.WithTimeout(ctx, cfg.storeTimeout())
 	defer cancel()
-	var known uint64 // the number of a record that the log in the bucket is known to have had
+	// Lease records in the bucket are numbered consecutively. The variable known is the number of
+	// one that this cluster knows was written, or 0. If the newest record has a lower number,
+	// records were deleted or this node reads the wrong location.
+	var known uint64
 	if lease := cfg.StateLease.Get(); lease.GetName() == s.name {
 		known = lease.GetNumber()
 	} else if cfg.Spec.GetState() == s.name {
@@ -391,9 +402,10 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	next.Dirty = slices.AppendSeq(next.Dirty, maps.Keys(t.mu.requested))
 	slices.Sort(next.Dirty)
 	next.Dirty = slices.Compact(next.Dirty)
-	// A node may get a permit to write to a namespace only while the newest lease record lists that
-	// namespace in Dirty. Stop granting permits for the namespaces that the new record omits before
-	// sending it, because it may reach the bucket even if the request fails.
+	// A node may accept writes to a namespace only while the newest lease record in the bucket
+	// lists that namespace in Dirty, because a cluster that takes over uses the list to report
+	// possibly lost writes. The new record may reach the bucket even if the request to write it
+	// fails, so stop granting permission for the namespaces that it omits before sending it.
 	t.mu.listed = slices.DeleteFunc(t.mu.listed, func(id uint32) bool { return !slices.Contains(next.Dirty, id) })
 
 	losingQuorum := t.losingQuorumLocked()
@@ -409,7 +421,9 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	return next
 }
 
-// recordAfter returns a copy of last that has the next number and names this cluster and term.
+// recordAfter returns the lease record to write to the bucket after last. It is a copy of last with
+// the next sequence number, and names this cluster and leaderTerm as holding the lease on
+// uploading.
 func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	next := proto.CloneOf(last)
 	next.Number++
@@ -421,8 +435,9 @@ func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	return next
 }
 
-// write appends r to the log in the bucket and extends the lease. The lease counts from before the
-// request, because a cluster that waits to take over can see the record at any time after that.
+// write stores r in the bucket as the newest lease record, which extends the cluster's lease on
+// uploading. The extension is measured from when the request was sent, because a cluster that is
+// waiting to take over may see r, and start timing its expiry, at any moment after that.
 func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.storeTimeout())
 	defer cancel()
@@ -441,8 +456,8 @@ func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	return nil
 }
 
-// appended returns the latest record that this leaderTerm is known to have appended to the log in
-// the bucket, or nil.
+// appended returns the latest record of the cluster's lease on uploading that this leaderTerm is
+// known to have written to the bucket, or nil.
 func (t *leaderTerm) appended() *kvdv1.StateRecord {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -462,8 +477,9 @@ func (t *leaderTerm) losingQuorumLocked() bool {
 	return len(t.mu.stopping) > 0 && remaining <= len(voters)/2
 }
 
-// markReplaced records in the meta group that the cluster which wrote r has taken the lease over.
-// It always returns an error, which is REASON_REPLACED once that is recorded.
+// markReplaced records in the cluster's Raft-replicated metadata that another cluster, the one that
+// wrote r to the bucket, has taken over the lease on uploading. It always returns an error, which
+// is REASON_REPLACED once the takeover is recorded.
 func (t *leaderTerm) markReplaced(ctx context.Context, r *kvdv1.StateRecord) error {
 	op := &kvdv1.StateOp{Lease: t.newStateLease(replaced, r)}
 	if err := t.proposeLease(ctx, t.cfg.StateLease.Get(), op); err != nil {
@@ -487,8 +503,9 @@ func (t *leaderTerm) newStateLease(status kvdv1.StateLease_Status, r *kvdv1.Stat
 	return lease
 }
 
-// proposeLease commits op to the meta group. It returns errSuperseded if the recorded lease status
-// is no longer previous.
+// proposeLease commits op, which updates the status of the cluster's lease on uploading, to the
+// Raft group for cluster metadata. If the status stored there no longer equals previous, op has no
+// effect and proposeLease returns errSuperseded.
 func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLease, op *kvdv1.StateOp) error {
 	op.Previous = previous
 	applied, err := t.cfg.Meta.ProposeState(ctx, op)
@@ -544,8 +561,10 @@ func (t *leaderTerm) grant(namespace uint32) (duration time.Duration, recentFaul
 	return min(t.cfg.permitDuration(), t.mu.lease.remaining()).Truncate(time.Millisecond), recentFault
 }
 
-// stop handles a Stop request. It counts the node as stopping and saves the cluster's state in the
-// bucket, which releases the lease if no quorum will remain and no namespace has writes to upload.
+// stop handles a node's announcement that it is shutting down, and saves the cluster's metadata in
+// the bucket. If too few nodes will remain for a quorum and no writes are waiting for upload, the
+// save also releases the cluster's lease on uploading, so that another cluster can take over at
+// once.
 func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 	t.mu.Lock()
 	t.mu.stopping[node]++
@@ -569,8 +588,9 @@ func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 // permit has certainly ended, even on a node with a slow clock.
 func (c *Config) permitsEndAfter() time.Duration { return c.permitDuration() * 9 / 8 }
 
-// transferIfFailing transfers the leadership of the meta group if this node cannot use the state in
-// the bucket but another voter can.
+// transferIfFailing makes another voter the leader of the Raft group for cluster metadata if this
+// node cannot access the cluster's lease records in the bucket but that voter can. Only the leader
+// renews the lease on uploading, so uploads would otherwise stop on every node.
 func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 	t.mu.Lock()
 	fault := t.mu.fault
@@ -583,7 +603,8 @@ func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 			continue
 		}
 		if probe(ctx, t.cfg) == nil {
-			// This node can use the state in the bucket again, so a transfer would not help.
+			// This node's access to the bucket has recovered, so there is no reason to transfer the
+			// leadership.
 			return
 		}
 		if err := t.cfg.Leader.TransferMetaLeader(ctx, raft.NodeID(voter)); err == nil {

@@ -184,9 +184,10 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	case ctx.Err() != nil:
 		return permitResult{err: rpcerr.ErrShuttingDown}
 	}
-	// The leader did not answer, so read the lease record from the bucket directly. If the bucket
-	// is unreachable, this node keeps accepting writes. If the record names another cluster, that
-	// cluster has taken over while this one was paused or had no quorum, and writes must fail.
+	// The leader did not answer, so read directly from the bucket which cluster holds the lease on
+	// uploading. If the bucket is unreachable, keep accepting writes, so that jobs can still save.
+	// If another cluster holds the lease, it has taken over while this one was paused or had no
+	// quorum. This cluster can then never upload again, so writes must fail.
 	r := s.readNewest(ctx)
 	switch {
 	case r == nil, r.GetHashSeed() != s.cfg.Spec.GetHashSeed():
@@ -207,8 +208,8 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 		s.cfg.name(), rpcerr.Item(err).GetMessage())}
 }
 
-// readNewest returns the newest lease record in the bucket, or nil if this node cannot read it
-// promptly.
+// readNewest returns the newest record in the bucket of which cluster holds the lease on uploading,
+// or nil if this node cannot read it promptly.
 func (s *Service) readNewest(ctx context.Context) *kvdv1.StateRecord {
 	st, err := openStore(s.cfg.Settings.Stores, s.cfg.name())
 	if err != nil {
@@ -217,7 +218,8 @@ func (s *Service) readNewest(ctx context.Context) *kvdv1.StateRecord {
 	defer st.close()
 	ctx, cancel := context.WithTimeout(ctx, directReadTimeout)
 	defer cancel()
-	// The error can be dropped, because the leader reports an unusable state to health checks.
+	// The error can be dropped, because health checks already learn from the leader when the
+	// cluster's saved state cannot be read.
 	r, _ := st.newest(ctx)
 	return r
 }

@@ -49,8 +49,9 @@ type saver struct {
 	collected time.Time
 }
 
-// An upload copies a listing index to the state in the bucket in the background, so that a large
-// one delays no other change.
+// An upload is a background task that copies the index of a namespace's listing to the cluster's
+// saved state in the bucket. It runs in the background so that a large index does not delay the
+// saving of other metadata.
 type upload struct {
 	name string
 	done chan struct{}
@@ -149,11 +150,11 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// The lease record in the bucket lists the namespaces that may have writes to upload, and
-	// findClean picks those to remove from that list. If this cluster took over from a failed one,
-	// the list may be the bucket's only evidence that the failed cluster lost writes. Take the
-	// snapshot after findClean, so that the snapshot reports the possible loss for every namespace
-	// that is removed.
+	// The newest record in the bucket lists the namespaces that may have writes left to upload, and
+	// findClean picks those to remove from the list. If this cluster replaced a failed one, the
+	// list may be the bucket's only evidence that the failed cluster lost writes. Take the metadata
+	// snapshot after findClean, so that it has the PossibleLoss field of each such namespace before
+	// the namespace leaves the list.
 	clean := t.findClean(ctx)
 	snapshot, err := t.takeSnapshot(ctx, demanded, result)
 	if err != nil {
@@ -173,8 +174,9 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// If a caller is waiting, append a lease record to the bucket even if nothing has changed.
-	// Otherwise the save could report success although another cluster has taken the lease over.
+	// If a caller is waiting for this save (demanded), append a record to the bucket even if the
+	// metadata is unchanged. The append fails if another cluster has taken over the lease on
+	// uploading, and without it the save would wrongly report success.
 	if blob == s.blob && len(clean) == 0 && !collecting && !demanded {
 		return nil
 	}
@@ -186,8 +188,10 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 		t.removeCleanLocked(r, clean)
 	})
 	if err != nil {
-		// A failed append may still have reached the bucket, so the newest lease record may name
-		// the old snapshot or the new one. Make the next save write a snapshot in either case.
+		// A write of a record that reports an error may still have reached the bucket, so it is
+		// unknown whether the bucket now points to the old metadata snapshot or the new one. Forget
+		// the old one, so that the next save writes a snapshot even if the metadata matches
+		// s.saved.
 		s.blob = nil
 		return err
 	}
@@ -475,8 +479,9 @@ func (t *leaderTerm) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSna
 	if err != nil {
 		return nil, err
 	}
-	// Check first that this node's --store setting leads to the cluster's state. A misconfigured
-	// node must not write blobs into some other directory or bucket.
+	// Check first that this node's --store setting leads to the place where the cluster saves its
+	// state. Otherwise a misconfigured node would write the index into some other directory or
+	// bucket.
 	if _, err := newest(ctx, t.cfg, t.store); err != nil {
 		return nil, err
 	}

@@ -148,8 +148,8 @@ func New(cfg Config) *Service {
 	return s
 }
 
-// Run manages the cluster's lease and saves its state in the bucket whenever this node leads the
-// meta group, until ctx is done.
+// Run acquires and renews the cluster's lease on uploading, and saves the cluster's metadata in the
+// bucket, whenever this node leads the meta group. It returns when ctx is done.
 func (s *Service) Run(ctx context.Context) { s.manager.run(ctx) }
 
 // Restored reports whether the cluster has loaded its saved state from the bucket. Until then, it
@@ -162,7 +162,8 @@ func (s *Service) AwaitRestored(ctx context.Context) error {
 	done := func() bool { return s.Restored() || s.cfg.Life.Err() != nil }
 	for !s.Restored() {
 		attempt, cancel := context.WithTimeout(ctx, time.Second)
-		_ = s.cfg.Meta.Await(attempt, done) // the loop checks why it has returned
+		// Await's error is not needed, because the loop checks each reason to stop itself.
+		_ = s.cfg.Meta.Await(attempt, done)
 		cancel()
 		if err := cmp.Or(s.cfg.Life.Err(), ctx.Err()); err != nil {
 			return err
@@ -253,8 +254,8 @@ func callLeader[Req, Resp any](
 	return router.Call(ctx, cfg.Meta.Router, router.Route{Timeout: limit, Unrepeatable: true}, method, req, handler)
 }
 
-// Status describes the state in the bucket and its lease, for health checks. It returns nil if
-// there is none.
+// Status describes the cluster's saved state in the bucket and its lease on uploading, for health
+// checks. It returns nil if the cluster is not configured to save its state.
 func (s *Service) Status() *kvdv1.StateStatus {
 	if s.cfg.name() == "" {
 		return nil
@@ -283,7 +284,8 @@ func (s *Service) Stop(ctx context.Context, req *kvdv1.StopRequest) (*kvdv1.Stop
 	return &kvdv1.StopResponse{}, toStatus(s.manager.stop(ctx, req.GetNodeId()))
 }
 
-// Probe implements kvdv1.StateServer. It checks that this node can use the state in the bucket.
+// Probe implements kvdv1.StateServer. It checks that this node can use the bucket location in which
+// the cluster saves its metadata (--state).
 func (s *Service) Probe(ctx context.Context, _ *kvdv1.ProbeStateRequest) (*kvdv1.ProbeStateResponse, error) {
 	return &kvdv1.ProbeStateResponse{}, toStatus(probe(ctx, &s.cfg))
 }

@@ -34,8 +34,8 @@ const (
 // its store cannot hold one. Retrying does not help.
 var ErrInvalid = errors.New("cannot be used")
 
-// errSuperseded means that the log of lease records in the bucket has a newer record than the
-// caller knew.
+// errSuperseded means that another node has written a record of the lease on uploading to the
+// bucket since the caller last read one.
 var errSuperseded = errors.New("another node has changed the state")
 
 // store reads and writes the objects of one saved cluster state in a bucket or directory. It is
@@ -83,7 +83,8 @@ func (s *store) list(ctx context.Context, prefix string) ([]origin.Object, error
 	return objects, nil
 }
 
-// lastNumber returns the number of the newest lease record in the bucket, or zero.
+// lastNumber returns the number of the newest record of the cluster's lease on uploading, or zero
+// if the bucket has no such record.
 func (s *store) lastNumber(ctx context.Context) (last uint64, err error) {
 	objects, err := s.list(ctx, logDir)
 	for _, obj := range objects {
@@ -94,7 +95,8 @@ func (s *store) lastNumber(ctx context.Context) (last uint64, err error) {
 	return last, err
 }
 
-// newest returns the newest lease record in the bucket, or nil if there is none.
+// newest returns the newest record of the cluster's lease on uploading, or nil if the bucket has
+// none.
 func (s *store) newest(ctx context.Context) (*kvdv1.StateRecord, error) {
 	number, err := s.lastNumber(ctx)
 	if number == 0 || err != nil {
@@ -124,8 +126,9 @@ func (s *store) read(ctx context.Context, key string, limit int) ([]byte, error)
 	return data, err
 }
 
-// append makes r the newest record of the log in the bucket, or returns errSuperseded. After any
-// error, r may be in the log.
+// append adds r to the numbered records in the bucket that say which cluster holds the lease on
+// uploading. It returns errSuperseded if a record with the same or a higher number exists. After
+// any error, r may nevertheless have been written.
 func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 	if err := s.checkAtomic(ctx); err != nil {
 		return err
@@ -154,7 +157,8 @@ func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 }
 
 // checkAtomic returns an error unless the bucket or directory refuses to create an object that
-// exists, on which the lease depends. It remembers a success.
+// already exists. Without that refusal, two clusters could both acquire the lease on uploading.
+// After one success, the check is skipped.
 func (s *store) checkAtomic(ctx context.Context) error {
 	if s.checked.Load() {
 		return nil

@@ -50,8 +50,9 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	switch {
 	case r == nil:
 		return t.createState(ctx, lease)
-	// The newest lease record in the bucket is already this cluster's. An earlier attempt wrote it,
-	// but failed before it recorded through Raft that the cluster holds the lease.
+	// The bucket already says that this cluster holds the lease on uploading. An earlier attempt
+	// wrote that record but failed before it committed the same fact through Raft, so only the
+	// commit remains to be done.
 	case r.GetClusterId() == t.cfg.Spec.GetClusterId():
 		return t.markHeld(ctx, lease, r)
 	case recordedByThisCluster && t.cfg.leaseStatus() != waiting:
@@ -61,7 +62,9 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	t.watch(r)
 	left := time.Duration(r.GetLeaseMs())*time.Millisecond - asked.Sub(t.successor.since)
 	if !r.GetReleased() && left > 0 {
-		// Try again as soon as the lease ends. The timer is harmless if the term has ended by then.
+		// Another cluster still holds the lease on uploading, so try again as soon as that lease
+		// ends. The timer only sends a wake-up, so it is harmless if this node is no longer the
+		// leader by then.
 		time.AfterFunc(left, t.renewals.wake.Notify)
 		return t.load(ctx, lease, r, false)
 	}
@@ -71,8 +74,9 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	return t.takeOver(ctx, r)
 }
 
-// watch restarts the wait for the other cluster's lease to end if r is not the record that was read
-// last.
+// watch notes that r is the newest record of another cluster's lease on uploading. A record that
+// this leader has not seen before means that the lease may just have been renewed, so the wait for
+// it to expire starts again.
 func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 	s := &t.successor
 	if r.GetNumber() == s.watched {
@@ -85,8 +89,8 @@ func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 	s.since = time.Now()
 }
 
-// createState writes the first lease record to the bucket, for a cluster that has been running
-// without saving its state.
+// createState starts a saved cluster state in a bucket that has none. It writes the first record,
+// which gives this cluster the lease on uploading.
 func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) error {
 	if err := t.checkNoOverlap(t.cfg.Meta.Namespaces.List()); err != nil {
 		return err
@@ -318,9 +322,9 @@ func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 		return err
 	}
 	for _, ns := range op.Namespaces {
-		// A restore takes effect only if its sequence number is higher than that of the previous
-		// one. Use the lowest, 1, so that a snapshot from the cluster's own saved state can later
-		// replace these copied revisions and tags.
+		// restoreCatalog does nothing unless its last argument is higher than in its previous call
+		// for the namespace. Pass the lowest value, 1, so that a snapshot from this cluster's own
+		// saved state can later replace the revisions and tags copied from --state-from.
 		if err := t.restoreCatalog(ctx, source, snapshot, ns, 1); err != nil {
 			return source.supersededIfCollected(ctx, r, err)
 		}

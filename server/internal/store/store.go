@@ -140,8 +140,8 @@ func (s *Store) engineConfig() engine.Config {
 	cfg.KeepIncoming = true
 	cfg.OnSync = func(took time.Duration) { s.metrics.logSync.Observe(took.Seconds()) }
 	cfg.OnCorruption = s.Alarm.Raise
-	// A bulk load can fill the disk between two periodic checks, so free space is also checked
-	// whenever the value log grows.
+	// A bulk load can fill the disk between two periodic checks of free space, so also check as the
+	// engine writes values to disk.
 	cfg.OnPayloads = s.checkDisk
 	cfg.OnFatal = s.cfg.Life.Fail
 	cfg.OnDiskSlow = func(path string, took time.Duration) {

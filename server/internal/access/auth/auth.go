@@ -65,7 +65,9 @@ func (c Credentials) Transport() credentials.TransportCredentials {
 // DialOptions returns the options that authenticate this node to its peers. They attach the
 // credentials to the connection, so that no individual call can forget them.
 func (c Credentials) DialOptions() []grpc.DialOption {
-	var proof peerProof // empty with TLS, where the certificate is the proof
+	// Without TLS, a node proves that it belongs to the cluster by sending a secret with each RPC.
+	// With TLS, its certificate proves that, so the secret is left empty.
+	var proof peerProof
 	if c.TLS == nil {
 		proof = peerProof(c.PeerProof)
 	}

@@ -78,8 +78,9 @@ func (t *TLS) SetAddress(addr string) error {
 		}
 	}
 	if m.peers == nil {
-		// Without a peer CA, only clients verify the certificate. They can be configured to expect
-		// another name, so a mismatch is only a warning.
+		// No CA for authenticating other nodes is configured, so only clients verify this node's
+		// certificate. Clients can be told to expect a name other than the node's host, so a
+		// certificate that does not cover the host causes only a warning.
 		if err := m.checkHost(host); err != nil {
 			t.log.Warn("the certificate does not cover the advertised host; clients must set --server-name to verify this node",
 				"err", err)

@@ -101,10 +101,10 @@ func rejectPlaintext(conn net.Conn) {
 	if _, err := conn.Write(frame(settings, 0, 0, nil)); err != nil {
 		return
 	}
-	// The GOAWAY frame below names the last stream that the server has processed, and gRPC clients
-	// silently retry RPCs on later streams. If no RPC arrives in time, awaitStream therefore
-	// returns 1, the ID of a client's first stream, so that a late RPC fails with the error
-	// message.
+	// A GOAWAY frame names the last stream that the server has processed, and gRPC clients silently
+	// retry RPCs on later streams instead of reporting the frame's error message. If no RPC arrives
+	// in time, awaitStream returns 1, the ID of a client's first stream. The GOAWAY frame then
+	// covers an RPC that arrives late, so that RPC still fails with the message.
 	stream, called := awaitStream(conn)
 	var b []byte
 	if called {

@@ -223,7 +223,8 @@ func (t *TLS) serverConfig() *tls.Config {
 	m := t.material()
 	cfg := &tls.Config{
 		MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{m.cert},
-		// A resumed session would bypass verification against the current CAs.
+		// A resumed TLS session skips certificate verification, so it could admit a client whose CA
+		// is no longer trusted. Disable resumption.
 		SessionTicketsDisabled: true,
 		NextProtos:             []string{"h2"},
 	}

@@ -276,8 +276,9 @@ func (d *domain) regions(ids []uint32) []*kvdv1.Region {
 	}
 	current := found[:0]
 	for _, r := range found {
-		// Attr returns the region's descriptor, which clients need to read it. It fails if the
-		// region was just removed or no device can serve it.
+		// Attr returns the transport-specific data that a client needs to read the memory region.
+		// It fails if the region was just removed or no device can serve it. Clients cannot read
+		// such a region, so leave it out of the result.
 		if attr, err := source.Attr(rdma.RegionID(r.GetId())); err == nil {
 			current = append(current, &kvdv1.Region{Id: r.GetId(), Length: r.GetLength(), Attr: attr})
 		}

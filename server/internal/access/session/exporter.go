@@ -96,7 +96,9 @@ func NewExporter(cfg ExporterConfig) *Exporter {
 func (e *Exporter) Open(nodeID uint64) error {
 	cfg := &e.cfg
 	var unsupported []error
-	log := logutil.RateLimited(e.cfg.Logger) // remote peers can trigger transport log messages
+	// Remote peers can make a transport log messages, so limit the rate to keep them from flooding
+	// the node's log.
+	log := logutil.RateLimited(e.cfg.Logger)
 	for _, p := range cfg.Providers {
 		t, err := p.NewTarget(rdma.TargetConfig{NodeID: nodeID, BootID: cfg.BootID, Logger: log.With("transport",
 			p.Name())})
@@ -155,8 +157,9 @@ func (e *Exporter) Preflight() error {
 	cfg := e.cfg
 	cfg.Logger = slog.New(slog.DiscardHandler) // avoid duplicates: the real Open logs the same messages
 	trial := NewExporter(cfg)
-	// Open needs a node ID to name its sockets, but the node has none yet. Use part of the random
-	// boot ID, so that nodes that share a socket directory do not choose the same names.
+	// Open names its sockets after a node ID, but Preflight runs before the node has been assigned
+	// one. Substitute the top bits of the random boot ID, so that nodes that share a socket
+	// directory are unlikely to choose the same names.
 	return errors.Join(trial.Open(cfg.BootID>>52), trial.Close())
 }
 

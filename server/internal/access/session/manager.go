@@ -175,7 +175,9 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 			"another process is running as node %d; sessions are disabled until the duplicate stops",
 			m.cfg.Members.NodeID())
 	}
-	_, _, sent, _ := m.cfg.Topology.since(0) // only topology changes after this point are sent as events
+	// Note the topology's current sequence number, so that the client is later sent events only for
+	// topology changes that happen from now on.
+	_, _, sent, _ := m.cfg.Topology.since(0)
 	members, version := m.cfg.Members.Members()
 	opened := &kvdv1.SessionOpened{
 		SessionId:      []byte(s.id),
@@ -401,7 +403,8 @@ func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer
 	if warning == "" {
 		return changed
 	}
-	_ = stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Warning{Warning: warning}}) // a failure ends the stream
+	// The error can be ignored, because a failed Send ends the stream and with it the session.
+	_ = stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Warning{Warning: warning}})
 	return nil
 }
 

@@ -79,9 +79,10 @@ func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data 
 	if _, err := put(&kvdv1.PutOp{NamespaceId: namespace, Key: key, Value: m.Encode(), Manifest: true}); err != nil {
 		return err
 	}
-	// The write of the manifest, the record that completes the chunked value, does not tell whether
-	// it succeeded. The outcome UPLOAD_CLOSED can mean that the upload expired, or that the write
-	// was retried after it had already been applied. Read the manifest back to find out.
+	// The index is stored in chunks, and exists only once the manifest that describes them has been
+	// written. The outcome of that write is ambiguous: UPLOAD_CLOSED can mean that the upload of
+	// the chunks expired, or that a successful write was retried. Read the manifest back to find
+	// out whether it was stored.
 	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key})
 	if err == nil && !stored.GetFound() {
 		return applied(kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil)
@@ -194,9 +195,10 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 	if err != nil {
 		return err
 	}
-	// Check the candidates against a possibly stale catalog first. That read does not wake an idle
-	// Raft group, and usually shows that all indexes are in use. Any that remain are checked with a
-	// linearizable read, because a stale catalog may lack a recently added index.
+	// An index may be deleted only if the namespace's catalog does not refer to it. Check a
+	// possibly stale catalog first (Peek), because that read does not wake an idle Raft group and
+	// usually shows that all indexes are in use. A stale catalog may lack a recently added index,
+	// so confirm with a linearizable read (Read) before deleting any.
 	for _, read := range []func(context.Context, uint32) (Catalog, error){s.Peek, s.Read} {
 		if len(garbage) == 0 {
 			return nil
@@ -205,8 +207,9 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 		if err != nil {
 			return err
 		}
-		// Listing indexes exist although the catalog has never had a job. They must come from a
-		// restore of saved cluster state that may not have written the catalog yet, so keep them.
+		// The catalog records that no job has ever listed the bucket, yet indexes of such listings
+		// exist. They must come from a restore of the cluster's metadata that may not have written
+		// the catalog yet. Keep them, because the restored catalog may refer to them.
 		if c.Sequence == 0 {
 			return nil
 		}

@@ -45,8 +45,10 @@ func Roots[T prefixed](sorted []T) []T {
 // is in use.
 func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	current := c.PartsOf(c.Current())
-	// Each key belongs to the listing with the longest matching prefix. It is therefore enough to
-	// choose between the existing listing and the new one once for each prefix, not for each key.
+	// Bucket listings can cover nested prefixes, and each key is served by the listing with the
+	// longest prefix that matches it. All keys with the same longest matching prefix are thus
+	// treated alike, so it is enough to choose between the existing listing and the newly finished
+	// one once per prefix.
 	boundaries := [][]byte{finished.Prefix}
 	for _, l := range c.Listings {
 		boundaries = append(boundaries, l.Prefix)

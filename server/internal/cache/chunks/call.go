@@ -99,8 +99,9 @@ func (r *Reader) hangs(node uint64) bool {
 	if silence < hungAfter {
 		return false
 	}
-	// A full network link can lose heartbeats while it delivers data, so data that has arrived also
-	// counts as a sign of life.
+	// A saturated network link can drop a healthy node's heartbeats while it still delivers data.
+	// Count data that arrived from the node as a heartbeat, so that a busy node is not mistaken for
+	// a hung one.
 	silence = min(silence, time.Since(r.sessions.lastActive(node)))
 	var others []time.Duration
 	members, _ := r.cfg.Members.Members()

@@ -42,7 +42,8 @@ type Read struct {
 // is left with neither Used nor Err set, and the caller must load it itself.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
-	// The error can be ignored, because it is also stored in each unfinished chunk.
+	// The error can be ignored, because CallOwners also stores it in the Err field of each chunk
+	// that could not be read.
 	_ = r.CallOwners(ctx, read.Namespace.GetId(), pending, func(node uint64, owned []*Chunk) {
 		if node != r.cfg.NodeID {
 			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ, read, owned)

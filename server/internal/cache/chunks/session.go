@@ -279,9 +279,9 @@ func (s *session) read(ctx context.Context, reads ...rdma.Read) error {
 	b.Reset()
 	s.conn.Post(b)
 	done := b.Wait(ctx, maxReadSilence)
-	// The only way to cancel a READ is to close the connection, which would also fail the reads of
-	// other callers. So if this caller has merely given up, and the node does not hang, the READ
-	// gets time to finish.
+	// The only way to cancel an RDMA READ is to close the connection, which would also fail the
+	// reads of other callers. If ctx ended for any reason other than a hung remote node, the READ
+	// will probably complete, so wait for it once more before closing the connection.
 	if !done && ctx.Err() != nil && !errors.Is(context.Cause(ctx), errHung) {
 		done = b.Wait(context.Background(), maxReadSilence)
 	}

@@ -30,8 +30,9 @@ func WriteBackChunk(upload layout.ValueID, index int64, size int) *Chunk {
 // node's data is known to be complete. Nodes with complete data come first. The result omits this
 // node and nodes that are not cluster members.
 func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool) (ids []uint64) {
-	// The order differs for each group of neighboring chunks, so that a sequential reader uses the
-	// network links of all nodes that store the data.
+	// Nodes that have the complete data are ranked by a hash that differs for each group of
+	// neighboring chunks. A sequential reader therefore spreads its reads over the network links of
+	// all those nodes, instead of saturating one link.
 	run := r.placement(namespace, string(c.Upload[:]), c.Index)
 	nodes := r.Nodes()
 	for {

@@ -91,9 +91,9 @@ func (b *backfill) next() (diskcache.Key, bool) {
 		b.timer = nil
 		return diskcache.Key{}, false
 	}
-	// While data from an origin is outstanding, treat a large burst of cache misses as still going
-	// on. Otherwise a slow origin would make the burst look finished, and copying chunks to memory
-	// would compete with the remaining reads.
+	// Copying chunks from disk to memory would slow down reads, so it is postponed during a large
+	// burst of cache misses, until none has occurred for burstGap. A slow origin can cause such a
+	// gap in the middle of a burst, so keep postponing while data from an origin is still expected.
 	if b.burst > eagerBytes && b.expected.Load() > 0 {
 		b.lastMiss = time.Now()
 	}

@@ -45,8 +45,9 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	}
 	shared := &sharedStream{Cache_BrowseServer: stream}
 	WithHeartbeats(shared, nil, func() {
-		// The listing's buffers count against the origin's memory limit instead of the node's
-		// admission limits, because the request may wait for the origin for a long time.
+		// A listing may wait a long time for the origin (the bucket). Charge its buffers to that
+		// origin's own memory limit instead of the node-wide one, so that a slow origin cannot use
+		// up the memory that unrelated requests need.
 		var release func()
 		if release, err = st.origin.reserve(ctx, 2*browseBytes); err == nil {
 			defer release()

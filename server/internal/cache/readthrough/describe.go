@@ -82,8 +82,9 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	if err != nil {
 		return err
 	}
-	// Admission control only decides whether the request may start. Holding its reservation during
-	// the lookups would let an origin that hangs use up the capacity for all other requests.
+	// Release the capacity that admission control reserved for this request before looking up the
+	// keys. The lookups may wait for the origin, so an origin that hangs could otherwise tie up all
+	// of the node's capacity and block unrelated requests.
 	release()
 	resp := &kvdv1.DescribeResponse{Done: true, Results: make([]*kvdv1.DescribeResponse_Result, len(req.GetKeys()))}
 	positions := make([]int, len(req.GetKeys()))
@@ -209,8 +210,9 @@ func (s *Service) describeExclusively(
 		return layout.Description{}, origin.ErrNotFound
 	}
 
-	// Prefetch the object's first chunk only if no description of the object was cached. An object
-	// that was looked up before is probably unchanged, with its data already cached.
+	// If the caller is about to read the object, the lookup can also prefetch its first chunk. Skip
+	// the prefetch if the object's size and version were already cached, because such an object is
+	// probably unchanged and its data cached too.
 	o, err := st.lookUp(ctx, c.object.Key, opts.read && !c.answered())
 	if errors.Is(err, origin.ErrNotFound) {
 		st.drop(c)

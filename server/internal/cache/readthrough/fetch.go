@@ -95,8 +95,8 @@ func (s *Server) Fetch(stream kvdv1.Cache_FetchServer) error {
 			return err
 		}
 		if !first && req.GetMode() == kvdv1.FetchRequest_MODE_UNSPECIFIED && len(req.GetChunks()) == 0 {
-			// An empty request means that the client is still reading the buffers that hold the
-			// previous request's chunks.
+			// An empty request means that the client is still reading the previous request's chunks
+			// directly from this node's buffers, so extend the time for which those are reserved.
 			held.renew()
 			continue
 		}
@@ -218,7 +218,8 @@ func parseChunks(
 			c.length = int(part.GetLength())
 		}
 		if mode := req.GetMode(); mode != kvdv1.FetchRequest_MODE_LOCATE && mode != kvdv1.FetchRequest_MODE_DROP {
-			// Even a small range may require loading the whole chunk.
+			// Even a small range may require loading the whole chunk, so the chunk's full size
+			// counts toward the request's size limit.
 			size += c.size
 		}
 		chunks[i] = c

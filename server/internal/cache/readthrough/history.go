@@ -82,9 +82,10 @@ func (st *store) readVersion(
 	obj.VersionID = st.versionIDs.get(listed)
 	err := read(obj)
 	if errors.Is(err, origin.ErrChanged) {
-		// The object has changed in the origin. If the read named an old version by a remembered
-		// ID, the origin has since deleted that version. Forget the ID and search the object's
-		// history, which may hold another version with the same bytes.
+		// The origin no longer serves the version that the revision lists. If obj.VersionID came
+		// from the cache st.versionIDs, the bucket has since deleted that version, so the cache
+		// entry is removed. The object's history may hold another version with the same bytes, so
+		// search it.
 		st.versionIDs.forget(listed)
 		if err := st.requireTagged(ctx, revision, obj, err); err != nil {
 			return err

@@ -202,8 +202,9 @@ func (l loader) loadRun(
 		l.flights.end(c.key, flights[c])
 		answer(c, b, err)
 	})
-	// End all of this caller's flights (shared reads) before waiting for those of others. Otherwise
-	// two callers could wait for each other.
+	// Concurrent requests for a chunk share one load, called a flight. End all flights that this
+	// request started before waiting for those that other requests started. Otherwise two requests
+	// could deadlock, each waiting for a flight of the other.
 	for _, c := range own {
 		l.flights.end(c.key, flights[c])
 	}

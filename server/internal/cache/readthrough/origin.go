@@ -160,8 +160,9 @@ func (s *Service) check(
 	case errors.Is(err, origin.ErrFull):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "node %d: %v", s.cfg.NodeID, err)
 	case origin.IsFault(err):
-		// An outage looks the same as a wrong endpoint. The error is therefore not
-		// REASON_ORIGIN_UNAVAILABLE, which callers would keep retrying.
+		// The origin does not respond properly. That may be an outage, but a mistyped endpoint
+		// looks the same. Report a misconfiguration, because callers retry
+		// REASON_ORIGIN_UNAVAILABLE, which would never help with a mistyped endpoint.
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
@@ -179,8 +180,9 @@ func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error
 		return err
 	}
 	defer o.Close()
-	// Write the marker object even if the caller has canceled the request. The namespace has
-	// already been created, and may be unable to upload without the marker.
+	// The namespace has already been created, and nodes may refuse to upload to its origin unless
+	// they find the hidden object that identifies it. That object is therefore written even if the
+	// caller has canceled the request.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), checkTime(ctx, ns))
 	defer cancel()
 	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {

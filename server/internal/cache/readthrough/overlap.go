@@ -80,9 +80,9 @@ func (s *Service) overlaps(
 		}
 		return inside, nil
 	}
-	// The origin o contains the hidden marker object of ns. Either o includes the origin of ns, or
-	// it merely includes a backup of it. To tell which, write a new temporary object to the origin
-	// of ns and look for it in o.
+	// The origin o contains the hidden object that identifies the origin of ns. Either o includes
+	// that origin, or o merely includes a backup of it. A backup would lack a newly written object,
+	// so write a temporary object to the origin of ns and look for it in o.
 	containsOther := false
 	err = other.WithProbeObject(ctx, func(l origin.ProbeObject) (err error) {
 		containsOther, err = o.Contains(ctx, l)

@@ -49,7 +49,9 @@ func (s *Server) fetchReplicated(
 // corrupt, the client requests it again over gRPC. This node verifies that second read, and so
 // learns of the corruption.
 func (s *Server) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, c *chunk, r *reply) bool {
-	// The value log has no block checksums, so the client can verify only a whole chunk.
+	// The storage engine has a checksum only for the whole chunk, so the client could not verify a
+	// part of it. A request for a part is therefore left to readReplicated, which verifies the
+	// chunk on this node.
 	if c.length < c.size {
 		return false
 	}

@@ -271,8 +271,9 @@ var originReasons = map[error]kvdv1.ErrorDetail_Reason{
 // ToStatus converts an origin error to a status error and returns other errors unchanged.
 func ToStatus(err error) error {
 	if errors.Is(err, origin.ErrUnavailable) {
-		// Requests to an origin fail at once during its outage, so clients must pause between
-		// retries, or they would keep the nodes busy.
+		// During an origin's outage, a node fails requests for it immediately. The error therefore
+		// tells clients to wait before they retry, or they would keep the nodes busy in a tight
+		// loop.
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, time.Second, "%v", err)
 	}
 	for class, reason := range originReasons {

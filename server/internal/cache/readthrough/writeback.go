@@ -141,9 +141,9 @@ func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 		return
 	}
 	b := blocks{buf: buf, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums}
-	// A sequential reader asks for a chunk in several ranges. The chunk is marked as read only by
-	// the range that reaches its end. Otherwise a single pass would look like a repeated read, and
-	// would bring the chunk into the memory cache.
+	// A chunk is added to the memory cache on its second read, and MarkRead records the first. A
+	// sequential reader asks for a chunk in several ranges, so only the range that reaches the
+	// chunk's end counts as a read. Otherwise a single pass would look like repeated reads.
 	reachesEnd := c.skip+c.length == c.size
 	if keep {
 		w.store.admitLocalCopy(c, b)

@@ -174,9 +174,10 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		return err
 	}
 	if want.GetKind() == kvdv1.Job_KIND_REFRESH {
-		// The cluster backs up its catalogs to a bucket, but only while it holds the lease record
-		// in that bucket. A refresh is refused without the lease. Its new revision could not be
-		// backed up, and would be lost if the cluster later reloaded the backup.
+		// The cluster backs up its catalogs to the bucket named by --state, but only while it holds
+		// a lease there that makes it the only cluster allowed to write. Without that lease, a
+		// refresh is refused, because its new revision could not be backed up, and would be lost if
+		// the cluster later reloaded the backup.
 		if err := s.cfg.State.CheckChange(); err != nil {
 			return err
 		}
@@ -196,11 +197,11 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 			defer mu.Unlock()
 			latest = j
 		})
-		// A refresh waits until its revision has been backed up to the bucket. Tagging a revision
-		// also waits for the backup, but only for tagTimeout, which may be too short to save a
-		// large listing index. A failed backup is only a warning, so that it does not stop a
-		// training job that begins with a refresh. Other kinds of jobs do not wait, because reads
-		// must not be delayed by the backup.
+		// A refresh returns only once its revision has been backed up to the bucket. Otherwise a
+		// request to tag the revision, which waits for that backup for only tagTimeout, could time
+		// out while a large listing index is saved. A failed backup is only a warning, so that it
+		// does not stop a training job that begins with a refresh. Other kinds of jobs do not wait,
+		// because reads must not be delayed by the backup.
 		if finished.GetKind() == kvdv1.Job_KIND_REFRESH && finished.GetError() == nil {
 			saveErr = s.cfg.State.AwaitSaved(ctx, ns.GetId())
 		}

@@ -119,9 +119,11 @@ func (s *Service) supervise(
 			for _, want := range s.beginPeriodicRefresh(c) {
 				s.add(c, want, newAttempt(), watermark)
 			}
-			// The refresh jobs cover only the listed prefixes. For all other objects, Invalidate
-			// makes the nodes forget the cached sizes and versions and ask the origin again. That
-			// is skipped while the origin is down, because it would make cached objects unreadable.
+			// The refresh jobs cover only the prefixes that have a listing in the catalog. For all
+			// other objects, Invalidate makes the nodes forget the cached sizes and versions and
+			// ask the origin again. Invalidate is skipped while the origin is down, because the
+			// nodes would get no answer, and could then not serve even the objects that they have
+			// cached.
 			if originAnswers {
 				c.Invalidate()
 			}

@@ -148,7 +148,8 @@ func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 		return
 	}
 	switch rpcerr.ReasonOf(c.Err) {
-	// These errors concern a single object, and are no sign that the origin is failing.
+	// These errors concern a single object and are no sign that the origin is failing, so they do
+	// not count as consecutive failures.
 	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED:
 	default:
 		w.consecutiveFailures++
@@ -205,9 +206,9 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		listings, parts := c.Without(r.job.Prefix)
 		if dropErr != nil && catalog.Longest(parts, r.job.Prefix) != nil {
-			// The damaged index is part of the listing of an enclosing prefix, which stays in the
-			// catalog. The job has then neither dropped all the chunks nor removed their listing,
-			// so it must fail.
+			// A damaged index kept the job from finding all the chunks to evict. That is tolerated
+			// if the job removes the damaged listing. This listing, however, covers a wider prefix
+			// than the job's and stays in the catalog, so the job must fail.
 			return dropErr
 		}
 		revision, err := opened.identify(ctx, parts)
@@ -218,9 +219,9 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 			parts = c.PartsOf(existing)
 		}
 		c.Listings = listings
-		// Without a listing of the prefix, nodes look up its objects one by one. They may still
-		// have sizes and versions cached from before the prefix was listed, which would be
-		// outdated, so make them forget those.
+		// Once the prefix's listing is removed, nodes look up its objects in the origin one by one,
+		// and cache their sizes and versions. Nodes may still have such entries from before the
+		// prefix was listed. Those may be outdated, so invalidate them.
 		c.Invalidate()
 		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())

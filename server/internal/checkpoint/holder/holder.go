@@ -28,7 +28,8 @@ import (
 // A Reporter tells the leader of a shard which files of written data (copies) this node has.
 // pieces.Client implements it.
 type Reporter interface {
-	// Report returns those of the reported copies that this node may delete.
+	// Report sends a list of this node's data files to a shard's leader, and returns those that the
+	// cluster no longer needs, which this node may delete.
 	Report(context.Context, *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error)
 }
 
@@ -95,7 +96,8 @@ func (s *Service) Depart() { s.departing.Store(true) }
 type openCopy struct {
 	id    piece.ID
 	piece *kvdv1.Piece
-	owner string // the ID of the only token that may write to the copy
+	// owner is the ID of the only authentication token that may write to the file.
+	owner string
 }
 
 // isFirst reports whether this node is the piece's first holder, which receives the chunks from the
@@ -181,8 +183,8 @@ func toStatus(ctx context.Context, err error) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY, "%v", err)
 }
 
-// Prepare implements kvdv1.CopiesServer. It creates the file of a new copy, reserves its space, and
-// starts accepting its chunks.
+// Prepare implements kvdv1.CopiesServer. It creates this node's data file for a piece that a client
+// is about to write, reserves space for it, and starts accepting its chunks.
 func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*kvdv1.PrepareCopyResponse, error) {
 	id, err := parse(req.GetAssignment())
 	if err != nil {
@@ -207,7 +209,7 @@ func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*
 	return &kvdv1.PrepareCopyResponse{}, nil
 }
 
-// close makes a copy accept no more chunks.
+// close makes this node reject further writes of chunks to the data file with the given ID.
 func (s *Service) close(id piece.ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -230,7 +232,9 @@ func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) 
 		case ctx.Err() != nil:
 			return nil, toStatus(ctx, ctx.Err())
 		case errors.Is(err, piece.ErrClosed):
-			// The node is stopping. The copy may be intact, so it must not be reported as missing.
+			// This node is stopping and could not check the data file, which may be intact. Fail
+			// the request, because answering "not synced" would make the shard's leader treat the
+			// file as lost.
 			return nil, rpcerr.ErrShuttingDown
 		case err != nil && !errors.Is(err, piece.ErrNotFound):
 			s.cfg.Logger.Warn("cannot confirm a copy of written data; another node will replace it", "err", err)

@@ -32,7 +32,8 @@ func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCop
 	if err != nil {
 		return nil, err
 	}
-	// If the pull fails, the file and its reserved space remain until Sweep deletes the copy.
+	// If fetching the data fails, Pull does not delete the file that it creates. The file and its
+	// reserved space remain until Sweep learns that the cluster does not need them.
 	switch err := s.cfg.Store.Create(ctx, id, contents.ChunkSize, contents.Chunks()); {
 	case errors.Is(err, piece.ErrSealed):
 		// This request is a retry, and an earlier attempt has already written the whole file.

@@ -118,13 +118,16 @@ func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending []*chunks.Chunk) {
 	pieces, _ := r.locations.Get(s)
 	if pieces == nil {
-		// An error is ignored here, because the loop below then asks the shard's leader.
+		// The chunks' locations are not cached, so ask any replica of the shard for them. An error
+		// is ignored, because the loop below asks the shard's leader if chunks are still missing.
 		pieces, _, _ = r.locate(ctx, s, true)
 	}
 	delays := backoff.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	var err error
 	var lost []int64
-	// upToDate is set once the leader has confirmed that the records just tried are current.
+	// upToDate is set once the shard's leader has confirmed that the chunks were requested from the
+	// right nodes. Until then, a missing chunk may only have moved, so it must not be reported as
+	// lost.
 	upToDate := false
 	for range maxRounds {
 		for _, p := range pieces {

@@ -247,7 +247,8 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 func checkRead(r *replica.Replica, err error) error {
 	switch {
 	case r.Retired():
-		// The replica is being deleted, so the read may have seen only a part of its state.
+		// This node is deleting its replica of the shard, so the read may have missed records that
+		// exist, and its result cannot be used.
 		return rpcerr.NoReplica(r.Number)
 	case err != nil:
 		return rpcerr.FromEngine(err)
@@ -262,10 +263,10 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 	if err != nil {
 		return nil, err
 	}
-	// Compare the node's files with the local replica first, without a linearizable read, which
-	// would wake an idle Raft group for every report. If stale records make a file appear to be
-	// needed, it is merely deleted after a later report. If any file appears to be unneeded, the
-	// comparison is repeated after a linearizable read.
+	// A linearizable read for every report would keep waking an idle Raft group, so the node's
+	// files are first compared with the local replica, which may be stale. Wrongly keeping a file
+	// is harmless, because a later report deletes it. Wrongly deleting one could lose data, so if
+	// any file appears unneeded, the comparison is repeated after a linearizable read.
 	released, err := d.compareReport(l, req)
 	if err != nil {
 		return nil, err

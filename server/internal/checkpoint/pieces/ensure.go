@@ -32,8 +32,9 @@ type goal struct {
 	// extraCopy means that the piece should have maxCopies copies, because its upload to the origin
 	// is overdue.
 	extraCopy bool
-	// reportedAt maps the ID of a copy to the node that says it has the file, if the piece's record
-	// expects the copy on another node.
+	// reportedAt lists the copies (data files) that were found on a different node than the piece's
+	// record names, as when a node rejoins the cluster under a new ID. It maps each copy's ID to
+	// the ID of the node that reported the file.
 	reportedAt map[uint64]uint64
 }
 
@@ -100,13 +101,14 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 		i := slices.Index(kept, v.byID[c.GetNodeId()])
 		switch {
 		case c.GetSynced() && i >= 0:
-			// This node keeps this copy. Remove the node from kept, so that a second copy on the
-			// same node counts as surplus.
+			// The node that stores c is one of those chosen to keep the piece. It needs only one
+			// copy, so remove it from kept, which makes any further copy on that node count as
+			// surplus.
 			kept = slices.Delete(kept, i, i+1)
 		case c.GetSynced() && g.forWriter:
-			// Background repair gives a piece an extra copy if its upload to the origin is overdue.
-			// A client's request does not check for that, so it keeps all synced copies rather than
-			// undo the repair.
+			// This copy looks like surplus, but background repair may have added it on purpose,
+			// because the piece's upload to the origin is overdue. The goal of a client's write
+			// does not account for that, so the copy is kept. Dropping it would undo the repair.
 		default:
 			ids = append(ids, c.GetId())
 		}
@@ -197,7 +199,8 @@ func (t *task) confirmCopies(ctx context.Context) error {
 		node := cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())
 		switch {
 		case c.GetSynced() && t.goal.forWriter:
-			// An earlier attempt of the writer's request has already confirmed this copy.
+			// The client is retrying its request to make the piece durable. An earlier attempt has
+			// already recorded this copy as synced, so its node need not be asked again.
 		case v.isMember(node) && (!v.reachable(node) || slices.Contains(t.goal.failed, node)):
 			unlikely = append(unlikely, c)
 		default:
@@ -239,12 +242,14 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 		case errs[i] != nil:
 			t.refused[answer.NodeId] = errs[i]
 		case moved && !answer.Synced:
-			// The node that reported the copy does not have it intact, so the record keeps the old
-			// location.
+			// The piece's record places this copy on one node, but another node claimed to have its
+			// file. That node could not confirm that the file is intact, so the record is left
+			// unchanged.
 		case !answer.Synced && !dirty && v.isMember(answer.NodeId) && v.byID[answer.NodeId].leaving():
-			// A node that is being removed has lost its copy. A lost copy normally stays in the
-			// record in case the drive recovers, but it would block the node's removal. No write
-			// that awaits upload needs this piece, so the copy is dropped.
+			// A node that is being removed from the cluster has lost its copy of the piece. A lost
+			// copy normally stays in the piece's record in case the drive recovers, but this one
+			// would block the node's removal. No write that is queued for upload to the origin
+			// needs the piece, so it is safe to remove the copy from the record.
 			u.Set = append(u.Set, answer)
 			u.Drop = append(u.Drop, c.GetId())
 		case moved, answer.Synced != c.GetSynced():

@@ -28,8 +28,9 @@ type holders struct {
 	cfg *ManagerConfig
 
 	mu sync.Mutex
-	// generations has the generation from each holder's latest answer to a poll, by node ID. A
-	// holder changes its generation when it restarts or finds damage, and so may have lost copies.
+	// generations maps a node's ID to the generation number in its latest answer to a poll. A node
+	// changes that number when it restarts or finds a damaged data file, so a new number means that
+	// the node may have lost data.
 	generations map[uint64]uint64
 }
 
@@ -108,8 +109,8 @@ func (h *holders) prepare(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCop
 	return err
 }
 
-// confirm asks a node to sync some copies, and returns for each whether the node has it complete
-// and durable.
+// confirm asks a node to sync the given data files (copies) to its drives, and reports for each
+// whether it is complete and durable.
 func (h *holders) confirm(ctx context.Context, node uint64, copies ...*kvdv1.Assignment) ([]bool, error) {
 	resp, err := call(ctx, h.cfg, node, confirmTimeout,
 		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{Assignments: copies}, kvdv1.CopiesServer.Confirm)

@@ -51,8 +51,9 @@ type leader struct {
 	// locked has the pieces whose copies are being checked or changed by ensure. A channel is
 	// closed when its piece is unlocked.
 	locked map[pieceID]chan struct{}
-	// reportedAt maps the ID of a copy to the node that says it has the file, if the piece's record
-	// expects the copy on another node.
+	// reportedAt lists the copies (data files) that were found on a different node than their
+	// piece's record names, as when a node rejoins the cluster under a new ID. It maps each copy's
+	// ID to the ID of the node that reported the file.
 	reportedAt map[uint64]uint64
 }
 
@@ -107,8 +108,8 @@ func (l *leader) commit(ctx context.Context, step *kvdv1.PieceOp_Step) (kvdv1.Wr
 	}
 }
 
-// commitQueued proposes the queued steps in batches, one log entry after another, until the queue
-// is empty.
+// commitQueued proposes the updates of piece records that wait in l.queue, one batch per Raft log
+// entry, until the queue is empty.
 func (l *leader) commitQueued(ctx context.Context) {
 	for {
 		l.mu.Lock()
@@ -157,7 +158,7 @@ func (l *leader) propose(ctx context.Context, batch []*queuedStep) ([]kvdv1.Writ
 	return outcomes, nil
 }
 
-// lock waits for the exclusive right to change the copies of a piece.
+// lock waits for the exclusive right to check or change which nodes store the given piece.
 func (l *leader) lock(ctx context.Context, id pieceID) (unlock func(), err error) {
 	for {
 		l.mu.Lock()
@@ -184,8 +185,8 @@ func (l *leader) unlock(id pieceID) {
 	delete(l.locked, id)
 }
 
-// addReportedCopy records that a node has a file (copy) which the piece's record expects on another
-// node.
+// addReportedCopy notes that node has reported a data file which the piece's record places on a
+// different node, so that background repair can correct the record.
 func (l *leader) addReportedCopy(copyID, node uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -25,12 +25,13 @@ const (
 
 	// maxReaders is the number of EvictForReader calls that can be queued for the next scan.
 	maxReaders = 256
-	// maxEvictions limits the size of a log entry that evicts values.
+	// maxEvictions is the maximum number of values that one Raft log entry evicts.
 	maxEvictions = 256
 )
 
-// A Committer commits operations on a namespace's write-back state, such as evictions, to the Raft
-// log of its shard. It is valid for one Raft term.
+// A Committer commits operations on a namespace's queued and uploaded writes, such as the eviction
+// of a value that the origin already has, to the Raft log of the namespace's shard. It is valid for
+// one Raft term.
 type Committer interface {
 	// Commit returns nil once the steps have been applied in that term.
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
@@ -72,11 +73,11 @@ type Monitor struct {
 
 // A Report is the result of one scan of a namespace's pieces. It is immutable.
 type Report struct {
-	// Dirty says which nodes hold the pieces that the origin lacks. Its field Through is the log
-	// index up to which the scan has seen all changes.
+	// Dirty says which nodes store data that has not yet been uploaded to the origin. It accounts
+	// for all writes up to the Raft log index Dirty.Through.
 	Dirty *kvdv1.DirtyPieces
-	// Queued lists the queued changes whose data no reachable node has in full, by ascending Raft
-	// log index.
+	// Queued lists the writes that are queued for upload to the origin, but part of whose data no
+	// reachable node has. They are in ascending order of Raft log index.
 	Queued []UnavailableValue
 	// clean lists the values that the origin already has, and whose data no reachable node has in
 	// full.
@@ -188,8 +189,9 @@ func (m *Monitor) evictUnavailable(ctx context.Context, readerWaits bool) error 
 	return Evict(ctx, m.cfg.Cluster, versions)
 }
 
-// Evict replaces the uploaded values with the given versions by stubs, which point to the origin's
-// objects. That frees their space in the cluster.
+// Evict frees the space of values that have already been uploaded to the origin. It replaces each
+// value by a stub, a record without data that sends readers to the origin's object. A value's
+// version is the Raft log index of the write that stored it.
 func Evict(ctx context.Context, c Committer, versions []uint64) error {
 	for batch := range slices.Chunk(versions, maxEvictions) {
 		var steps []*kvdv1.WriteBackOp_Step
@@ -315,7 +317,8 @@ func (m *Monitor) classify(r *Report, index uint64, needed []*kvdv1.Piece) (v Un
 	return v, unavailable
 }
 
-// scanQueued adds to r.Queued each queued change whose data no reachable node has in full.
+// scanQueued adds to r.Queued each write that is queued for upload to the origin, but part of whose
+// data no reachable node has.
 func (m *Monitor) scanQueued(r *Report) error {
 	var failure error
 	err := m.queue.Scan(0, func(c *kvdv1.Change) bool {

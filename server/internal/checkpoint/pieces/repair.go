@@ -22,8 +22,8 @@ const (
 	// auditInterval is how often a leader asks each node to confirm that it still has all its data
 	// files (copies). Such an audit finds files that were deleted outside kvd.
 	auditInterval = time.Minute
-	// auditPage is the number of copies in one request of an audit. It is small, because a holder
-	// may have to read a whole file before it can confirm the copy.
+	// auditPage is the number of data files that one request asks a node to confirm. It is small,
+	// because the node may have to read each file in full.
 	auditPage = 16
 	// retryInterval is the delay before repair retries a piece, unless the membership or a node's
 	// health changes first.
@@ -106,8 +106,9 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	reportedAt := l.takeReportedCopies()
 	audits := m.dueAudits(l, v, now)
 	unchanged := v.members == l.last.members && maps.Equal(v.health, l.last.health)
-	// The next pass is never scheduled more than auditInterval ahead. If it appears to be, the
-	// clock has jumped back, and waiting for that time could suspend repair for long.
+	// The next repair pass is never scheduled more than auditInterval ahead. If it appears to be,
+	// the clock has jumped back. The pass then runs at once, because waiting for the scheduled time
+	// could suspend repair for long.
 	waiting := now.Before(l.last.next) && l.last.next.Sub(now) <= auditInterval
 	if unchanged && waiting && len(audits)+len(reportedAt) == 0 {
 		return nil
@@ -202,8 +203,9 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 			}
 			mu.Unlock()
 		}
-		// Record the node as checked only if it has all its files. Otherwise the next repair pass
-		// must ask it again, because this pass may fail to note the loss in the piece's record.
+		// A node that lacks a file is not recorded as audited, so that the next repair pass asks it
+		// again. This pass may fail to note the loss in the piece's record, and the loss would then
+		// go unrepaired until the node's next periodic audit.
 		if clean {
 			mu.Lock()
 			l.last.audited[node] = due[node]

@@ -205,9 +205,9 @@ func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 		return &kvdv1.PieceResponse{Outcome: outcome}, nil
 	}
 
-	// ensure runs under the context of the node's lifetime instead of the request's. Otherwise a
-	// transfer to another node that takes longer than the writer's timeout would be canceled on
-	// every retry.
+	// m.ensure, which copies the piece to other nodes, runs under the context of the node's
+	// lifetime instead of the request's. Otherwise a transfer that takes longer than the writer's
+	// timeout would be canceled on every retry, and never finish.
 	type result struct {
 		outcome kvdv1.WriteOutcome
 		err     error

@@ -48,7 +48,8 @@ func (s *Service) backlog(
 ) (*kvdv1.Backlog, error) {
 	// After a recovery from quorum loss, the namespace's metadata says that queued writes may have
 	// been lost. A node that is still starting may not have applied that metadata, and would
-	// wrongly report that everything is uploaded. queueErrors is nil until Run starts.
+	// wrongly report that everything is uploaded. The request is therefore refused until Run has
+	// started, which is when queueErrors becomes non-nil.
 	if s.queueErrors.Load() == nil {
 		return nil, rpcerr.ErrStarting
 	}
@@ -95,8 +96,8 @@ func (s *Service) backlog(
 	return s.addUploadStatus(ns, r, b)
 }
 
-// awaitWatermark waits for up to maxWait until the changes up to a Raft log index have left an
-// upload queue.
+// awaitWatermark waits for up to maxWait until the writes and deletes up to a Raft log index have
+// left an upload queue.
 func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, index uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, maxWait)
 	defer cancel()
@@ -110,8 +111,8 @@ func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, inde
 	return nil
 }
 
-// wholeBacklog describes all of a namespace's changes that await upload, without reading more than
-// its first change.
+// wholeBacklog describes all of a namespace's writes and deletes that await upload. It reads only
+// the first entry of the upload queue.
 func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kvdv1.Backlog, error) {
 	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: r.AppliedIndex(), LimitBytes: meta.DirtyLimit(ns)}
 	size, err := r.QueueSize(ns.GetId())

@@ -64,11 +64,13 @@ type observedObject struct {
 	change  *kvdv1.Change
 	known   *kvdv1.OriginState // what the cluster last knew about the key in the origin, or nil
 	current origin.Object      // the object in the origin; its Version is empty if there is none
-	writeID string             // from current's metadata; names the change that wrote it, if any
+	// writeID comes from current's metadata. If kvd uploaded the object, it identifies the client's
+	// write that produced it.
+	writeID string
 }
 
-// conflict returns nil if the change may replace the observed object. Otherwise it returns an error
-// that wraps origin.ErrConflict.
+// conflict returns nil if the queued write or delete may replace the object that was found in the
+// origin. Otherwise it returns an error that wraps origin.ErrConflict.
 func (o observedObject) conflict(now time.Time) error {
 	var because string
 	switch condition := o.change.Condition; {
@@ -104,9 +106,10 @@ func (o observedObject) isKnown() bool {
 	case seen == 0:
 		return o.current.Version == string(o.known.GetVersion())
 	case own && version == seen:
-		// The client based its write on the version seen, and the object's metadata shows that this
-		// cluster uploaded the object from that very version. The object is therefore the expected
-		// one, although the cluster has since removed its record of that upload.
+		// The client based its write on the key's value with version seen, and the metadata of the
+		// origin's object shows that this cluster uploaded exactly that value. The object is
+		// therefore the expected one, although the cluster has since removed its record of that
+		// upload.
 		return true
 	}
 	m := o.scope.Manifest(layout.WriteBackName(o.change.Key), o.current.Version, o.current.Size)
@@ -121,9 +124,10 @@ func (o observedObject) isOutside() bool {
 		return false
 	}
 	// The object's metadata does not name this cluster as its writer, but an origin that is a file
-	// system may be unable to store that metadata. The object is therefore also accepted if it
-	// matches o.known, provided that o.known describes an object that the cluster has served as the
-	// key's value (Index is set) or that the client has seen (Seen is set).
+	// system may be unable to store that metadata. The object therefore does not count as another
+	// program's if it matches the cluster's record of the key (o.known), provided that the cluster
+	// has served the recorded object as the key's value (Index is set) or the client has seen it
+	// (Seen is set).
 	writtenOrSeen := o.known.GetIndex() != 0 || o.known.GetSeen() != 0
 	return !writtenOrSeen || !o.isKnown()
 }
@@ -148,8 +152,8 @@ func formatWriteID(scope layout.CacheScope, c *kvdv1.Change) string {
 	return fmt.Sprintf(writeIDFormat, keyTag(scope, c.Key), c.Version, c.UnixMs)
 }
 
-// ownWrite reports whether this cluster uploaded the object, for this key and namespace. If so, it
-// also returns the version and time of the change that did.
+// ownWrite reports whether this cluster uploaded the origin's object, for this key and namespace.
+// If so, it also returns the version and time of the write that was uploaded.
 func (o observedObject) ownWrite() (version uint64, unixMs int64, own bool) {
 	var tag []byte
 	_, err := fmt.Sscanf(o.writeID, writeIDFormat, &tag, &version, &unixMs)

@@ -44,7 +44,8 @@ type leader struct {
 	view     index.View // a reader of that listing
 }
 
-// Commit implements Cluster. It proposes the steps as one Raft log entry.
+// Commit implements Cluster. It applies updates to the namespace's upload queue by committing them
+// as one Raft log entry.
 func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
 	op := &kvdv1.WriteBackOp{
 		NamespaceId: l.ns.GetId(), Term: l.term, Steps: steps,

@@ -25,7 +25,9 @@ const (
 // for longer than staleAfter, it may replace only that object, and not one that another program has
 // written since. learn covers the whole queue, independently of the uploads.
 func (u *uploader) learn(ctx context.Context) {
-	var from uint64 // the log index of the first change that may still need a lookup
+	// from is the Raft log index of the first queued write or delete whose key may still have to be
+	// looked up in the origin.
+	var from uint64
 	for delay := learnInterval; syncutil.Sleep(ctx, delay); {
 		var complete bool
 		from, complete = u.learnFrom(ctx, from)
@@ -62,8 +64,9 @@ func (u *uploader) learnFrom(ctx context.Context, from uint64) (resume uint64, c
 	return resume, complete
 }
 
-// learnKeys looks up the origin's objects for the keys of some changes, and commits the results. If
-// some lookups fail, it commits the others and returns an error.
+// learnKeys looks up which objects the origin has under the keys of some queued writes and deletes,
+// and records the answers in the Raft log. If some lookups fail, it records the others and returns
+// an error.
 func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error {
 	steps := make([]*kvdv1.WriteBackOp_Step, len(changes))
 	var g errgroup.Group
@@ -84,13 +87,14 @@ func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error
 	return lookupErr
 }
 
-// learnKey returns the Raft log operation that records the origin's object for a change's key, or
-// nil if there is nothing to record.
+// learnKey looks up which object the origin has under the key of a queued write or delete. It
+// returns the Raft log operation that records the answer, or nil if there is nothing to record.
 func (u *uploader) learnKey(ctx context.Context, c *kvdv1.Change) (*kvdv1.WriteBackOp_Step, error) {
 	name := string(layout.WriteBackName(c.Key))
-	// The recorded object is the one that this write is allowed to replace. If the write has been
-	// queued for longer than staleAfter, nothing is recorded, because the lookup could find an
-	// object that another program wrote after it.
+	// Once a write has been queued for longer than staleAfter, it may replace only the origin
+	// object that was recorded for its key. Nothing is recorded for a write that is already that
+	// old, because the lookup could find a newer object from another program, which the write would
+	// then overwrite.
 	if isStale(c, u.clock.Now()) || origin.CheckKey(name) != nil {
 		return nil, nil
 	}

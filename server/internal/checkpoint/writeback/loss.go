@@ -58,8 +58,8 @@ const (
 	cleanUpTimeout     = 4 * time.Second
 )
 
-// unavailableChanges returns the changes that cannot be uploaded because no node can serve some of
-// their data, in order.
+// unavailableChanges returns, in order, the queued writes that cannot be uploaded because no node
+// can serve some of their data.
 func (u *uploader) unavailableChanges() []pieces.UnavailableValue {
 	report := u.monitor.Report()
 	if report == nil || len(report.Queued) == 0 {
@@ -104,8 +104,8 @@ func (u *uploader) lostChanges() (lost []*kvdv1.Change) {
 	return lost
 }
 
-// checkEarlier returns a status error while a queued change before the given Raft log index has
-// lost its data, or has it only on unreachable nodes.
+// checkEarlier returns a status error while a write that is queued for upload before the given Raft
+// log index has lost its data, or has it only on unreachable nodes.
 func (u *uploader) checkEarlier(index uint64) error {
 	lacking := u.lostIndexes()
 	for _, v := range u.unavailableChanges() {
@@ -127,14 +127,15 @@ func (u *uploader) checkEarlier(index uint64) error {
 	return nil
 }
 
-// progressesBefore reports whether changes before a Raft log index are still being uploaded, and
-// none of them is failing.
+// progressesBefore reports whether writes or deletes that were queued before a Raft log index are
+// still being sent to the origin, and none of them is failing.
 func (u *uploader) progressesBefore(index uint64) bool {
 	earlier := slices.DeleteFunc(u.currentTasks(), func(t *task) bool { return t.index >= index })
 	return len(earlier) > 0 && !slices.ContainsFunc(earlier, func(t *task) bool { return t.failure.Load() != nil })
 }
 
-// lossError returns the status error that reports lost changes, or nil if there are none.
+// lossError returns a status error that reports the given queued writes as having lost their data,
+// or nil if there are none.
 func (u *uploader) lossError(lost []*kvdv1.Change) error {
 	if len(lost) == 0 {
 		return nil
@@ -189,8 +190,9 @@ func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*k
 	return plan, err
 }
 
-// planRollback returns the plan for discarding the first lost change and all later ones. begun has
-// those of the changes for which requests were sent to the origin.
+// planRollback returns a plan for discarding the first queued write whose data is lost, and all
+// writes and deletes that are queued after it. begun lists those of them for which requests have
+// already been sent to the origin.
 func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Change, err error) {
 	plan = &kvdv1.RollbackPlan{}
 	lostIndexes := u.lostIndexes()
@@ -230,8 +232,8 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 	return plan, begun, nil
 }
 
-// hasBegun reports whether a multipart upload or a request that makes the change visible may exist
-// in the origin.
+// hasBegun reports whether the origin may already have received a request for a queued write or
+// delete: the start of a multipart upload, a put or a delete.
 func hasBegun(c *kvdv1.Change) bool { return c.UploadId != "" || c.Attempts > 0 }
 
 // cleanUp aborts the multipart uploads of the given queued changes, and returns the Raft operations

@@ -12,8 +12,9 @@ import (
 // Nor does it guard against a timed-out request that takes effect later, which could at worst
 // create or remove an empty directory.
 func (t *task) publishMarker(ctx context.Context) error {
-	// A directory marker whose key has a later queued change is not uploaded. That is common,
-	// because a mount deletes the marker of a new directory as soon as the directory has a file.
+	// If a later write or delete of this directory marker is already queued, it would supersede
+	// this write, so the upload is skipped. That is common, because a mount deletes the marker of a
+	// new directory as soon as the directory has a file.
 	if !t.change.Delete && t.change.Next != 0 {
 		return t.finish(ctx, "")
 	}
@@ -26,8 +27,10 @@ func (t *task) publishMarker(ctx context.Context) error {
 	} else {
 		obj, err = t.origin.Put(ctx, w, nil)
 	}
-	// If the origin rejects the marker's name, the change still finishes, and the marker exists
-	// only in the cluster.
+	// If the origin rejects the directory marker's key as invalid, retrying would only block the
+	// writes that are queued behind it. A directory marker holds no data, so the error is ignored
+	// and the entry leaves the upload queue. A marker that was being created then exists only in
+	// the cluster.
 	if err != nil && !errors.Is(err, origin.ErrInvalidKey) {
 		return err
 	}

@@ -62,16 +62,16 @@ type turn struct {
 	index     uint64
 	storedKey []byte
 	isLog     bool
-	// stubSource is the key of the origin object from which the change is copied, if the cluster
-	// has only a reference to that object (a stub) and not its bytes.
+	// stubSource is set if the queued write copies an origin object whose bytes the cluster does
+	// not have. It is the key of that object.
 	stubSource []byte
 
 	expedited syncutil.Signal // notified to end the deferral of an appended file's upload
 	done      chan struct{}   // closed when the change has left the queue
 }
 
-// add appends a change to the order and returns its turn. Every earlier change that is still queued
-// must have been added already.
+// add appends a queued write or delete to the order of uploads, and returns its position. Every
+// earlier one that is still queued must have been added already, or c would not wait for it.
 func (o *order) add(c *kvdv1.Change) *turn {
 	t := &turn{
 		order:     o,
@@ -90,7 +90,8 @@ func (o *order) add(c *kvdv1.Change) *turn {
 	return t
 }
 
-// end removes t from its order, which unblocks the changes that wait for it.
+// end removes t from the order of uploads, which unblocks the queued writes and deletes that wait
+// for it.
 func (t *turn) end() {
 	t.order.mu.Lock()
 	defer t.order.mu.Unlock()

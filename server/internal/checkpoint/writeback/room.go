@@ -64,8 +64,8 @@ type room struct {
 
 	dirty int64 // the size of the committed changes that the origin lacks
 	open  int64 // what clients' unfinished uploads have reserved against hardLimit
-	// pending is the room granted to writes whose log entries are in flight. open may already
-	// include some of it.
+	// pending is the number of bytes reserved for writes whose Raft log entries are still in
+	// flight. open may already include some of them.
 	pending int64
 	blocked bool // whether the namespace's uploads to its origin are failing
 }
@@ -85,10 +85,10 @@ func (r room) free() int64 { return r.hardLimit - r.dirty - r.open - r.pending }
 
 // decide returns whether a write gets the room that it claims, and how many bytes it is granted.
 func (r room) decide(c kv.Claim) (decision, int64) {
-	// At the dirty limit, new writes wait for data to be uploaded to the origin. Space that is
-	// reserved for values that clients are still sending (r.open) counts for at most half of that
-	// limit. If reservations alone could reach it, a process that must finish this write before it
-	// finishes those values would wait forever.
+	// New writes wait once the data that awaits upload to the origin reaches r.dirtyLimit. Space
+	// that is reserved for values that clients are still sending (r.open) counts too, but for at
+	// most half of that limit. If reservations alone could reach the limit, a process that must
+	// finish this write before it finishes those values would wait forever.
 	atDirtyLimit := r.dirty+min(r.open, r.dirtyLimit/2) >= r.dirtyLimit
 	free := r.free()
 	switch {

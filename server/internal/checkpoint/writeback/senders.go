@@ -47,7 +47,8 @@ var errStraggler = errors.New("the node is much slower than another holder")
 
 // A partJob is a part of a multipart upload that some node must send to the origin.
 type partJob struct {
-	change  uint64   // the log index of the change that the part belongs to
+	// change is the Raft log index of the queued write that the part belongs to.
+	change  uint64
 	size    int64    // in bytes
 	holders []uint64 // the nodes that can read the part from their own drives
 
@@ -66,8 +67,8 @@ type senders struct {
 	mu     sync.Mutex
 	busy   map[uint64]int
 	latest map[uint64]sentPart
-	// waiting has the parts whose candidate nodes are all busy, sorted by the index of their
-	// change.
+	// waiting has the parts of multipart uploads that wait because all nodes that could send them
+	// are busy. It is sorted by the Raft log index of the write that each part belongs to.
 	waiting []*waiter
 }
 

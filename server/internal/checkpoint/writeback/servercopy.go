@@ -85,9 +85,10 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 	if len(sourceChanges) == 0 {
 		return err
 	}
-	// Dropping c is refused only to protect the origin object that c and the dependent copy both
-	// need. If that object is already gone, there is nothing to protect. If the lookup fails, the
-	// object is assumed to exist.
+	// c and another queued write both copy the same origin object. Dropping c from the upload queue
+	// is refused only because that object could then be overwritten or deleted before the other
+	// write has copied it. If the object is already gone, c may therefore be dropped. If the lookup
+	// fails, the object is assumed to exist.
 	if lost, _ := u.isSourceLost(ctx, c); lost {
 		return nil
 	}

@@ -470,8 +470,8 @@ func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv
 	})
 }
 
-// Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of a change
-// whose data was lost before its upload, and of all later changes.
+// Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of a queued
+// write whose data was lost before its upload, and of all writes and deletes queued after it.
 func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
 	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
 	if err != nil {

@@ -186,8 +186,8 @@ func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInp
 	return inputs, nil
 }
 
-// A record describes what the cluster stores for a write-back key whose changes have all been
-// uploaded.
+// A record describes what the cluster stores for a key whose writes and deletes have all reached
+// the origin.
 type record struct {
 	name    []byte
 	version uint64
@@ -205,28 +205,30 @@ type record struct {
 func (r record) obsolete(c catalog.Catalog, listed string, oldestKept uint64) bool {
 	listing := catalog.Longest(c.Listings, r.name)
 	if listing.GetWatermark() >= r.version {
-		// The latest listing of the origin began after the key's upload, so reads can rely on the
-		// listing instead of the record. If both name the same object, the record still stays,
-		// unless its value was evicted and is old, because clients would see the version and ETag
-		// change.
+		// The latest listing of the origin began after the key's last write or delete was uploaded,
+		// so reads can use the listing instead of the cluster's record of the key. A record that
+		// names the same object as the listing is still kept, because removing it would change the
+		// version and ETag that clients see. That is accepted only for old records whose data has
+		// been evicted, which would otherwise accumulate.
 		return r.tombstone || listed != r.originVersion || (r.placeholder && r.version < oldestKept)
 	}
-	// No listing is known to be newer than the record, so only the record of a deleted key (a
-	// tombstone) can go. Its purpose is to hide the deleted object from reads. It is not needed if
-	// the latest listing lacks the object, and no listing in progress began early enough to have
-	// seen it. Without this rule, jobs that delete old checkpoints but never list would accumulate
-	// tombstones.
+	// No listing of the origin is known to be newer than the key's record, so reads still need the
+	// record, unless it is that of a deleted key (a tombstone). A tombstone only hides the deleted
+	// object from reads. It can therefore be removed if the latest listing lacks the object, and no
+	// listing in progress began early enough to have seen it. Without this rule, jobs that delete
+	// old checkpoints but never list would accumulate tombstones.
 	outdated := func(j *kvdv1.Job) bool { return j.Watermark < r.version && bytes.HasPrefix(r.name, j.Prefix) }
 	return r.tombstone && listed == "" && !slices.ContainsFunc(c.Running(), outdated)
 }
 
 // prune removes the records of the uploaded keys under a prefix that reads no longer need.
 func (l *leader) prune(ctx context.Context, prefix []byte) error {
-	// The watermark (the Raft log index up to which the origin has all writes and deletes) must be
-	// read before the catalog of the origin's listings. Any listing that is missing from the
-	// catalog then starts after those deletes reached the origin. In the opposite order, an
-	// unnoticed listing could include an object whose record of deletion is removed, and the object
-	// would reappear.
+	// The watermark is the Raft log index up to which all writes and deletes have reached the
+	// origin, and prune removes records only up to it. It must be read before the catalog of the
+	// origin's listings, so that a listing too new to be in the catalog cannot see an object that
+	// one of those deletes removed. In the opposite order, a listing could start between the two
+	// reads and see such an object, which would reappear once prune removed the record of its
+	// deletion.
 	watermark, err := l.uploader.queue.Watermark()
 	if err != nil {
 		return err

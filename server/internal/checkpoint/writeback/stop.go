@@ -94,9 +94,9 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 				left.Changes = local.GetChanges()
 				left.Bytes = local.GetBytes()
 			}
-			// req.Wait is set once the leader has answered. If ctx has ended since then, err only
-			// says that time ran out, so the leader's last explanation of the delay is kept
-			// instead.
+			// If ctx has ended, err only says that time ran out. It then does not replace the
+			// explanation of the delay that the queue's leader gave earlier, which is more useful.
+			// req.Wait is set if the leader has given such an answer.
 			if ctx.Err() == nil || !req.GetWait() {
 				left.Error = rpcerr.Item(err)
 			}

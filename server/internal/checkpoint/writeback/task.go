@@ -61,7 +61,9 @@ type task struct {
 	checkEarlier func(index uint64) error
 
 	// Only the goroutine that executes task.run uses these four fields.
-	change *kvdv1.Change // the queued change; later writes can replace its value until freeze
+	// change is the queued write or delete. Until freeze is called, a newer write of the key can
+	// replace its value.
+	change *kvdv1.Change
 	upload origin.Upload // the multipart upload; it has no ID until this task has recorded one
 	parts  []origin.Part // the upload's parts; a part without a tag has not been sent yet
 	alone  bool          // whether the cluster had only one node when the task began
@@ -84,22 +86,26 @@ func (f *failure) isLoss() bool {
 	return f.err.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_VALUE_LOST
 }
 
-// run takes a change through all steps of its upload, retrying each until it succeeds. It returns
-// true once the change has left the queue, and false if ctx is done first.
+// run applies the task's queued write or delete to the origin, retrying each step until it
+// succeeds. It returns true once the write or delete has left the upload queue, and false if ctx is
+// done first.
 func (t *task) run(ctx context.Context) bool {
 	if !t.awaitKeys(ctx, t.change.SourceKey) || !t.retry(ctx, t.reload) {
 		return false
 	}
 	if t.change == nil {
-		return true // the change was merged into an earlier change of its key
+		// The write is no longer in the upload queue, because its value has replaced that of an
+		// earlier queued write of the same key. The task of that write uploads it.
+		return true
 	}
 	if t.isLog && !t.awaitDue(ctx) {
 		return false
 	}
-	// Readers of the origin cannot see the parts of an unfinished multipart upload, so the parts
-	// may be sent ahead of earlier queued changes. Single-request uploads, deletes and appended
-	// files wait for those changes before t.freeze makes their value final. During the wait, a
-	// newer write of the key can still replace the queued value, which saves an upload.
+	// Writes must become visible in the origin in order. The parts of an unfinished multipart
+	// upload are invisible, so they may be sent before earlier queued writes have been uploaded.
+	// Single-request uploads, deletes and files that grow by appends instead wait for those writes
+	// first. They do so before t.freeze makes their value final, so that a newer write of the key
+	// can still replace the queued value, which saves an upload.
 	ahead := t.multipart() && !t.isLog
 	if !ahead && !t.awaitEarlier(ctx, t.change) {
 		return false
@@ -108,7 +114,9 @@ func (t *task) run(ctx context.Context) bool {
 		return false
 	}
 	if t.change == nil {
-		return true // the change's namespace was dropped
+		// The namespace has been dropped, which emptied its upload queue, so there is nothing to
+		// upload.
+		return true
 	}
 	if t.multipart() && !t.retry(ctx, t.prepare) {
 		return false
@@ -120,8 +128,8 @@ func (t *task) run(ctx context.Context) bool {
 	return t.awaitEarlier(ctx, t.change) && t.retry(ctx, t.publish)
 }
 
-// reload reads t.change from the replica again. It sets t.change to nil if the change has left the
-// queue.
+// reload reads the task's entry in the upload queue into t.change again. It sets t.change to nil if
+// the entry has left the queue.
 func (t *task) reload(context.Context) error {
 	c, err := t.queue.Change(t.index)
 	if err == nil {
@@ -235,8 +243,8 @@ func (t *task) prepare(ctx context.Context) error {
 	return t.uploadParts(ctx)
 }
 
-// completedVersion returns the version of the origin's object if the change's multipart upload has
-// already been completed, for example by an earlier leader. Otherwise it returns "".
+// completedVersion returns the version of the origin's object if the queued write's multipart
+// upload has already been completed, for example by an earlier leader. Otherwise it returns "".
 func (t *task) completedVersion(ctx context.Context) (version string, err error) {
 	if t.change.UploadId == "" {
 		return "", nil
@@ -298,10 +306,10 @@ func (t *task) multipart() bool {
 	case isCopy, c.Size > origin.PartSize(c.Size), c.UploadId != "":
 		return true
 	case c.Attempts > 0:
-		// A single-request put has already been sent, and may still take effect. For a write with a
-		// multipart upload ID, the state machine assumes that no request can arrive late. Switching
-		// to a multipart upload would thus let the key's next write proceed, and the late put could
-		// undo it.
+		// A single-request put of this value has already been sent, and may still take effect. The
+		// key's next write waits for such a put to expire, but the state machine skips that wait if
+		// this write has a multipart upload ID. The task therefore keeps using single requests, or
+		// the late put could overwrite the key's next write.
 		return false
 	}
 	return len(c.ValueId) > 0 && c.Size > 0 && !t.alone
@@ -372,8 +380,8 @@ func (t *task) createUpload(ctx context.Context) error {
 	return nil
 }
 
-// abortLogged aborts the multipart upload that the Raft log records for the change, if there is
-// one.
+// abortLogged aborts the multipart upload whose ID is recorded in the task's entry in the upload
+// queue, if there is one.
 func (t *task) abortLogged(ctx context.Context) error {
 	c, err := t.queue.Change(t.index)
 	if c.GetUploadId() == "" {
@@ -448,20 +456,23 @@ func (t *task) manifest() (layout.Manifest, error) {
 	}
 	m, err := layout.DecodeManifest(data)
 	if err == nil {
-		// The manifest refers to pieces (ranges of the value), each of which needs a record of the
-		// nodes that store it. The background scan for lost data (pieces.Monitor) iterates over
-		// those records, and cannot notice that one is missing. PiecesOf fails in that case.
+		// The manifest lists the pieces (byte ranges) of the value, each of which needs a record of
+		// the nodes that store it. The background scan for lost data (pieces.Monitor) iterates over
+		// those records, so it cannot notice that one is missing. PiecesOf is therefore called only
+		// for its error, which reports a missing record.
 		_, err = t.shard.PiecesOf(m)
 	}
 	return m, err
 }
 
-// publish makes the change visible in the origin and removes it from the queue.
+// publish makes the task's write or delete visible in the origin, and removes it from the upload
+// queue.
 func (t *task) publish(ctx context.Context) error {
 	c, err := t.queue.Change(t.index)
 	if c == nil {
-		// Unless the read failed, the change has left the queue: an earlier call of publish
-		// committed its removal, although that commit reported an error. Nothing is left to do.
+		// If err is nil, the write or delete is no longer in the upload queue, so nothing is left
+		// to do. That happens if an earlier call of publish got an error from the Raft proposal
+		// that removes the queue entry, but the proposal was committed anyway.
 		return err
 	}
 	// The task adopts the queue entry that was just read, because since the previous attempt an
@@ -504,7 +515,7 @@ func (t *task) checkLateRequests() error {
 		t.key(), wait.Round(time.Second))
 }
 
-// complete completes the change's multipart upload, after sending any missing parts. It sends
+// complete completes the queued write's multipart upload, after sending any missing parts. It sends
 // nothing if an earlier attempt has completed the upload already.
 func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 	if t.upload.ID == "" || t.sent.Load() < t.change.Size {
@@ -529,7 +540,7 @@ func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 	return obj, t.checkUpload(err)
 }
 
-// put uploads the change's value in a single request.
+// put uploads the queued write's value to the origin in a single request.
 func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 	release, err := t.origin.Reserve(ctx, int(t.change.Size))
 	if err != nil {
@@ -587,9 +598,10 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 			return err
 		}
 		var steps []*kvdv1.WriteBackOp_Step
-		// If logged is set, Approve is being called again for a retry. origin.Origin retries only
-		// after it got an answer, so the previous request can no longer take effect. Recording that
-		// spares the key's next write from waiting for the request to expire.
+		// If logged is set, an earlier call of Approve recorded a request in the Raft log, and
+		// origin.Origin is now retrying it. Origin retries only after it got an answer, so that
+		// request can no longer take effect. The answer is recorded too, because the key's next
+		// write would otherwise wait for the request to expire.
 		if logged {
 			steps = append(steps, answered)
 		}
@@ -607,16 +619,17 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	}
 	err := send(w)
 	if logged && err != nil && !errors.Is(err, origin.ErrUncertain) {
-		// The request has definitely failed, and recording that spares the key's next write from
-		// waiting for the request to expire. An error from the commit is ignored, because it only
-		// causes that needless wait.
+		// The request to the origin has definitely failed, so it cannot take effect later. That is
+		// recorded in the Raft log, because the key's next write would otherwise wait for the
+		// request to expire. A failure to record it is ignored, because it only causes that
+		// needless wait.
 		_ = t.commit(ctx, answered)
 	}
 	return err
 }
 
-// finish commits the Raft log entry that removes the change from the queue, and records the version
-// of the object that the origin now has.
+// finish commits a Raft log entry that removes the task's write or delete from the upload queue,
+// and records the version of the object that the origin now has.
 func (t *task) finish(ctx context.Context, version string) error {
 	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size, ModifiedUnixMs: t.change.UnixMs}
 	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Origin: state}); err != nil {

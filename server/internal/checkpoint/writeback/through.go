@@ -27,7 +27,8 @@ func (s *Service) BeginWriteThrough(ctx context.Context) (discarded int, err err
 	return discarded, err
 }
 
-// discardQueue waits until this node leads a namespace's queue, and discards all changes in it.
+// discardQueue waits until this node leads the shard that stores a namespace's upload queue, and
+// then drops all queued writes and deletes without uploading them.
 func (s *Service) discardQueue(ctx context.Context, ns *kvdv1.NamespaceInfo) (discarded int, err error) {
 	for {
 		_, err = s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
@@ -43,7 +44,8 @@ func (s *Service) discardQueue(ctx context.Context, ns *kvdv1.NamespaceInfo) (di
 	}
 }
 
-// discardAll drops all queued changes and returns their number. No task may have started yet.
+// discardAll drops all writes and deletes from the upload queue and returns their number. It must
+// be called before any upload task starts, or a task could still send a dropped write.
 func (u *uploader) discardAll(ctx context.Context) (discarded int, err error) {
 	var begun []*kvdv1.Change
 	err = u.queue.Scan(0, func(c *kvdv1.Change) bool {

@@ -71,8 +71,8 @@ const (
 	minRetryDelay = 100 * time.Millisecond
 	maxRetryDelay = 2 * time.Second
 
-	// discardTimeout limits the requests to the origin that are made while queued changes are
-	// discarded. The discard proceeds even if they fail.
+	// discardTimeout limits the duration of the requests to the origin that are made while writes are
+	// dropped from the upload queue. The writes are dropped even if the requests fail.
 	discardTimeout = 2 * time.Second
 )
 
@@ -100,8 +100,9 @@ type Cluster interface {
 	Describe(ctx context.Context, key string) (layout.Description, error)
 	// Read returns the bytes of a large value.
 	Read(ctx context.Context, m layout.Manifest) ([]byte, error)
-	// SendPart has some node upload the bytes of m as a part of the change with the given Raft log
-	// index. It limits the parts in flight.
+	// SendPart has some node upload the bytes of m as part p of the multipart upload u. The change
+	// parameter is the Raft log index of the queued write that u belongs to. SendPart limits the
+	// number of parts in flight.
 	SendPart(ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
 	// Alone reports whether this node is the only one, and so stores all data itself.
 	Alone() bool
@@ -155,7 +156,7 @@ func newUploader(cfg uploaderConfig) *uploader {
 	}
 }
 
-// run uploads changes until ctx is done.
+// run uploads the namespace's queued writes and deletes to the origin until ctx is done.
 func (u *uploader) run(ctx context.Context) {
 	// The monitor, which scans for values that have lost data, keeps running while uploads are
 	// paused to drop writes from the queue. The two cannot interfere, because the monitor evicts
@@ -164,9 +165,9 @@ func (u *uploader) run(ctx context.Context) {
 	defer monitoring.Wait()
 	monitoring.Go(func() { u.monitor.Run(ctx) })
 	for ctx.Err() == nil {
-		// Uploads start only after a scan for queued writes whose data is lost. Otherwise a later
-		// write could reach the origin before the loss is noticed, and mark an incomplete
-		// checkpoint as complete.
+		// Uploads start only after a scan for queued writes whose data is lost. Otherwise, if a file of
+		// a checkpoint were lost, a later file that declares the checkpoint complete could reach the
+		// origin before the loss is noticed.
 		u.monitor.Scan()
 		working, stop := context.WithCancel(ctx)
 		var wg sync.WaitGroup
@@ -203,8 +204,8 @@ func (u *uploader) whilePaused(ctx context.Context, work func() error) error {
 	}
 }
 
-// dispatch starts a task for each queued change in order, and waits for new changes, until ctx is
-// done.
+// dispatch starts an upload task for each queued write or delete in order, and waits for more to be
+// queued, until ctx is done.
 func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 	if u.writeThrough {
 		select {
@@ -245,7 +246,7 @@ func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 	}
 }
 
-// read returns up to maxTasks queued changes, starting at a Raft log index.
+// read returns up to maxTasks queued writes and deletes, starting at the given Raft log index.
 func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	if u.shard.Usage(u.scope.Namespace).DirtyChanges == 0 {
 		// An empty queue is not scanned. The shortcut matters because dispatch calls read after
@@ -259,7 +260,8 @@ func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	return changes, err
 }
 
-// add creates the task that uploads a change.
+// add creates and registers the task that uploads the queued write or delete c to the origin. The
+// caller starts the task.
 func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
 	t := &task{
 		uploaderConfig:   &u.uploaderConfig,
@@ -334,7 +336,8 @@ func (u *uploader) expedite(through uint64) {
 	}
 }
 
-// overwrite lets a queued change replace whatever the origin has.
+// overwrite lets the queued write or delete with the given Raft log index replace whatever object
+// the origin has under its key, even if that would normally be a conflict.
 func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	if slices.Contains(u.lostIndexes(), index) {
 		return rpcerr.Invalid("overwriting cannot help, because the change has lost its data; " +
@@ -354,8 +357,9 @@ func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	return err
 }
 
-// discard drops queued changes of a key. If the key's first changes have lost their data, it drops
-// only those. Otherwise it drops all of them.
+// discard removes a key's writes and deletes from the upload queue without uploading them. If the
+// key's oldest queued writes have lost their data, it removes only those, because the later ones
+// can still be uploaded. Otherwise it removes all of them.
 func (u *uploader) discard(ctx context.Context, key []byte) error {
 	return u.whilePaused(ctx, func() error { return u.discardStopped(ctx, key) })
 }
@@ -366,8 +370,8 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	if err != nil || len(queued) == 0 {
 		return err
 	}
-	// The requests to the origin get a short timeout, because a discard must work even if the
-	// origin is down or rejects the key.
+	// The requests to the origin get a short timeout, because it must be possible to drop writes from
+	// the upload queue even if the origin is down or rejects the key.
 	asking, cancel := context.WithTimeout(ctx, discardTimeout)
 	defer cancel()
 	changes := u.discardable(asking, queued)
@@ -377,12 +381,16 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 		}
 	}
 	u.abortDiscarded(asking, changes[0])
-	// Once its queued writes are dropped, the key should read as the origin's current object, so
-	// that object is looked up and recorded. The lookup is skipped in two cases. If later writes of
-	// the key stay queued, recording the object would let them replace it without a conflict,
-	// although their writers never saw it. If a write-through client is canceling a write because
-	// it gave up waiting for the origin, the lookup would make it wait again, and that client
-	// checks its reads against the origin anyway.
+	// Once its queued writes are dropped, the key should read as the origin's current object, so that
+	// object is looked up and recorded as the key's known version. The lookup is skipped in two
+	// cases.
+	//
+	// If later writes of the key stay queued, recording the object would let their uploads replace it
+	// without reporting a conflict, although their writers never saw it.
+	//
+	// If a client that waits for each upload (write-through) is canceling a write because the origin
+	// took too long, the lookup would make it wait for the origin again. That client does not need
+	// the lookup, because it checks its reads against the origin.
 	var current *kvdv1.OriginState
 	if len(changes) == len(queued) && !u.isWithdrawn(changes[0]) {
 		current = u.inspectDiscarded(asking, key)
@@ -396,8 +404,8 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	return u.cluster.Commit(ctx, steps...)
 }
 
-// abortDiscarded ends the multipart upload of a change that is about to be discarded, if it has
-// one.
+// abortDiscarded aborts the multipart upload, if any, of a write that is about to be dropped from
+// the upload queue, so that its parts do not remain in the origin.
 func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
 	if c.UploadId == "" {
 		return
@@ -408,8 +416,8 @@ func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
 	}
 }
 
-// inspectDiscarded returns the state of a discarded change's key in the origin, or nil if the
-// lookup fails.
+// inspectDiscarded looks up what the origin currently stores under a key whose queued writes are
+// being dropped. It returns nil if the lookup fails.
 func (u *uploader) inspectDiscarded(ctx context.Context, key []byte) *kvdv1.OriginState {
 	current, _, err := inspect(ctx, u.origin, string(layout.WriteBackName(key)))
 	if err != nil {
@@ -430,9 +438,9 @@ func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*
 		case i > 0:
 			return changes[:i]
 		case err != nil:
-			// The check whether the key's oldest queued write has lost its data failed. If it has,
-			// the later writes should be kept, so only the oldest is dropped. The operator can
-			// repeat the command to drop the others.
+			// It is unknown whether the key's oldest queued write has lost its data. If it has, the later
+			// writes should stay queued, so to be safe only the oldest is dropped. The operator can
+			// repeat the discard command to drop the others.
 			return changes[:1]
 		default:
 			return changes
@@ -441,7 +449,7 @@ func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*
 	return changes
 }
 
-// isLost reports whether neither the cluster nor the origin has the data of a change.
+// isLost reports whether neither the cluster nor the origin has the data of the queued write c.
 func (u *uploader) isLost(ctx context.Context, c *kvdv1.Change) (bool, error) {
 	if c.Delete {
 		return false, nil

@@ -17,8 +17,9 @@ func (c *Controller) CheckCaughtUp(ctx context.Context) error {
 		return nil
 	}
 	self := c.cfg.Members.NodeID()
-	// A server that has lost its data rejoins with a new ID. It has not caught up while its old ID
-	// is still a voter.
+	// A server that has lost its data rejoins under a new node ID. While a shard still lists the old
+	// ID as a voter, the new ID has not taken over that replica, so the server does not count as
+	// caught up.
 	isPredecessor := func(id uint64) bool { return c.cfg.Registry.Find(id).GetReplacedBy() == self }
 	lacksSelf := func(s *kvdv1.ReplicaStats) bool {
 		return slices.Contains(s.GetLagging(), self) || slices.Contains(s.GetReport().GetLearners(), self) ||

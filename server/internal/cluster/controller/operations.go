@@ -95,9 +95,10 @@ func (c *Controller) Decommission(
 }
 
 func (c *Controller) changeState(ctx context.Context, change *kvdv1.NodeStateChange) error {
-	// Validation must see all earlier changes of node states, or concurrent drains could leave too
-	// few nodes. The semaphore waits for changes in flight on this leader. The read barrier below
-	// waits for those that previous leaders committed.
+	// validateStateChange must see the effect of every earlier request to drain or decommission a
+	// node, or concurrent requests could together leave too few active nodes. The stateChange
+	// semaphore waits for requests in flight on this leader, and Meta.Barrier waits until those that
+	// previous leaders committed have been applied.
 	select {
 	case c.stateChange <- struct{}{}:
 		defer func() { <-c.stateChange }()

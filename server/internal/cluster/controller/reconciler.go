@@ -63,8 +63,9 @@ func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
 		}
 		return true, err
 	case slices.Contains(leaving, c.cfg.Members.NodeID()):
-		// The leader does not demote itself. It transfers leadership to a node that will remain a
-		// voter. If there is no such node, it first promotes a learner.
+		// The planned membership change would take away this leader's own vote. The leader instead
+		// transfers leadership to a node that will remain a voter, and leaves the change to that node.
+		// If there is no such node, it proposes only the promotions, so that there will be one.
 		if to := successor(st, func(id uint64) bool { return !slices.Contains(leaving, id) }); to != 0 {
 			return false, c.cfg.Host.Group(0).TransferLeader(ctx, to)
 		}
@@ -230,8 +231,9 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 	}
 	next := spreadVoters(nodes, slices.Concat(keep, promote), candidates)
 	if !majority(next, func(id uint64) bool { return status(id).live }) {
-		// Without a live majority of the new voters, the group could never complete the change. An
-		// empty set has no majority either, so the last voter is never removed.
+		// A Raft membership change needs a majority of the new voters to complete, so none is proposed
+		// unless such a majority is live. An empty set has no majority, so this check also prevents the
+		// removal of the last voter.
 		return metaChange{}
 	}
 	return metaChange{

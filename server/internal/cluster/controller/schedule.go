@@ -74,7 +74,8 @@ func (v *view) schedule(balance bool) decision {
 func (v *view) plan(balance bool) placement.Result {
 	budget := MaxMoves
 	for _, s := range v.movingShards() {
-		// A move of a leaderless shard may never finish, so it does not count toward MaxMoves.
+		// MaxMoves limits the number of concurrent replica moves. A move in a shard without a leader
+		// may never finish, so it is not counted, or it could block other moves forever.
 		if s.leader != 0 {
 			budget--
 		}
@@ -127,9 +128,9 @@ func (v *view) placementInput() placement.Cluster {
 	}
 	for _, s := range v.shards {
 		ps := placement.Shard{ID: s.number, Voters: s.target(), Bytes: s.bytes}
-		// A shard that has lost its quorum cannot change its membership, so its replicas will not
-		// reach the desired nodes. The planner gets the actual voters instead, or it would take the
-		// shard for healthy.
+		// The planner is normally given the nodes that a shard's replicas are moving to. A shard that
+		// has lost its quorum cannot complete such a move, so the planner is given its actual voters
+		// instead. Otherwise the planner would consider the shard healthy.
 		for _, voters := range [][]uint64{s.config().GetVoters(), s.config().GetVotersOutgoing()} {
 			if s.reported != nil && len(voters) > 0 && !majority(voters, func(id uint64) bool { return alive[id] }) {
 				ps.Voters = voters
@@ -184,8 +185,9 @@ func (v *view) stalled(s *shard, target uint64) bool {
 		return false
 	}
 	if since, full := v.fullSince[target]; full {
-		// The target's disk is full. If the target is already a learner, wait before giving up,
-		// because this move's own snapshot may be what filled the disk.
+		// The target's disk is full. If the target is already a learner of this shard, the shard's own
+		// Raft snapshot may be what filled the disk, and the move may still succeed. A learner is
+		// therefore given up only after it has been full for LearnerTimeout.
 		return !slices.Contains(s.config().GetLearners(), target) || v.at.Sub(since) > meta.LearnerTimeout
 	}
 	return v.downFor(target) > meta.LearnerTimeout || v.replaced(target)

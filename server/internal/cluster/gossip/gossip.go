@@ -317,7 +317,9 @@ func (g *Gossip) isSelf(a netip.AddrPort) bool {
 	if a.Port() != uint16(g.transport.GetAutoBindPort()) || !listen.IsUnspecified() {
 		return false
 	}
-	local, _ := net.InterfaceAddrs() // on error the node may join itself, which is harmless
+	// If InterfaceAddrs fails, isSelf returns false. The node may then contact itself as if it were a
+	// peer, which is harmless.
+	local, _ := net.InterfaceAddrs()
 	return slices.ContainsFunc(local, func(l net.Addr) bool {
 		n, ok := l.(*net.IPNet)
 		ip, _ := netip.AddrFromSlice(n.IP)
@@ -384,7 +386,10 @@ func (t *table) rejoinTargets() (targets []string) {
 		targets = append(targets, lost[rand.IntN(len(lost))])
 	}
 	if t.mu.stale && len(live) > 0 {
-		t.mu.stale = false // NotifyConflict sets stale again if a peer still gossips the old address
+		// A peer has gossiped an outdated address for this node, so all live peers are contacted to
+		// correct it. The flag can be cleared already, because NotifyConflict sets it again if the
+		// outdated address keeps circulating.
+		t.mu.stale = false
 		targets = append(targets, live...)
 	}
 	return targets

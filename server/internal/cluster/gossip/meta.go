@@ -40,7 +40,9 @@ func (m Meta) encode() ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: encode node metadata: %w", ErrConfig, err)
 	}
-	const spare = 4 // bytes kept free so that Leaving and a larger BootSeq still fit later
+	// The metadata is encoded again when Leaving is set or BootSeq grows, which makes it longer. A
+	// few bytes are kept free, so that it still fits in maxMeta then.
+	const spare = 4
 	if len(b)+spare > maxMeta {
 		return nil, fmt.Errorf("%w: node metadata of %d bytes exceeds the limit of %d; advertise a shorter address",
 			ErrConfig, len(b), maxMeta-spare)

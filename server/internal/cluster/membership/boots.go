@@ -228,8 +228,8 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress ui
 		seen = &peerProgress{count: history.GetCount(), id: from.GetBootId()}
 		b.peers[id] = seen
 		if err := b.save(); err != nil {
-			// Accept the peer anyway. Otherwise a full disk would cut this node off from every peer
-			// that restarts.
+			// The peer is accepted even though its new boot ID could not be saved. Otherwise a full disk
+			// would cut this node off from every peer that restarts.
 			m.log.Warn("failed to save a peer's boot ID", "peer", id, "err", err)
 		}
 	}

@@ -137,8 +137,9 @@ func (m *Manager) createCluster(ctx context.Context, nodes []*kvdv1.NodeRecord, 
 			return err
 		}
 	}
-	// Check again, because a server of an existing cluster may have contacted this node while
-	// Config.Inherit was running.
+	// A server of an existing cluster may have contacted this node while Config.Inherit was running.
+	// Check for that just before saving the new identity, or this node could create a second cluster
+	// beside the existing one.
 	if len(m.cfg.Join) > 0 {
 		if err := m.checkNoExistingCluster(); err != nil {
 			return err

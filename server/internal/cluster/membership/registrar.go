@@ -248,8 +248,10 @@ func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, e
 	if sameAddress || !sameIncarnation {
 		return nil
 	}
-	// The request has this member's data directory ID but a different address. Either the node is
-	// resuming an interrupted join at a new address, or its data directory was copied.
+	// The joining node has the same data directory ID as an existing member, but a different address.
+	// Either that member is resuming an interrupted join at a new address, or its data directory was
+	// copied. To tell which, check whether another process still responds at the member's registered
+	// address.
 	resp, err := r.members.probe(ctx, addr)
 	switch found := resp.GetSelf(); {
 	case err != nil || found.GetBootId() == req.GetBootId():
@@ -355,8 +357,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 			return nil
 		}
 	}
-	// No peer accepted the request. Their addresses may have changed too, so ask the nodes in
-	// --join.
+	// No peer accepted this node's updated registry record. The peers' addresses may have changed
+	// too, so fetch the current ones from the nodes named in --join, and try once more.
 	_ = m.refreshFromSeeds(ctx)
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()

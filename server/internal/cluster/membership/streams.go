@@ -80,9 +80,10 @@ func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation
 	id := from.GetNodeId()
 	m.recordServerRequest(ctx, from)
 	if m.cfg.Life.Hosting() && from.GetClusterId() == m.ClusterID() && m.Node(id) == nil {
-		// The sender is unknown and may have joined during a partition, so fetch the registry from
-		// the peers. If the sender now leads the meta group, its registry record cannot arrive
-		// through Raft until this stream is accepted.
+		// The sender is not in this node's registry of members, perhaps because it joined during a
+		// partition. Waiting for Raft to deliver its record could deadlock: if the sender now leads the
+		// meta group, the record would have to arrive over this very stream. The registry is therefore
+		// fetched directly from the peers.
 		m.helloEach(ctx, m.Servers())
 	}
 	if err := m.CheckPeer(from, toIncarnation); err != nil {
@@ -98,8 +99,9 @@ func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation
 		return nil, DuplicateStatus(id)
 	}
 	if reported, ok := m.reported.Load(id); ok && verified && reported != addr {
-		// The peer once reported a different address for itself, but has just responded at its
-		// address in the node registry. Forget the outdated report.
+		// AddressOf prefers an address that a peer has reported in a Hello request to the one in the
+		// node registry. This peer has just responded at its registered address, so the address that it
+		// reported is outdated and is forgotten.
 		m.reported.CompareAndDelete(id, reported)
 	}
 	stream := m.inbound.add(id, from.GetBootId(), verified)
@@ -161,8 +163,9 @@ func (m *Manager) StreamEnded(ctx context.Context, to raft.NodeID, opened time.T
 	}
 	m.beginConflict(id)
 	// The peer has rejected the stream because another process uses this node's ID. This node stops
-	// once such rejections have gone on for DuplicateTimeout. A stream that stayed open for longer
-	// than that must have been accepted at first, so its rejection begins a new period.
+	// once the peer has rejected it continuously for DuplicateTimeout. A stream that stayed open for
+	// longer than DuplicateTimeout must have been accepted at first, which means that the rejections
+	// were not continuous, so the timer restarts.
 	if state.duplicateSince.IsZero() || time.Since(opened) > m.cfg.DuplicateTimeout {
 		state.duplicateSince = time.Now()
 	}

@@ -147,7 +147,9 @@ func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) error {
 func (m *Manager) probeOwnAddress(ctx context.Context) (evidence string, conclusive bool) {
 	addr := m.Node(m.NodeID()).GetAddress()
 	if addr == "" || addr == m.address {
-		return "", true // the address belongs to this process
+		// No address is registered for this node, or the registered one is this process's own, so
+		// there is no other process to look for.
+		return "", true
 	}
 	defer m.transport.Forget(addr)
 	resp, err := m.hello(ctx, Peer{m.NodeID(), addr})

@@ -20,7 +20,8 @@ type CacheShare struct {
 // CacheShares returns the inputs that determine which cached chunks each node owns, by node ID. The
 // records must be sorted by node ID and include removed nodes.
 func CacheShares(nodes []*kvdv1.NodeRecord) map[uint64]CacheShare {
-	// Until a node has reported its capacity, assume that it is like the others.
+	// A node's share of the cached data is proportional to its cache capacity. Compute the mean of
+	// the reported capacities, to use for nodes that have not reported theirs yet.
 	var total, known uint64
 	for _, n := range nodes {
 		if n.GetCacheBytes() != 0 && n.GetState() != Removed {
@@ -42,9 +43,10 @@ func CacheShares(nodes []*kvdv1.NodeRecord) map[uint64]CacheShare {
 		}
 		if by := n.GetReplacedBy(); by != 0 && inherited[by] == 0 {
 			inherited[by] = share.ID
-			// Node n has been replaced, and its replacement inherits its hash input, so the two
-			// compete for the same cached chunks. Giving n the minimum weight makes the replacement
-			// win all of them.
+			// A cached chunk belongs to the node with the highest score, which is computed from the
+			// chunk and the node's share.ID and Weight. Node n has been replaced by a node that
+			// inherits its share.ID, so give n the minimum weight to make the replacement outscore
+			// it for every chunk.
 			share.Weight = minCacheWeight
 		}
 		shares[id] = share

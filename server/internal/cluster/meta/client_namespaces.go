@@ -78,7 +78,9 @@ func (c *Client) CreateNamespace(
 			return nil, err
 		}
 	}
-	_ = c.awaitNamespace(ctx, ns.GetName()) // a timeout is harmless: the creation is committed
+	// Wait until this node knows the new namespace, so that the caller can use it at once. The
+	// creation is already committed, so the request succeeds even if the wait times out.
+	_ = c.awaitNamespace(ctx, ns.GetName())
 	return resp, nil
 }
 
@@ -159,7 +161,10 @@ func (c *Client) DropNamespace(
 			return &kvdv1.DropNamespaceResponse{}, err
 		})
 	if err == nil {
-		_ = c.Await(ctx, func() bool { return c.Namespaces.ByID(id) == nil }) // the drop is committed even if this times out
+		// Wait until this node has applied the drop, so that the caller no longer sees the
+		// namespace. The drop is already committed, so the request succeeds even if the wait times
+		// out.
+		_ = c.Await(ctx, func() bool { return c.Namespaces.ByID(id) == nil })
 	}
 	return resp, err
 }

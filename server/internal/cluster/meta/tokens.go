@@ -182,7 +182,8 @@ func (t *Tokens) Watch(x *Token, end context.CancelCauseFunc, now time.Time) (fo
 	}
 	t.mu.watches[x][w] = struct{}{}
 	t.mu.Unlock()
-	// Check after registering, so that a concurrent revocation is not missed.
+	// Check the token only after adding the watch. In the opposite order, a revocation between the
+	// two steps would find no watch, and end would not be called.
 	if !t.Valid(x, now) {
 		end(ErrTokenRevoked)
 	}
@@ -238,8 +239,8 @@ func (t *Tokens) set(recs []*kvdv1.TokenRecord) {
 		next[id] = &Token{rec}
 	}
 	t.known.Store(&next)
-	// Cancel the streams and sessions of the tokens that were deleted or lost a right. Passing time
-	// 0 keeps any token from counting as expired.
+	// Cancel the streams and sessions whose tokens were deleted or lost a permission. Expiry is not
+	// this function's concern, so pass time 0, at which no token has expired.
 	t.CancelInvalid(time.UnixMilli(0))
 }
 

@@ -64,8 +64,9 @@ func (t *Transport) run(ctx context.Context, snd *sender) {
 // stream opens one stream for each of the sender's two queues, and sends their messages until
 // either stream fails.
 func (t *Transport) stream(ctx context.Context, snd *sender) error {
-	// ConnTo would add the intended node's identity to each RPC, in case another node now has its
-	// address. That is unnecessary for a Raft stream, whose handshake carries the same information.
+	// Another node may have taken over the peer's address, so connections from ConnTo name the
+	// intended node in each RPC for the receiver to check. A Raft stream's handshake already names
+	// that node, so the stream can use a connection without the check.
 	shared, err := t.uncheckedConn(snd.to)
 	if err != nil {
 		return err
@@ -89,8 +90,8 @@ func (t *Transport) stream(ctx context.Context, snd *sender) error {
 // streamControl sends the queued heartbeats and votes until the stream fails. It opens a connection
 // of its own, to the same address as the connection that carries log entries.
 func (t *Transport) streamControl(ctx context.Context, snd *sender, shared grpc.ClientConnInterface) error {
-	// The simulator's connections are not gRPC connections and have no buffers, so heartbeats and
-	// votes can use the same connection as log entries.
+	// In simulation tests, shared is not a gRPC connection and has no buffers in which heartbeats
+	// and votes could wait behind Raft log entries, so no second connection is opened.
 	conn := shared
 	if c, ok := shared.(*grpc.ClientConn); ok {
 		own, err := t.NewConn(strings.TrimPrefix(c.Target(), targetScheme), grpc.WithWriteBufferSize(controlBufferBytes))

@@ -164,7 +164,9 @@ func (s *state) exchange() bool {
 			for _, x := range s.movable(a, b) {
 				for _, y := range small {
 					if y.size >= x.size {
-						break // the remaining shards are at least as large
+						// Swapping x for y takes bytes off node a only if y is smaller. The
+						// candidates are sorted by increasing size, so no later one is.
+						break
 					}
 					d := x.size - y.size
 					cost := s.cost(na, 0, -d) - s.cost(na, 0, 0) + s.cost(nb, 0, d) - s.cost(nb, 0, 0)

@@ -136,7 +136,9 @@ func (s *state) transferGraph() [][]step {
 // shard at the lowest cost. It returns the shortest chain of transfers to that node, or nil if no
 // chain lowers the total cost.
 func (s *state) path(leads leaderCounts, graph [][]step, from int) []step {
-	came := make([]step, len(s.nodes)) // the step by which a node was reached
+	// For each node n that the search has reached, came[n] is the leadership transfer that leads to
+	// n, and prev[n] is the node that the transfer starts from.
+	came := make([]step, len(s.nodes))
 	prev := make([]int, len(s.nodes))
 	for i := range prev {
 		prev[i] = -1

@@ -131,7 +131,9 @@ func (s *state) repair() {
 func (s *state) replace(sh *shard, add int) {
 	remove, deadID := s.outgoing(sh, false)
 	if len(sh.Voters) < s.replication && deadID == 0 {
-		remove = -1 // keep draining voters while the shard is under-replicated
+		// The shard has too few voters, so add the new replica without removing one, even if an
+		// existing replica is on a node that is being drained.
+		remove = -1
 	}
 	switch {
 	case remove >= 0 && s.busy(remove): // the source node is at its move limit; wait for a later plan

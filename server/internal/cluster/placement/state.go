@@ -229,8 +229,8 @@ func (s *state) move(kind Kind, sh *shard, add, remove int, deadID uint64, forma
 	if add >= 0 {
 		m.Add = s.nodes[add].ID
 		s.nodes[add].moves++
-		// If the destination is already a Raft learner of the shard, its replica count and bytes
-		// include this replica.
+		// Add the new replica to the destination node's replica count and bytes, unless the node is
+		// already a Raft learner of the shard, in which case they include it.
 		if !slices.Contains(sh.learners, add) {
 			s.load(add, sh, +1)
 		}

@@ -107,8 +107,9 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 		// only after all its replicas have been rebuilt on other nodes. The data is no longer
 		// needed.
 	case leaders == c.Shards && c.Disk.Available() < q.Size():
-	// Delete the damaged data early, because rebuilding the replicas needs its disk space. That is
-	// safe: every shard has a leader, and a leader has all acknowledged writes.
+		// The disk has less free space than the damaged data occupies, so rebuilding this node's
+		// replicas may need that space. Every shard has a leader, and a leader has all acknowledged
+		// writes, so deleting the data before the rebuild loses nothing.
 	default:
 		return false
 	}

@@ -143,7 +143,9 @@ func (r *Router) retries(route Route, err error) bool {
 // turn cycle through all such nodes.
 func (r *Router) candidate(shard uint32, turn uint64) uint64 {
 	if shard == 0 {
-		return r.NodeID // every node knows the meta group's leader, if there is one
+		// Shard 0 is the Raft group for cluster metadata. Every node knows that group's leader, if
+		// there is one, so this node need not ask another.
+		return r.NodeID
 	}
 	nodes := r.Shards.Voters(shard)
 	// Include this node, because it may have received a replica since the voters were last

@@ -172,11 +172,17 @@ func unlessFenced(b *engine.Batch, op lockedWrite, write func() (WriteResult, er
 	return write()
 }
 
-// lockConflicts describes the existing locks on a key, as they affect a lease that asks to lock it.
+// lockConflicts describes the existing file locks on a key that matter to a request to lock it.
+// Each lock is held under a client's lease, and stops blocking others when that lease expires.
 type lockConflicts struct {
-	held    kvdv1.LockMode // the mode in which the asking lease already holds the key
-	blocker kvdv1.LockMode // the mode of a conflicting lease that has not expired, if there is one
-	expired []uint64       // the conflicting leases that have expired; complete only without a blocker
+	// held is the mode in which the requester has already locked the key, or zero.
+	held kvdv1.LockMode
+	// blocker is the mode of a conflicting lock that another client holds under an unexpired lease,
+	// or zero if there is no such lock.
+	blocker kvdv1.LockMode
+	// expired lists the expired leases that still hold conflicting locks on the key. The search
+	// stops at the first blocker, so the list is complete only if blocker is zero.
+	expired []uint64
 }
 
 // lockReader reads lock records, either from disk (engine.Group) or from a batch that is being
@@ -201,7 +207,9 @@ func inspectLock(r lockReader, req *kvdv1.LockRequest, want *kvdv1.LockRequest_L
 		id := leaseIDOf(key)
 		mode := kvdv1.LockMode(value[0])
 		if mode != exclusive && want.GetMode() != exclusive {
-			return false, nil // one shared lock implies that the key has no exclusive lock
+			// The request is for a shared lock, and the key already has one. The key thus has no
+			// exclusive lock, so nothing can conflict and the scan can stop.
+			return false, nil
 		}
 		if id == req.GetLease() {
 			return true, nil

@@ -76,16 +76,18 @@ func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.C
 	if err != nil {
 		return err
 	}
-	hasLast := old.Version == last.Version // false only if a recovery from quorum loss lost last's value
+	// The key normally still holds the value of its newest queued write, last. The exception is a
+	// value that was lost when the shard was recovered from a loss of quorum.
+	hasLast := old.Version == last.Version
 	extends := hasLast && c.Log && isInline(c) && isInline(last) && bytes.HasPrefix(data, old.Data)
 	merge, err := canMerge(b, namespace, last, c)
 	if err != nil {
 		return err
 	}
-	// For a file that is being appended to (Log), a queued write with an inline value keeps no
-	// bytes of its own if the next write's value begins with them. An earlier write may thus depend
-	// on the bytes of last. Replace such a value only with one that begins with the same bytes, or
-	// the earlier write would upload the wrong data.
+	// When a file grows by appending (Change.Log), an earlier write that is queued for upload may
+	// store no bytes of its own, and upload a prefix of last's inline value instead. Merging c into
+	// last replaces that value. For such a file, merge only if the new value begins with the old
+	// one, because otherwise the earlier write would upload the wrong bytes.
 	if merge && (extends || !last.Log || !isInline(last)) {
 		return s.merge(b, namespace, last, c)
 	}
@@ -105,15 +107,18 @@ func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.C
 
 func isInline(c *kvdv1.Change) bool { return !c.Delete && len(c.ValueId) == 0 && len(c.Stub) == 0 }
 
-// freeze makes the value of c, a key's oldest queued change, final so that it can be uploaded to
-// the origin. Before that, it merges as many of the key's later changes into c as it can.
+// freeze fixes the value that c, a key's oldest write in the upload queue, will send to the origin.
+// It first merges as many of the key's later queued writes into c as it can, so that the origin
+// gets the newest value possible.
 func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	for c.Next != 0 {
 		next, err := loadChange(b, auxChange, namespace, c.Next)
 		if err != nil {
 			return err
 		}
-		if next == nil { // a recovery from quorum loss has lost the next change
+		if next == nil {
+			// The key's next queued write was lost when the shard was recovered from a loss of
+			// quorum, so there is nothing more to merge.
 			break
 		}
 		merge, err := canMerge(b, namespace, c, next)

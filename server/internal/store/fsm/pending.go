@@ -78,8 +78,8 @@ func abort(pending []pendingSnapshot) error {
 	return errors.Join(errs...)
 }
 
-// DropSnapshot implements raft.StateMachine. It must not block, so it only marks the snapshot, and
-// SweepPending deletes it later.
+// DropSnapshot implements raft.StateMachine. It discards a received Raft snapshot that will not be
+// installed. Because it must not block, it only flags the snapshot for SweepPending to delete.
 func (m *StateMachine) DropSnapshot(data []byte) {
 	token := pendingToken(data)
 	m.mu.Lock()

@@ -72,10 +72,9 @@ import (
 // Manifests could list the holders. But manifests are copied and cached, so repair could not update
 // them.
 
-// auxPiece is the kind of the records that describe pieces. A piece is a run of a large value's
-// chunks that is stored in files outside the Raft log.
-
 const (
+	// auxPiece is the kind of the records that describe pieces. A piece is a run of a large value's
+	// chunks that is stored in files outside the Raft log.
 	auxPiece = 'P' // upload ID | first chunk -> Piece
 
 	pieceKeyLen = idLen + 8
@@ -360,7 +359,9 @@ func (s *Shard) sealPiece(
 	switch {
 	case err != nil:
 		return outcomeConflict, err
-	case p == nil && req.Size == 0: // a retry of a request that deleted the empty piece
+	// A request with size zero deletes the piece's record, so a missing record means that this
+	// request is a retry.
+	case p == nil && req.Size == 0:
 		return outcomeApplied, nil
 	case p == nil, p.Attempt != req.Attempt:
 		return outcomeConflict, nil
@@ -399,9 +400,9 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 	p.Copies = append(p.Copies, u.Add...)
 	before := SyncedCopies(p)
 	p.Copies = slices.DeleteFunc(p.Copies, func(c *kvdv1.PieceCopy) bool { return slices.Contains(u.Drop, c.Id) })
-	// Refuse the update if it leaves the piece on too few disks. The leader cannot check this
-	// reliably: an earlier proposal to drop another node's copy may have timed out and yet
-	// committed.
+	// Refuse the update if it leaves the piece (a file of chunks) on too few disks. The leader
+	// cannot check this reliably before it proposes the update, because an earlier proposal to drop
+	// another node's copy may have timed out and still commit.
 	if !keepsEnoughCopies(p, before) {
 		return outcomeConflict, nil
 	}
@@ -433,8 +434,9 @@ const (
 // ignores the bytes that m shares with earlier uploads.
 func (s *Shard) Coverage(m layout.Manifest) (Coverage, error) { return coverage(s.Store, m) }
 
-// coverage checks that the sealed pieces of m's upload cover the upload's own bytes without gaps,
-// and that each has its required copies. An upload that does not use pieces is always covered.
+// coverage reports whether the bytes that a client sent for the large value m are all in completely
+// written pieces (files of chunks), and whether enough nodes store each piece. A value that is not
+// stored in pieces is always Covered.
 func coverage(r auxScanner, m layout.Manifest) (Coverage, error) {
 	if !m.ID.InPieces() || chaos.Broken(chaos.CommitUncovered) {
 		return Covered, nil

@@ -160,8 +160,9 @@ func (q Queue) Watermark() (uint64, error) { return loadWatermark(q.shard.Store,
 // Scan calls f, in order, for each put or delete that awaits upload to the origin and has a Raft
 // log index of at least from. It stops when f returns false.
 func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
-	// Start at the watermark, the index up to which the queue is empty. The engine would otherwise
-	// have to step over the deleted records of finished changes.
+	// Start no lower than the watermark, the index up to which the upload queue is empty. The
+	// storage engine would otherwise have to step over the deleted records of all the writes that
+	// have already been uploaded.
 	watermark, err := q.Watermark()
 	if err != nil {
 		return err
@@ -187,8 +188,9 @@ func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	return ignoreValueLost(q.shard.PiecesOf(m))
 }
 
-// PiecesToSend returns the pieces (files of chunks) that must be read to upload change c to the
-// origin. It returns none for a small value, a delete, or a change that has left the queue.
+// PiecesToSend returns the pieces (files of chunks) that must be read to upload the queued write c
+// to the origin. It returns none for a value that is not stored in chunks, a delete, or a write
+// that is no longer in the upload queue.
 func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	if len(c.ValueId) == 0 {
 		return nil, nil
@@ -308,8 +310,9 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 			case ok:
 				return data, nil
 			}
-			// The bytes are gone. A concurrent append to the file may have replaced them with a
-			// longer value and set IsPrefix on the queued write, so read that write's record again.
+			// The queued write's bytes are no longer stored. A concurrent append to the file may
+			// have replaced them with a longer value that begins with them. The write's record
+			// would then point to that value (IsPrefix and Next), so read the record again.
 			index = container.Index
 		}
 		current, err := q.Change(index)
@@ -323,8 +326,9 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	}
 }
 
-// storedData returns the data of the version that change c wrote, from the key or, if the key has
-// been overwritten, from an auxSuperseded record. It returns false if neither has the data.
+// storedData returns the data that the queued write c is to upload. It reads the data from the key
+// or, if the key has been overwritten, from an auxSuperseded record. It returns false if neither
+// has the data.
 func (q Queue) storedData(c *kvdv1.Change) (data []byte, ok bool, err error) {
 	// An overwrite moves the data from the key to an auxSuperseded record. Read the key first and
 	// that record second. In the opposite order, an overwrite between the reads would make both

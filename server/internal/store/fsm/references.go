@@ -98,9 +98,10 @@ func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 		if err != nil {
 			return err
 		}
-		// A value reuses the chunks of upload id, so that upload must once have committed. If its
-		// record is missing or still open, the recovery has lost the commit. Recreate the record in
-		// stateRetired, which keeps the chunks for as long as other values refer to them.
+		// The value op.Id reuses chunks that a client sent in an earlier upload, id, so that upload
+		// must once have committed. If its record is missing or still open, the commit was lost
+		// when the shard was recovered from a loss of quorum. Recreate the record in stateRetired,
+		// which keeps the chunks for as long as other values refer to them.
 		if rec == nil || rec.State == stateOpen {
 			rec = &kvdv1.UploadRecord{NamespaceId: op.GetNamespaceId(), State: stateRetired, OwnBytes: op.GetSharedBytes()[i]}
 			err := b.ScanAux(auxReference, id, nil, func(_, _ []byte) (bool, error) {

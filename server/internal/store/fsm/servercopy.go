@@ -132,10 +132,10 @@ func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1
 	c.Stub = op.GetValue()
 	c.SourceKey = op.GetSourceKey()
 	c.SourceIndex = op.GetSource().GetVersion()
-	// Find out whether the source key is itself waiting for a server-side copy. The queue is keyed
-	// by Raft log index, and a queued write's version differs from its index only if a later put
-	// was merged into it. That never happens to a server-side copy, so the source's version finds
-	// it.
+	// Find out whether the source key is itself waiting for the origin to copy an object. The
+	// upload queue is keyed by Raft log index, but only the source's version is known. A queued
+	// write's version equals its index unless a later put was merged into it, and puts are never
+	// merged into server-side copies, so the version serves as the index.
 	source, err := loadChange(b, auxChange, op.GetNamespaceId(), c.SourceIndex)
 	if err != nil {
 		return err
@@ -168,7 +168,9 @@ func (s *Shard) finishServerSideCopy(
 		if err != nil {
 			return err
 		}
-		if other == nil { // the dependent change has been discarded
+		if other == nil {
+			// This queued copy of the key was dropped from the upload queue, so it no longer needs
+			// to be pointed to the new object.
 			continue
 		}
 		other.Stub = shared
@@ -182,8 +184,8 @@ func (s *Shard) finishServerSideCopy(
 	return nil
 }
 
-// setStub points c's key to the origin object that manifest names, unless the key has been written
-// again since change c.
+// setStub replaces the value of the queued write c's key with manifest, a pointer to an object in
+// the origin. It does nothing if the key has been written again since c.
 func (s *Shard) setStub(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, manifest []byte) error {
 	v, _, _, err := b.Stat(namespace, c.Key)
 	if err != nil || v.Version != c.Version {

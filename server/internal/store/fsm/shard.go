@@ -143,8 +143,8 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 			l.Abort()
 		}
 	}()
-	// Reload every namespace that is already in the arena, so that a namespace that has no keys in
-	// the new state is emptied.
+	// Start a reload of every namespace that is already in memory (the arena). Otherwise a
+	// namespace that no longer has any keys on disk would keep its old keys in memory.
 	for id, sp := range s.Spaces() {
 		loads[id] = sp.StartLoad()
 	}
@@ -155,8 +155,8 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		return loads[namespace]
 	}
 	var usage usageTable
-	// Only the leader keeps values of layout.BulkSize or more in memory, and a replica is never the
-	// leader while it loads.
+	// Leave values of layout.BulkSize bytes or more on disk, because only the leader keeps them in
+	// memory, and a replica is never the leader while it loads.
 	skip := func(namespace uint32, key []byte, v engine.Value, size int) bool {
 		if size < layout.BulkSize {
 			return false

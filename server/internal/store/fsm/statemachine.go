@@ -103,9 +103,9 @@ func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 	state := raft.AppliedState{Index: meta.Applied, Term: meta.AppliedTerm, ConfigID: meta.ConfigID, Conf: meta.Conf}
 	if err := m.applier.Load(meta); err != nil {
 		if m.ID == 0 {
-			// Group 0 holds the cluster's metadata. A shard whose data fails to load returns its
-			// Raft state with the error so that it can still vote, but this group must not start at
-			// all.
+			// When a shard's data fails to load, its Raft state is returned with the error, so that
+			// the replica can still vote. Group 0 holds the cluster's metadata and must not start
+			// without its data, so return an empty Raft state for it.
 			state = raft.AppliedState{}
 		}
 		return state, fmt.Errorf("load the state of group %d: %w", m.ID, err)

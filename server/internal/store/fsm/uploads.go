@@ -310,8 +310,9 @@ func (s *Shard) holdValue(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, err
 	if !Readable(rec, op.GetNamespaceId(), op.GetKey()) {
 		return uploadClosed, err
 	}
-	// A value gets a deadline only after it has been overwritten or deleted, and then has a whole
-	// grace period for its readers. Until then, there is nothing to extend.
+	// A large value gets a deadline for garbage collection only when it is overwritten or deleted.
+	// This value is still current, so there is no deadline to extend. Its readers will get a whole
+	// grace period once it is replaced.
 	if rec.DeadlineUnixMs == 0 {
 		return uploadApplied, nil
 	}

@@ -135,8 +135,9 @@ func (t *usageTable) addChange(namespace uint32, kind byte, c *kvdv1.Change, sig
 	t.update(namespace, u, sign)
 }
 
-// countChunks adds sign to the number of queued changes that use the chunks of upload id. It
-// reports whether the first such change was added or the last one removed.
+// countChunks counts the queued writes whose values include chunks from the client upload with the
+// given ID. It adds sign (+1 or -1) to the count, and reports whether the count rose from zero or
+// fell to zero, so that the caller counts the bytes of shared chunks only once.
 func (t *usageTable) countChunks(id string, sign int64) (only bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

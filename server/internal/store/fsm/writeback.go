@@ -122,17 +122,18 @@ type queuedWrite interface {
 	GetArrival() *kvdv1.Arrival
 }
 
-// enqueue adds change c, which op makes, to the upload queue. It must be called while the key still
-// has its previous value. data is the value that the key is about to store.
+// enqueue adds c, the record of the put or delete op, to the queue of writes that await upload to
+// the origin. data is the value that the key is about to store. enqueue reads the key's previous
+// value, so it must be called before that value is replaced.
 func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data []byte) error {
 	namespace := op.GetNamespaceId()
 	c.Version = c.Index
 	c.Condition = conditionOf(op.GetPrecondition(), c.Log)
-	// c.After is the log index up to which queued writes must reach the origin before this one. It
-	// need cover only the entries that were committed when this write reached the leader, because
-	// later entries were concurrent with the write. If the write arrived in another term, the
-	// commit index noted at its arrival may omit writes that a different leader had acknowledged,
-	// so c.After covers all earlier entries.
+	// Queued writes with a Raft log index up to c.After must reach the origin before this write
+	// does. Only writes that were committed when this one reached the leader need to precede it,
+	// because the rest were concurrent with it. c.After is therefore the commit index that the
+	// leader noted at that time. An index noted in another term may omit writes that a different
+	// leader had acknowledged, so in that case this write waits for all earlier entries.
 	c.After = c.Index - 1
 	if op.GetArrival().GetTerm() == s.applyingTerm {
 		c.After = min(c.After, op.GetArrival().GetCommit())
@@ -183,7 +184,8 @@ func conditionOf(p *kvdv1.Precondition, log bool) kvdv1.Change_Condition {
 	return kvdv1.Change_CONDITION_UNTIL_STALE
 }
 
-// saveChange stores a new or modified change, and updates its namespace's usage.
+// saveChange creates or updates c, the record of a write that is queued for upload to the origin,
+// and adjusts the namespace's counts of queued writes and bytes.
 func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	old, err := loadChange(b, auxChange, namespace, c.Index)
 	if err != nil {
@@ -363,11 +365,11 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 			}
 		}
 	case kvdv1.WriteBackOp_ACTION_ANSWERED:
-		// The origin has rejected the latest request to store this write. If that was the only
-		// request, none can still take effect, so reset the count. If an earlier request went
-		// unanswered, keep counting both. Should the origin turn out to have the write, a count of
-		// one would imply that the unanswered request has been applied, when it may still arrive
-		// and overwrite a later write.
+		// c.Attempts counts the requests that may have been sent to store this write in the origin,
+		// and the origin has just rejected the latest. If that was the only one, none can still
+		// take effect, so reset the count. Otherwise do not decrement it: once the origin has the
+		// write, a count of one is taken to mean that no request is in flight, but an earlier,
+		// unanswered request may still arrive and overwrite a later write.
 		if c.Attempts == 1 {
 			c.Attempts = 0
 		}

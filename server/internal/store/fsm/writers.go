@@ -56,8 +56,9 @@ type writerLimits struct {
 
 var defaultWriterLimits = writerLimits{writers: 16384, results: 1024}
 
-// writers retains write results so that retries are not applied twice. It caches the deduplication
-// state that the engine stores, and changes only when log entries are applied.
+// writers retains the results of clients' writes, so that a retried write is not applied twice. It
+// is an in-memory cache of records in the storage engine, and is modified only by applying Raft log
+// entries.
 type writers struct {
 	limits writerLimits
 	mu     struct {
@@ -211,8 +212,9 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))
 	for len(wr.results) > w.limits.results {
-		// The writer has too many unacknowledged write results. Discard the oldest as if it had
-		// been acknowledged.
+		// The results of a client's writes are kept for retries until the client confirms that it
+		// has received them. This client has too many unconfirmed results, so discard the oldest as
+		// if it had been confirmed, to bound the memory used.
 		oldest := s.GetSequence()
 		for seq := range wr.results {
 			oldest = min(oldest, seq)

@@ -208,7 +208,8 @@ func (m *Monitor) transferLeadership(ctx context.Context, peers map[uint64]*kvdv
 			return peer == nil || peer.GetDamaged() || !st.CaughtUp(uint64(f.Node))
 		})
 		if to := st.BestFollower(); to != 0 {
-			transfers.Go(func() { _ = g.TransferLeader(ctx, to) }) // Run tries again
+			// Ignore a failed transfer, because Monitor.Run calls this function again.
+			transfers.Go(func() { _ = g.TransferLeader(ctx, to) })
 		}
 	}
 }

@@ -35,8 +35,9 @@ func (s *Service) proposeReservation(
 	shard := s.ShardOf(op.GetKey())
 	r, err := s.replica(shard)
 	if err == nil && r.ServedTerm() == 0 {
-		// Only an up-to-date leader knows how much space the namespace uses. Barrier fails on a
-		// follower, and waits until a new leader has caught up.
+		// Only a leader that has applied all committed entries knows how many of the namespace's
+		// bytes await upload to the origin. Call Barrier, which fails on a follower and waits on a
+		// new leader until it has caught up.
 		_, err = s.Barrier(ctx, shard)
 	}
 	if err != nil {

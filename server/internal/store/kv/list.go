@@ -184,8 +184,9 @@ func (s *Service) openCursor(
 	}
 	batch := c.maxBatch
 	if len(req.GetDelimiter()) > 0 {
-		// All keys that share a prefix up to the delimiter are listed as one item, and all but the
-		// first of them are skipped. Read only one key, because a larger batch may be wasted.
+		// With a delimiter, all keys in one "directory" are listed as a single item, so the listing
+		// skips the rest of a directory after its first key. Start by reading one key, because the
+		// rest of a larger batch might all be skipped.
 		batch = 1
 	}
 	if err := c.read(req.GetStartAfter(), batch); err != nil {

@@ -51,8 +51,8 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	}
 	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != ""}
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
-	// Submit directly, without the usual check for disk space. Leases expire even when the disk is
-	// full, so clients must be able to renew them then.
+	// Skip the check for disk space that other writes undergo. A client's lease on its file locks
+	// expires even when the disk is full, so the client must still be able to renew it.
 	result, _, err := proposal.Submit(ctx, s.life, shard, r.Raft, cmd)
 	if err != nil {
 		return nil, err
@@ -112,15 +112,17 @@ type leaseTimers struct {
 	shards map[uint32]*shardTimers
 }
 
-// shardTimers holds the timers of one shard's leases, by lease ID. They are valid only in the Raft
-// term in which they were started.
+// shardTimers holds one shard's timers for the leases that clients renew to keep their file locks.
+// The timers are keyed by lease ID, and are valid only in the Raft term in which they were started.
 type shardTimers struct {
 	term   uint64
 	leases map[uint64]leaseTimer
 }
 
 type leaseTimer struct {
-	changed uint64 // log index of the lease's last change; a new one resets the timer
+	// changed is the Raft log index of the entry that last modified the client's lease on its file
+	// locks. When it advances, idle restarts from zero.
+	changed uint64
 	idle    time.Duration
 }
 
@@ -176,8 +178,9 @@ func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous
 	}
 	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
 	defer cancel()
-	// Confirm that the shard has a quorum, because clients cannot renew their leases without one. A
-	// leader can lack a quorum for some time before it notices.
+	// Clients cannot renew the leases on their file locks while the shard has no quorum, and a
+	// leader can lack one for some time before it notices. Confirm the quorum, so that such time
+	// does not count toward the expiry of a lease.
 	if _, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE); err != nil {
 		return nil, err
 	}

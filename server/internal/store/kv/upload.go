@@ -167,8 +167,9 @@ func (s *Service) PutChunk(
 	if err != nil {
 		return nil, err
 	}
-	// Clients may not store chunks this way in a namespace that has an origin. An operator may, in
-	// order to restore the namespace's stored listing of the origin from a backup.
+	// A namespace that caches an origin does not accept chunks from clients through this call.
+	// Operators are exempt, because they use the call to restore the namespace's stored listing of
+	// the origin from a backup.
 	if ns.GetOrigin() != "" && !p.IsOperator() {
 		return nil, errReadOnlyCache(ns)
 	}
@@ -229,11 +230,12 @@ func (s *Shards) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1
 	if r.ServedTerm() == 0 {
 		return nil, rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	// Read the uploads' records without a read barrier first, because a barrier would wake an idle
-	// Raft group. An upload never returns to an earlier state, so a stale record can only delay
-	// garbage collection. A missing record is different: this replica may not have applied its
-	// creation yet, and reporting it as deleted would destroy live chunks. If any record is
-	// missing, repeat the read after a barrier.
+	// Each client upload of a large value has a record that says whether its chunks are still
+	// needed. Read the records without a read barrier first, because a barrier would wake an idle
+	// Raft group. Unneeded chunks never become needed again, so a stale record can only delay
+	// garbage collection. A record may be missing, however, only because this replica has yet to
+	// apply its creation, and reporting it as deleted would destroy live chunks. If any record is
+	// missing, therefore, repeat the read after a barrier.
 	released, err := releasedUploads(r, req.GetIds())
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)

@@ -302,8 +302,9 @@ func (s *Shards) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, e
 	if err != nil {
 		return nil, err
 	}
-	// When disk space is low, reject only puts. Deletes free space, so deletes and the OpenWriter
-	// requests that precede them are accepted until space is critically low.
+	// When disk space is low, reject only puts, because deletes free space. A client must register
+	// with an OpenWriter request before it can delete, so both kinds of request are accepted until
+	// space is critically low.
 	if cmd.GetPut() != nil || s.disk.Critical() {
 		// Only a leader reports its full disk. On a follower, Submit redirects the client to the
 		// leader, which may have space.

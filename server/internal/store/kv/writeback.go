@@ -20,8 +20,9 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// These limits on the size and the version string of an origin object that a put copies only reject
-// nonsense. No origin has objects that exceed them.
+// A put can copy an existing object of the origin, whose size and version string the client
+// supplies. These limits on the two exceed what any origin allows, so they reject only malformed
+// requests.
 const (
 	maxSourceBytes        = 1 << 50
 	maxSourceVersionBytes = 1 << 10
@@ -117,10 +118,13 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 			"origin %s cannot store %.256q: a key that ends in a slash marks a directory, and must be empty",
 			ns.GetOrigin(), layout.WriteBackName(op.GetKey()))
 	case op.GetSource() != nil:
-		// The put only points to data that already exists, so it needs no space.
+		// The put copies an object that is already in the origin, so it adds nothing to the bytes
+		// that await upload, and needs no check against their limit.
 		return nil
 	case op.GetManifest():
-		// The client reserved space while it uploaded the value's chunks, so no more is needed.
+		// The client sent this large value's chunks earlier, and reserved room for them then under
+		// the namespace's limit on bytes that await upload to the origin. The limit therefore need
+		// not be checked again.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
 		isCopy := len(op.GetSourceKey()) > 0
 		return cmp.Or(checkWriteBackSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
@@ -175,7 +179,9 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 	}
 	rec, err := r.Upload(m.ID[:])
 	if rec == nil || rec.GetState() != kvdv1.UploadRecord_STATE_OPEN || err != nil {
-		return nil // the state machine will report that the upload is not open
+		// The client's upload of the value's chunks is not known to be in progress, so there is
+		// nothing to wait for. The state machine decides the put's outcome when it applies it.
+		return nil
 	}
 	switch coverage, _ := r.Coverage(m); {
 	case coverage == fsm.LacksCopies:
@@ -184,8 +190,8 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 	case coverage == fsm.LacksBytes, isCopy:
 		return nil
 	}
-	// Ignore the error. If a client upload that m refers to no longer exists, the state machine
-	// will reject the commit.
+	// PiecesOf fails if one of the client uploads that hold the value's chunks no longer exists.
+	// The state machine will then reject the put, so the error need not be reported now.
 	pieces, _ := r.PiecesOf(m)
 	if slices.ContainsFunc(pieces, s.cfg.Pieces.Unavailable) {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,

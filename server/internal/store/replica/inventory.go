@@ -174,7 +174,9 @@ func (m *Manager) verifyInventory(c inventory) error {
 	for shard := uint32(1); shard <= shards; shard++ {
 		stored, err := m.cfg.Engine.Group(uint64(shard)).Meta()
 		if errors.Is(err, engine.ErrCorrupt) && c[shard] == stateOpen {
-			continue // openAll keeps the replica closed
+			// A corrupt replica need not stop the node, because openAll will find the damage too
+			// and leave that replica closed.
+			continue
 		}
 		if err != nil {
 			return err

@@ -108,12 +108,12 @@ func (m *Manager) openAll() error {
 		m.cfg.Logger.Warn(
 			"the last write to the log is unreadable; this node votes only once its peers have shown where their logs end")
 	}
-	// Each replica's control record, the memory in which clients check its term, is allocated in
-	// shard order, so that one RDMA read can fetch the records of adjacent shards.
+	// Opening a replica allocates a record in memory that clients read to check its Raft term. Open
+	// the replicas in shard order, so that one RDMA read can fetch the records of adjacent shards.
 	groups := []uint64{0}
 	for _, shard := range slices.Sorted(maps.Keys(m.mu.inventory)) {
-		// OpenLog also reads the metadata of the replica's applied state, so it finds damage in
-		// both.
+		// OpenLog reads the metadata of both the Raft log and the state machine, so this one call
+		// detects corruption in either.
 		if _, err := m.cfg.Engine.OpenLog(uint64(shard)); errors.Is(err, engine.ErrCorrupt) {
 			m.keepClosed(shard, err)
 		} else {

@@ -91,7 +91,9 @@ func (c *Reconciler) pending(r *Replica) bool {
 	if st.Leading {
 		return !c.plan(r, st).none()
 	}
-	r.inactiveSince.Clear() // restart the learner timeouts if this node leads again
+	// Only a leader times how long learners have been unresponsive. Forget those times, so that
+	// they start afresh if this node leads again.
+	r.inactiveSince.Clear()
 	return c.seemsObsolete(r, st)
 }
 

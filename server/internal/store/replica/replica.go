@@ -97,8 +97,8 @@ func (r *Replica) CommitWriteBack(
 	}
 	result, _, err := proposal.Submit(ctx, life, r.Number, r.Raft, cmd)
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
-		// Report an unknown outcome as an ordinary retryable error. Repeating a step is harmless,
-		// so callers need not know whether this one took effect.
+		// The proposal may or may not have been committed. Recording the same upload progress twice
+		// is harmless, so return an ordinary retryable error.
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", rpcerr.Item(err).GetMessage())
 	}
 	if err != nil {
@@ -125,9 +125,9 @@ func (r *Replica) QueueSize(namespace uint32) (QueueSize, error) {
 	size := QueueSize{Changes: usage.DirtyChanges, Bytes: usage.DirtyBytes}
 	err := r.Queue(namespace).Scan(0, func(oldest *kvdv1.Change) bool {
 		size.Oldest = oldest
-		// The counters in usage are updated before the engine commits a batch, so they can already
-		// be zero while the engine still has this queued write. Count the write, so that callers
-		// are not told that the queue is empty while readers can still see it.
+		// The in-memory count of queued writes drops before the engine commits a write's removal,
+		// so it can be zero although the scan found a write. Report at least one, so that the queue
+		// is not called empty while readers can still see a write in it.
 		size.Changes = max(size.Changes, 1)
 		return false
 	})

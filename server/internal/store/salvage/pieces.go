@@ -147,8 +147,10 @@ func planPieces(ctx context.Context, dirs []string, chosen []*replica, report *R
 func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica, report *Report) error {
 	var steps []*kvdv1.PieceOp_Step
 	var files []copyFile
-	missing := map[piece.ID]bool{} // pieces without an intact copy; ID.Copy is zero
-	var affected []uint32          // IDs of the namespaces that have missing pieces
+	// missing holds the pieces (replicated files of large values) of which no intact replica
+	// survives. Its keys identify a piece rather than one replica, so their Copy field is zero.
+	missing := map[piece.ID]bool{}
+	var affected []uint32 // IDs of the namespaces that have missing pieces
 	err := shard.ScanPieces(func(record *kvdv1.Piece) bool {
 		if !fsm.Sealed(record) {
 			return true

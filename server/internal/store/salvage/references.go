@@ -47,7 +47,9 @@ func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv
 			continue
 		}
 		err := fsm.SharingValues(r.engine.Group(r.group), add)
-		if err == nil || errors.Is(err, engine.ErrCorrupt) { // a corrupt replica is recovered in part
+		// The readable part of a corrupt replica is still recovered, so corruption is not a reason
+		// to skip the values in its Raft log.
+		if err == nil || errors.Is(err, engine.ErrCorrupt) {
 			err = r.loggedValues(add)
 		}
 		if err != nil {

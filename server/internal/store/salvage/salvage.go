@@ -195,7 +195,8 @@ func recoveredSpec(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
 	cfg := membership.Config{
 		Shards: old.GetShards(), Replication: max(old.GetReplication(), old.GetTargetReplication()), Clock: clock.System,
 	}
-	// The node registers its real address when it starts.
+	// The address is a placeholder. The recovered node replaces it with its real one when it
+	// starts.
 	m := membership.NewSpec(cfg, []*kvdv1.NodeRecord{{Incarnation: membership.RandomID(), Address: "127.0.0.1:0"}})
 	m.HashSeed = old.GetHashSeed()
 	m.Generation = old.GetGeneration() + 1

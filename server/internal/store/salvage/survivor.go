@@ -47,8 +47,9 @@ func (s *survivors) open(dirs []string, report *Report) error {
 		if _, err := os.ReadDir(path); err != nil {
 			return fmt.Errorf("%w: %w", datadir.ErrInvalid, err)
 		}
-		// Fail only if another process holds the lock. Ignore other errors, because a failing disk
-		// is often mounted read-only.
+		// Lock the data directory, and fail if another process is using it. Continue without the
+		// lock after any other error, because a failing disk is often mounted read-only, and its
+		// data can still be recovered.
 		if dir, err := datadir.Open(path); errors.Is(err, datadir.ErrLocked) {
 			return err
 		} else if err == nil {

@@ -390,7 +390,9 @@ func (r *Receiver) receiveItems(rpc kvdv1.Peer_SnapshotServer, s *stream, in *in
 		if res.err != nil {
 			return true, res.err
 		}
-		// Accept the trailer even on a full disk: installing the snapshot may free space.
+		// Check for disk space only if the message carries data. The stream's final message carries
+		// none, and is accepted even on a full disk, because installing the snapshot may free
+		// space.
 		if len(res.chunk.GetItems()) > 0 {
 			if err := r.checkDisk(in.sm, in.Pos, s.shrinks); err != nil {
 				return true, err

@@ -335,7 +335,9 @@ func (s *Sender) resumePosition(ctx context.Context, client kvdv1.PeerClient, o 
 func (o *outgoing) chunks(from position, send func(*kvdv1.SnapshotChunk) error) error {
 	pos := from.clone()
 	var items []*kvdv1.SnapshotItem
-	var buffered, unmarked int // bytes in the current chunk, and since the last saved position
+	// buffered counts the bytes in items. unmarked counts the bytes sent since o.mark last saved a
+	// position, from which a request to resume the transfer can be verified.
+	var buffered, unmarked int
 	flush := func() error {
 		unmarked += buffered
 		if unmarked >= markBytes {
