@@ -182,8 +182,9 @@ func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1
 	return nil
 }
 
-// loadSnapshot restores the revisions and tags (catalogs) in the saved snapshot that r names, and
-// adds the snapshot's namespaces and tokens to op.
+// loadSnapshot reads the snapshot of a cluster that the record r names from the bucket. It writes the
+// dataset versions and tags of each namespace straight into the shards. The namespaces and tokens
+// belong in the meta group, so it adds them to op, which the caller commits there in one log entry.
 func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final bool, op *kvdv1.StateOp) error {
 	snapshot, err := t.store.snapshot(ctx, r)
 	if err != nil {

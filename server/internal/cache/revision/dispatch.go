@@ -17,7 +17,8 @@ import (
 // requestsPerNode is how many requests a job has in flight for each node of the cluster.
 const requestsPerNode = 4
 
-// object is a listed object whose chunks are being processed.
+// An object tracks the progress of one of the origin's objects while a job has the nodes load, locate
+// or evict its chunks.
 type object struct {
 	index.Entry
 	// pending is the number of the object's chunks that have no outcome yet.

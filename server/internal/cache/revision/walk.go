@@ -21,9 +21,10 @@ const (
 	// and at most maxSampledDirs of them. If there are more, they are so small that listing each
 	// one separately would be slower.
 	maxSampledDirs = 16
-	// The first page can underestimate the number of subdirectories. A listing therefore gives up
-	// splitting once it has listed more than spareDirs of them, plus maxSampledDirs for each page
-	// of objects that it has found.
+	// Listing the subdirectories of a prefix separately costs at least one request for each, and the
+	// sample from which that is decided can underestimate their number. A listing therefore stops
+	// dividing prefixes once it has met more than spareDirs subdirectories, plus maxSampledDirs for
+	// each page of objects that it has found, which bounds the extra requests per page.
 	spareDirs = 1024
 )
 

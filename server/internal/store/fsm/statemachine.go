@@ -37,8 +37,9 @@ type StateMachine struct {
 	applyingTerm uint64
 
 	applied atomic.Uint64 // lower bound on the Raft log index that reads of Store observe
-	// maxVisible is an upper bound on the Raft log index that reads of Store observe. It advances
-	// before each commit to Store, so applied <= maxVisible always holds.
+	// maxVisible is an upper bound on the Raft log index that reads of Store observe. A read can see
+	// a batch of entries as soon as it is written to Store, which is before the applied index
+	// advances, so maxVisible advances before that write.
 	maxVisible atomic.Uint64
 
 	prepared atomic.Pointer[preparedState] // snapshot for comparing replicas; nil once taken or expired
