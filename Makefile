@@ -89,9 +89,14 @@ demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	bin/demo $(DEMO_ARGS)
 
 .PHONY: test check check-full
-# Many packages mostly wait for timers, so twice as many run at once as there are cores.
+# Many packages mostly wait for timers, so twice as many run at once as there are cores. Linking over a
+# hundred test binaries takes as long as running them, and Go's own linker is much faster than the C
+# compiler's, which it would otherwise call for the binaries that have C code.
+TEST_PACKAGES_AT_ONCE = $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
+TEST_LINKER = $(if $(filter linux/amd64,$(shell $(GO) env GOOS)/$(shell $(GO) env GOARCH)),-ldflags=-linkmode=internal)
+
 test: ## tier 1: fast tests with fixed seeds
-	@$(GOTEST) -p $$((2 * $$(getconf _NPROCESSORS_ONLN))) -short $(TEST_FLAGS) $(PKGS)
+	@GOGC=400 $(GOTEST) -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER) -short $(TEST_FLAGS) $(PKGS)
 
 check: ## tier 2: what CI runs; installs missing Debian packages
 	@.ci/run

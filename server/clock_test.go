@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // wrongClock is a wall clock that can be set.
@@ -22,6 +23,7 @@ type wrongClock struct {
 func (c *wrongClock) Now() time.Time { return time.Now().Add(time.Duration(c.offset.Load())) }
 
 func TestWrongClockDestroysNothing(t *testing.T) {
+	testutil.Slow(t)
 	const year = 365 * 24 * time.Hour
 	for _, c := range []struct {
 		nodes  int // running

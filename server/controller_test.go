@@ -451,6 +451,7 @@ func TestDrainOnlyMetaVoter(t *testing.T) {
 
 // An empty replica must not serve stale reads: it would report existing keys as missing.
 func TestEmptyReplicaServesNoReads(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startMovingOnlyReplica(t)
 		dial := func(consistency client.Consistency) *client.Client {

@@ -16,6 +16,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/cluster/controller"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -96,6 +97,7 @@ func TestFullDiskRejectsReplica(t *testing.T) {
 
 // Pending moves to a node low on disk must not block the draining of another node.
 func TestFullDiskDoesNotBlockDrain(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := newTestCluster(t, testConfigs(t, 1, 8))
 		c.cfgs[0].Replication = 1 // so that one node with free space can take all shards
@@ -168,6 +170,7 @@ func TestFullDiskShedsLeadership(t *testing.T) {
 
 // A put whose chunks and commit meet a full leader succeeds once leadership has moved.
 func TestPutOutlastsFullLeader(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 3, func(cfg *Config) { withFakeDisk(cfg, 1<<40) })
 		sdk, err := client.Dial(t.Context(), client.Config{
@@ -248,6 +251,7 @@ func TestFullDiskRecoversAfterDeletes(t *testing.T) {
 
 // Leaders do not know how much space their followers have.
 func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
+	testutil.Slow(t)
 	const room = 6 << 20
 	virtual(t, func(t *testing.T) {
 		c := damageFixture{testCluster: startCluster(t, 3, 2, func(cfg *Config) {

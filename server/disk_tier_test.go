@@ -13,11 +13,13 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 func TestCacheRebuiltNodeKeepsShare(t *testing.T) {
+	testutil.Slow(t)
 	for name, keepDrive := range map[string]bool{"drive lost": false, "drive kept": true} {
 		t.Run(name, func(t *testing.T) {
 			drive := t.TempDir()

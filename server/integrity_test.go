@@ -246,6 +246,7 @@ func TestOperatorAcceptsLossOfLastWrite(t *testing.T) {
 // No running node knows of the rollback, so the shard goes on without the lost writes. When the node
 // that has them returns, neither entries nor a snapshot may replace them.
 func TestUnnoticedRollbackHaltsShard(t *testing.T) {
+	testutil.Slow(t)
 	testUnnoticedRollback(t, false)
 	testUnnoticedRollback(t, true)
 }
@@ -405,6 +406,7 @@ func TestScrubberFindsUnreadDamage(t *testing.T) {
 }
 
 func TestCorruptLeaderIsRebuilt(t *testing.T) {
+	testutil.Slow(t)
 	for pattern, size := range map[string]int{"state/*.sst": 5000, "values/*.vlog": 100_000} {
 		withDamage(t, func(t *testing.T, c damageFixture) {
 			// Write "a" as padding, so that the value to be damaged is not in the same table block

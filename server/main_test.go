@@ -7,7 +7,6 @@ import (
 	"net"
 	"os"
 	"runtime"
-	"runtime/debug"
 	"strconv"
 	"testing"
 
@@ -29,9 +28,8 @@ func TestMain(m *testing.M) {
 	}
 	flag.Parse()
 	if testing.Short() {
-		// These tests start about a thousand nodes, whose files and garbage would take a third of the time.
+		// These tests start about a thousand nodes, whose files would take a fifth of the time on a disk.
 		testutil.KeepTempDirsInMemory()
-		debug.SetGCPercent(400)
 	}
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction(shm.LivenessWordGoroutine))
 }
@@ -56,12 +54,6 @@ func virtual(t *testing.T, f func(t *testing.T)) {
 		virtualNet = n
 		runtime.GC()
 		runtime.GC()
-	}
-	if testing.Short() {
-		// A bubble waits for all goroutines before each step of its clock, so a second thread mostly adds
-		// wake-ups. The full tier keeps all threads, for the interleavings that they allow.
-		procs := runtime.GOMAXPROCS(1)
-		defer runtime.GOMAXPROCS(procs)
 	}
 	switchTo(&memnet.Network{})
 	defer switchTo(nil)

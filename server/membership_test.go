@@ -292,6 +292,7 @@ func TestAddressChangeWithoutQuorum(t *testing.T) {
 }
 
 func TestFailureDomainsSurviveRestart(t *testing.T) {
+	testutil.Slow(t)
 	for name, i := range map[string]int{"initial node": 0, "joined node": 1} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {

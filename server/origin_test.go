@@ -95,6 +95,7 @@ func hang(ctx context.Context) error {
 }
 
 func TestOriginFailsOnOneNode(t *testing.T) {
+	testutil.Slow(t)
 	for name, fault := range map[string]func(context.Context) error{
 		"hung":        hang,
 		"unavailable": func(context.Context) error { return origin.ErrUnavailable },
@@ -183,6 +184,7 @@ func TestOutageWhileOneNodeIsDenied(t *testing.T) {
 }
 
 func TestHungOriginAffectsNothingElse(t *testing.T) {
+	testutil.Slow(t)
 	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
 		keys, _ := f.writeSamples(64)
 		for _, key := range keys {

@@ -353,6 +353,7 @@ func TestCopiesMoveToDifferentHosts(t *testing.T) {
 }
 
 func TestSaveNeedsOnlyItsOwnShard(t *testing.T) {
+	testutil.Slow(t)
 	const shards = 12
 	withPlaced(t, 7, func(t *testing.T, w placedFixture) {
 		own := w.replicasOf(w.runs.ShardOf([]byte("k")))

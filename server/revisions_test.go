@@ -436,6 +436,7 @@ func TestInvalidNamesAreSkippedAndCounted(t *testing.T) {
 }
 
 func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.write("v/a", 1)
 		for i := range 70 {

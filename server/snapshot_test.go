@@ -177,6 +177,7 @@ func TestSnapshotResumesAfterDisconnect(t *testing.T) {
 }
 
 func TestSnapshotResumesAfterRestart(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startLagging(t, 4)
 		require.NoError(t, c.start(c.follower))
@@ -190,6 +191,7 @@ func TestSnapshotResumesAfterRestart(t *testing.T) {
 }
 
 func TestSnapshotWaitsForDiskSpace(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		disks := map[int]*fakeDisk{}
 		c := startLagging(t, 6, func(cfg *Config) { disks[int(founderID(cfg)-1)] = withFakeDisk(cfg, 1<<40) })

@@ -193,6 +193,7 @@ func TestStagedReplicatedChunks(t *testing.T) {
 }
 
 func TestStagedReadsExceedSlots(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		s := c.statsOf(func() { c.epoch(c.sdk, onDisk...) })
@@ -319,6 +320,7 @@ func TestStagedChunkIsEvicted(t *testing.T) {
 }
 
 func TestStagedNamespaceIsDropped(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		memory := c.nodes[0].store.Arena.Namespace(c.nodes[0].cluster.Namespaces.ByName("data").GetId())
@@ -514,6 +516,7 @@ func (c stallingConn) Read(p []byte) (int, error) {
 }
 
 func TestColdReadsFillMemoryAfterwards(t *testing.T) {
+	testutil.Slow(t)
 	const chunks = 24
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("model", chunks*layout.ChunkSize)

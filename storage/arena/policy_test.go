@@ -113,6 +113,7 @@ func forSizes(t *testing.T, f func(t *testing.T, r *fixture, limit, size int)) {
 }
 
 func TestShuffledEpochs(t *testing.T) {
+	testutil.Slow(t)
 	for name, tc := range map[string]struct {
 		fits, loss, want float64
 		written          bool
@@ -185,6 +186,7 @@ func (w *dataset) lru(order []int, free int) float64 {
 }
 
 func TestZipfBeatsLRU(t *testing.T) {
+	testutil.Slow(t)
 	for times, lead := range map[int]float64{4: 0.02, 10: 0.04, 100: 0.05} {
 		t.Run(fmt.Sprintf("data is %d times memory", times), func(t *testing.T) {
 			forSizes(t, func(t *testing.T, r *fixture, limit, size int) {
@@ -259,6 +261,7 @@ func TestLoweredQuotaReleasesMemory(t *testing.T) {
 }
 
 func TestReleaseMovesTables(t *testing.T) {
+	testutil.Slow(t)
 	w := filled(t, 500)
 	before := w.route(0)
 	require.Positive(t, candidate{owner: w.n, region: w.shards[0].table.region}.release(w.clock.Now(), 0))

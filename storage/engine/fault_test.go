@@ -76,6 +76,7 @@ func kindOf(suffix string, kinds ...errorfs.OpKind) func(op errorfs.Op) bool {
 // After any log write failure, the commit fails, OnFatal is called once, reads and Close still
 // work, and acknowledged entries survive.
 func TestLogWriteFails(t *testing.T) {
+	testutil.Slow(t)
 	// The cases mostly wait for tableBackoff, so more of them run at once than -parallel would allow.
 	var running sync.WaitGroup
 	defer running.Wait()

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/internal/test/memfs"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // logModel is a reference implementation of the log.
@@ -195,6 +196,7 @@ func TestLogAgainstModel(t *testing.T) {
 
 // An unsynced batch may be lost, but never partially.
 func TestUnsyncedBatchIsWholeOrAbsent(t *testing.T) {
+	testutil.Slow(t)
 	rng := newRand(t)
 	for range iterations(30) {
 		fs := memfs.New()

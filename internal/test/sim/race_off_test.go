@@ -18,6 +18,7 @@ const defaultSeeds = 200
 // TestReplay checks that a seed produces the same trace within and across processes. It cannot run
 // under the race detector, which makes sync.Pool drop items at random.
 func TestReplay(t *testing.T) {
+	testutil.Slow(t)
 	const from = 1001
 	n, repeats := 4, 2
 	if testing.Short() {

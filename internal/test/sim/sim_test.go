@@ -213,6 +213,7 @@ func (s suite) child(t *testing.T, program string, from uint64, n int) string {
 
 // TestValueLog runs a quarter of the seeds with value log compaction.
 func TestValueLog(t *testing.T) {
+	testutil.Slow(t)
 	opt := Options{ValueLog: true}
 	if *seedFlag != 0 {
 		runWith(t, *seedFlag, opt)

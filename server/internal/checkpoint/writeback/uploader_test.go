@@ -160,6 +160,7 @@ func TestCopyOfAChangedSourceSendsTheBytes(t *testing.T) {
 }
 
 func TestOutsideChanges(t *testing.T) {
+	testutil.Slow(t)
 	changes := map[string]func(w *world){
 		"put":       func(w *world) { w.put("k", "ours") },
 		"large":     func(w *world) { w.putLarge("k", "ours", "") },
