@@ -97,28 +97,42 @@ run_section() {
 	"${limit[@]}" "${bench[@]}" --kvd-bin bin/kvd -o json "${flags[@]}" >"$1"
 }
 
+# source_changes prints a checksum of how the code differs from the commit that the run began with.
+source_changes() { git diff "$first_commit" -- ':!docs' ':!README.md' | cksum; }
+
+# publish makes the results in the file $1 the published ones, unless no complete report follows from them.
+publish() {
+	local published=docs/performance/$section.json earlier=artifacts/bench/$section.earlier.json
+	if [ "$(source_changes)" != "$built" ]; then
+		echo "bench: the code has changed since it was built, so $section would name the wrong commit" >&2
+		return 1
+	fi
+	cp "$published" "$earlier"
+	cp "$1" "$published"
+	"$python" python/tools/report.py && return
+	mv "$earlier" "$published"
+	"$python" python/tools/report.py
+	return 1
+}
+
 check_prerequisites
+first_commit=$(git rev-parse HEAD)
+built=$(source_changes)
 build
 mkdir -p artifacts/bench
 
 # A benchmark handles these signals itself, so the shell would otherwise go on to the next section.
 trap 'echo "bench: interrupted during $section" >&2; exit 130' INT TERM
 
-status=0 failed=()
+failed=()
 for section in "${sections[@]}"; do
 	printf '\n=== %s\n' "$section"
 	results=artifacts/bench/$section.json
 	rm -f "$results"
-	if run_section "$results"; then
-		mv "$results" docs/performance/
-		"$python" python/tools/report.py || status=1
-	else
-		failed+=("$section")
-	fi
+	run_section "$results" && publish "$results" || failed+=("$section")
 done
 if [ "${#failed[@]}" -gt 0 ]; then
 	echo "bench: these sections failed and keep their earlier results; see artifacts/bench," \
 		"and repeat them with: make bench SECTIONS='${failed[*]}'" >&2
 	exit 1
 fi
-exit "$status"

@@ -246,6 +246,8 @@ def main():
     replace_regions(ROOT / "README.md", regions)
     missing = [section for section, report in reports.items() if not report]
     missing += [label for label in SUMMARY if label not in summary]
+    if "not measured" in regions["headline"]:
+        missing.append("rows of the README's table")
     if missing:
         sys.exit(f"the report is incomplete; these are missing: {'; '.join(missing)}")
 
