@@ -43,14 +43,24 @@ GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg $(ON_SKIP) \
 # N. Every test is thus in exactly one of the N shards, and there is no list to keep up to date.
 SHARD_K_N = $(subst of, ,$(TEST_SHARD))
 RUN_SHARD = $(if $(TEST_SHARD),-run '^(.{$(word 2,$(SHARD_K_N))})*.{$(word 1,$(SHARD_K_N))}$$')
+ifneq ($(TEST_SHARD),)
+ifneq ($(words $(SHARD_K_N)),2)
+$(error TEST_SHARD is "$(TEST_SHARD)"; write it as KofN, such as 2of4)
+endif
+ifneq ($(filter -run -run=%,$(TEST_FLAGS)),)
+$(error -run in TEST_FLAGS would replace the selection of TEST_SHARD; use only one of them)
+endif
+endif
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
 # PKGS names the slowest package first, so that the others run beside it.
 PKGS        ?= ./server work
 RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
 # These packages take minutes under the race detector, so race runs only the RACE_TESTS in them.
-RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/engine ./storage/origin/cloud
-RACE_TESTS  ?= ^Test(ThreeNodes|Cache|Stag|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring)
+RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/engine
+RACE_TESTS  ?= ^Test(ThreeNodes|Cache|Stag|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
+# This one also takes minutes to compile, so only race-full has it.
+RACE_SKIPPED = ./storage/origin/cloud
 NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./app/doctor ./internal/test/e2e
@@ -129,7 +139,7 @@ test-full: ## run fast and slow tests with random seeds
 
 race: ## run the fast tests of the concurrent core under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race -short $(TEST_FLAGS) \
-		$(filter-out $(shell $(GO) list $(RACE_LARGE)),$(shell $(GO) list $(RACE_PKGS)))
+		$(filter-out $(shell $(GO) list $(RACE_LARGE) $(RACE_SKIPPED)),$(shell $(GO) list $(RACE_PKGS)))
 	@CGO_ENABLED=1 $(GOTEST) -race -short -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
 
 race-full: ## run fast and slow tests under the race detector
@@ -199,7 +209,8 @@ test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real progr
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
-	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^(TestControl$$|TestDiskFault)' $(TEST_FLAGS) ./server ./internal/test/sim
+	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^Test(Control$$|DiskFault|ChaosBreak)' $(TEST_FLAGS) \
+		./server ./internal/test/sim ./cmd/kvd
 
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced

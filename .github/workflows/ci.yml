@@ -21,10 +21,10 @@ jobs:
   check:
     runs-on: ubuntu-latest
     timeout-minutes: ${{ inputs.timeout-minutes || 45 }}
-    # The checks need Debian, and privileges to create network namespaces.
+    # The checks need Debian, and privileges to create network namespaces and memory cgroups.
     container:
       image: golang:1.26-bookworm
-      options: --privileged --init
+      options: --privileged --init --cgroupns=host
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0 }
