@@ -58,7 +58,8 @@ type writerRequest interface {
 }
 
 // checkWriter authorizes and validates a request to open or seal a piece. It does not check that
-// the upload belongs to the caller, because the state machine does so when it applies the request.
+// the caller began the unfinished write to which the piece belongs, because the state machine does so
+// when it applies the request.
 func (m *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
 	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, m.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {

@@ -66,8 +66,10 @@ type turn struct {
 	// not have. It is the key of that object.
 	stubSource []byte
 
-	expedited syncutil.Signal // notified to end the deferral of an appended file's upload
-	done      chan struct{}   // closed when the change has left the queue
+	// The upload of a file that jobs keep appending to is delayed, so that one request covers many
+	// appends. expedited is notified to end that delay, for example because a flush is waiting.
+	expedited syncutil.Signal
+	done      chan struct{} // closed when the change has left the queue
 }
 
 // add appends a queued write or delete to the order of uploads, and returns its position. Every
