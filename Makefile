@@ -59,8 +59,8 @@ RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... .
 # These packages take minutes under the race detector, so race runs only the RACE_TESTS in them.
 RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|Stag|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
-# This one also takes minutes to compile, so only race-full has it.
-RACE_SKIPPED = ./storage/origin/cloud
+# These take long to compile or have little concurrency, so only race-full has them.
+RACE_SKIPPED = ./storage/origin/cloud ./storage/index ./storage/layout ./server/internal/cluster/placement
 NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./app/doctor ./internal/test/e2e
@@ -104,9 +104,10 @@ demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 # compiler's, which it would otherwise call for the binaries that have C code.
 TEST_PACKAGES_AT_ONCE = $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 TEST_LINKER = $(if $(filter linux/amd64,$(shell $(GO) env GOOS)/$(shell $(GO) env GOARCH)),-ldflags=-linkmode=internal)
+SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
 test: ## tier 1: fast tests with fixed seeds
-	@GOGC=400 $(GOTEST) -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER) -short $(TEST_FLAGS) $(PKGS)
+	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
 
 check: ## tier 2: what CI runs; installs missing Debian packages
 	@.ci/run
@@ -138,9 +139,9 @@ test-full: ## run fast and slow tests with random seeds
 	@$(GOTEST) -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
 race: ## run the fast tests of the concurrent core under the race detector
-	@CGO_ENABLED=1 $(GOTEST) -race -short $(TEST_FLAGS) \
+	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race $(TEST_FLAGS) \
 		$(filter-out $(shell $(GO) list $(RACE_LARGE) $(RACE_SKIPPED)),$(shell $(GO) list $(RACE_PKGS)))
-	@CGO_ENABLED=1 $(GOTEST) -race -short -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
+	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
 
 race-full: ## run fast and slow tests under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
