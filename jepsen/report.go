@@ -155,6 +155,11 @@ func requiredTransports(h history.Header) []string {
 	}
 	switch h.Settings["transport"] {
 	case "mixed":
+		// One node offers only TCP. These workloads read from so few leaders or owners that in a
+		// short run, that node can serve all of their one-sided reads.
+		if h.Workload == "lock" || h.Workload == "cache" {
+			return []string{"tcp", "grpc"}
+		}
 		return []string{"shm", "tcp", "grpc"}
 	case verbs:
 		return []string{"verbs", "tcp"}
