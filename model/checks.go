@@ -53,6 +53,7 @@ var takeoverChecks = []check{
 	variant("CLEANED_EARLY", "an empty queue counts while permits are running"),
 	variant("EARLIER_PERMITS_IGNORED", "a new leader does not wait for the permits of the previous one", "ALONE"),
 	variant("REQUEST_OVERLOOKED", "an empty queue counts although a permit was requested since"),
+	variant("GIVEN_BACK_EARLY", "a node gives its permit back while it awaits another"),
 	variant("UNLISTED_LATE", "permits are granted while a record that unlists the namespace is in flight"),
 	variant("RELEASED_DIRTY", "the lease is released while a namespace is listed"),
 }

@@ -141,6 +141,15 @@ end:	do
 		printf("leader %d finds the queue empty\n", k);
 		K.clean = true }
 
+	/* The node gives its permit back. A later request sets quiet again. */
+#ifdef GIVEN_BACK_EARLY
+	:: atomic { LEADS && K.quiet > 0 ->
+#else
+	:: atomic { LEADS && K.quiet > 0 && request == IDLE ->
+#endif
+		printf("leader %d recalls the permit\n", k);
+		permit = 0; K.quiet = 0 }
+
 	:: atomic { request == ASKED && k == leader -> request = CONFIRMED; askedTerm = k }
 	:: atomic { request == CONFIRMED && k == askedTerm ->
 		K.requested = true; K.quiet = PERMIT;

@@ -219,10 +219,12 @@ var allowedCallers = map[string][]string{
 	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode},
 
-	kvdv1.State_Permit_FullMethodName: {whoNode},
-	kvdv1.State_Save_FullMethodName:   {whoNode},
-	kvdv1.State_Stop_FullMethodName:   {whoNode},
-	kvdv1.State_Probe_FullMethodName:  {whoNode},
+	kvdv1.State_Permit_FullMethodName:    {whoNode},
+	kvdv1.State_Recall_FullMethodName:    {whoNode},
+	kvdv1.State_MarkClean_FullMethodName: {whoNode},
+	kvdv1.State_Save_FullMethodName:      {whoNode},
+	kvdv1.State_Stop_FullMethodName:      {whoNode},
+	kvdv1.State_Probe_FullMethodName:     {whoNode},
 
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
@@ -461,7 +463,7 @@ func callMethod(
 		kvdv1.Copies_Pull_FullMethodName:
 		err = conn.Invoke(ctx, method, &kvdv1.ConfirmCopiesRequest{}, &kvdv1.PullCopyResponse{})
 	case kvdv1.State_Permit_FullMethodName, kvdv1.State_Save_FullMethodName, kvdv1.State_Stop_FullMethodName,
-		kvdv1.State_Probe_FullMethodName:
+		kvdv1.State_Probe_FullMethodName, kvdv1.State_Recall_FullMethodName, kvdv1.State_MarkClean_FullMethodName:
 		err = conn.Invoke(ctx, method, &kvdv1.ProbeStateRequest{}, &kvdv1.ProbeStateResponse{})
 	case kvdv1.Peer_WriteRecord_FullMethodName:
 		_, err = nodes.WriteRecord(ctx, &kvdv1.WriteRecordRequest{})

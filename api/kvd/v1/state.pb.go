@@ -70,12 +70,13 @@ func (x StateLease_Status) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StateLease_Status.Descriptor instead.
 func (StateLease_Status) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{10, 0}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{14, 0}
 }
 
 type PermitRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"` // The caller.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -113,6 +114,13 @@ func (*PermitRequest) Descriptor() ([]byte, []int) {
 func (x *PermitRequest) GetNamespaceId() uint32 {
 	if x != nil {
 		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *PermitRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
 	}
 	return 0
 }
@@ -172,6 +180,166 @@ func (x *PermitResponse) GetError() string {
 	return ""
 }
 
+type RecallRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecallRequest) Reset() {
+	*x = RecallRequest{}
+	mi := &file_kvd_v1_state_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecallRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecallRequest) ProtoMessage() {}
+
+func (x *RecallRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_state_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecallRequest.ProtoReflect.Descriptor instead.
+func (*RecallRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *RecallRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+type RecallResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecallResponse) Reset() {
+	*x = RecallResponse{}
+	mi := &file_kvd_v1_state_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecallResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecallResponse) ProtoMessage() {}
+
+func (x *RecallResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_state_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecallResponse.ProtoReflect.Descriptor instead.
+func (*RecallResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{3}
+}
+
+type MarkCleanRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MarkCleanRequest) Reset() {
+	*x = MarkCleanRequest{}
+	mi := &file_kvd_v1_state_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MarkCleanRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MarkCleanRequest) ProtoMessage() {}
+
+func (x *MarkCleanRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_state_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MarkCleanRequest.ProtoReflect.Descriptor instead.
+func (*MarkCleanRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *MarkCleanRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+type MarkCleanResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MarkCleanResponse) Reset() {
+	*x = MarkCleanResponse{}
+	mi := &file_kvd_v1_state_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MarkCleanResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MarkCleanResponse) ProtoMessage() {}
+
+func (x *MarkCleanResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_state_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MarkCleanResponse.ProtoReflect.Descriptor instead.
+func (*MarkCleanResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{5}
+}
+
 type SaveStateRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"` // The namespace whose catalog must be saved too, or zero.
@@ -181,7 +349,7 @@ type SaveStateRequest struct {
 
 func (x *SaveStateRequest) Reset() {
 	*x = SaveStateRequest{}
-	mi := &file_kvd_v1_state_proto_msgTypes[2]
+	mi := &file_kvd_v1_state_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -193,7 +361,7 @@ func (x *SaveStateRequest) String() string {
 func (*SaveStateRequest) ProtoMessage() {}
 
 func (x *SaveStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[2]
+	mi := &file_kvd_v1_state_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -206,7 +374,7 @@ func (x *SaveStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStateRequest.ProtoReflect.Descriptor instead.
 func (*SaveStateRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SaveStateRequest) GetNamespaceId() uint32 {
@@ -224,7 +392,7 @@ type SaveStateResponse struct {
 
 func (x *SaveStateResponse) Reset() {
 	*x = SaveStateResponse{}
-	mi := &file_kvd_v1_state_proto_msgTypes[3]
+	mi := &file_kvd_v1_state_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -236,7 +404,7 @@ func (x *SaveStateResponse) String() string {
 func (*SaveStateResponse) ProtoMessage() {}
 
 func (x *SaveStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[3]
+	mi := &file_kvd_v1_state_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -249,7 +417,7 @@ func (x *SaveStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStateResponse.ProtoReflect.Descriptor instead.
 func (*SaveStateResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{7}
 }
 
 type StopRequest struct {
@@ -261,7 +429,7 @@ type StopRequest struct {
 
 func (x *StopRequest) Reset() {
 	*x = StopRequest{}
-	mi := &file_kvd_v1_state_proto_msgTypes[4]
+	mi := &file_kvd_v1_state_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -273,7 +441,7 @@ func (x *StopRequest) String() string {
 func (*StopRequest) ProtoMessage() {}
 
 func (x *StopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[4]
+	mi := &file_kvd_v1_state_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -286,7 +454,7 @@ func (x *StopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StopRequest.ProtoReflect.Descriptor instead.
 func (*StopRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StopRequest) GetNodeId() uint64 {
@@ -304,7 +472,7 @@ type StopResponse struct {
 
 func (x *StopResponse) Reset() {
 	*x = StopResponse{}
-	mi := &file_kvd_v1_state_proto_msgTypes[5]
+	mi := &file_kvd_v1_state_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -316,7 +484,7 @@ func (x *StopResponse) String() string {
 func (*StopResponse) ProtoMessage() {}
 
 func (x *StopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[5]
+	mi := &file_kvd_v1_state_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -329,7 +497,7 @@ func (x *StopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StopResponse.ProtoReflect.Descriptor instead.
 func (*StopResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{9}
 }
 
 type ProbeStateRequest struct {
@@ -340,7 +508,7 @@ type ProbeStateRequest struct {
 
 func (x *ProbeStateRequest) Reset() {
 	*x = ProbeStateRequest{}
-	mi := &file_kvd_v1_state_proto_msgTypes[6]
+	mi := &file_kvd_v1_state_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -352,7 +520,7 @@ func (x *ProbeStateRequest) String() string {
 func (*ProbeStateRequest) ProtoMessage() {}
 
 func (x *ProbeStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[6]
+	mi := &file_kvd_v1_state_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -365,7 +533,7 @@ func (x *ProbeStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeStateRequest.ProtoReflect.Descriptor instead.
 func (*ProbeStateRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{10}
 }
 
 type ProbeStateResponse struct {
@@ -376,7 +544,7 @@ type ProbeStateResponse struct {
 
 func (x *ProbeStateResponse) Reset() {
 	*x = ProbeStateResponse{}
-	mi := &file_kvd_v1_state_proto_msgTypes[7]
+	mi := &file_kvd_v1_state_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -388,7 +556,7 @@ func (x *ProbeStateResponse) String() string {
 func (*ProbeStateResponse) ProtoMessage() {}
 
 func (x *ProbeStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[7]
+	mi := &file_kvd_v1_state_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -401,7 +569,7 @@ func (x *ProbeStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeStateResponse.ProtoReflect.Descriptor instead.
 func (*ProbeStateResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{11}
 }
 
 // StateRecord is an entry of the log in a state. Only the one with the highest number counts.
@@ -430,7 +598,7 @@ type StateRecord struct {
 
 func (x *StateRecord) Reset() {
 	*x = StateRecord{}
-	mi := &file_kvd_v1_state_proto_msgTypes[8]
+	mi := &file_kvd_v1_state_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -442,7 +610,7 @@ func (x *StateRecord) String() string {
 func (*StateRecord) ProtoMessage() {}
 
 func (x *StateRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[8]
+	mi := &file_kvd_v1_state_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -455,7 +623,7 @@ func (x *StateRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateRecord.ProtoReflect.Descriptor instead.
 func (*StateRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StateRecord) GetNumber() uint64 {
@@ -554,7 +722,7 @@ type StateBlob struct {
 
 func (x *StateBlob) Reset() {
 	*x = StateBlob{}
-	mi := &file_kvd_v1_state_proto_msgTypes[9]
+	mi := &file_kvd_v1_state_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -566,7 +734,7 @@ func (x *StateBlob) String() string {
 func (*StateBlob) ProtoMessage() {}
 
 func (x *StateBlob) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[9]
+	mi := &file_kvd_v1_state_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -579,7 +747,7 @@ func (x *StateBlob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateBlob.ProtoReflect.Descriptor instead.
 func (*StateBlob) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StateBlob) GetName() string {
@@ -618,7 +786,7 @@ type StateLease struct {
 
 func (x *StateLease) Reset() {
 	*x = StateLease{}
-	mi := &file_kvd_v1_state_proto_msgTypes[10]
+	mi := &file_kvd_v1_state_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -630,7 +798,7 @@ func (x *StateLease) String() string {
 func (*StateLease) ProtoMessage() {}
 
 func (x *StateLease) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[10]
+	mi := &file_kvd_v1_state_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -643,7 +811,7 @@ func (x *StateLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateLease.ProtoReflect.Descriptor instead.
 func (*StateLease) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StateLease) GetName() string {
@@ -696,7 +864,7 @@ type StateStatus struct {
 
 func (x *StateStatus) Reset() {
 	*x = StateStatus{}
-	mi := &file_kvd_v1_state_proto_msgTypes[11]
+	mi := &file_kvd_v1_state_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -708,7 +876,7 @@ func (x *StateStatus) String() string {
 func (*StateStatus) ProtoMessage() {}
 
 func (x *StateStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_state_proto_msgTypes[11]
+	mi := &file_kvd_v1_state_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -721,7 +889,7 @@ func (x *StateStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateStatus.ProtoReflect.Descriptor instead.
 func (*StateStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_state_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_state_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StateStatus) GetLease() *StateLease {
@@ -756,13 +924,20 @@ var File_kvd_v1_state_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_state_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvd/v1/state.proto\x12\x06kvd.v1\"2\n" +
+	"\x12kvd/v1/state.proto\x12\x06kvd.v1\"K\n" +
 	"\rPermitRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"G\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"G\n" +
 	"\x0ePermitResponse\x12\x1f\n" +
 	"\vduration_ms\x18\x01 \x01(\x03R\n" +
 	"durationMs\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05error\"5\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"2\n" +
+	"\rRecallRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x10\n" +
+	"\x0eRecallResponse\"5\n" +
+	"\x10MarkCleanRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x13\n" +
+	"\x11MarkCleanResponse\"5\n" +
 	"\x10SaveStateRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x13\n" +
 	"\x11SaveStateResponse\"&\n" +
@@ -810,9 +985,11 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\x05fault\x18\x02 \x01(\tR\x05fault\x12\x1d\n" +
 	"\n" +
 	"save_fault\x18\x03 \x01(\tR\tsaveFault\x12\x1c\n" +
-	"\tcontested\x18\x04 \x01(\bR\tcontested2\xf0\x01\n" +
+	"\tcontested\x18\x04 \x01(\bR\tcontested2\xeb\x02\n" +
 	"\x05State\x127\n" +
-	"\x06Permit\x12\x15.kvd.v1.PermitRequest\x1a\x16.kvd.v1.PermitResponse\x12;\n" +
+	"\x06Permit\x12\x15.kvd.v1.PermitRequest\x1a\x16.kvd.v1.PermitResponse\x127\n" +
+	"\x06Recall\x12\x15.kvd.v1.RecallRequest\x1a\x16.kvd.v1.RecallResponse\x12@\n" +
+	"\tMarkClean\x12\x18.kvd.v1.MarkCleanRequest\x1a\x19.kvd.v1.MarkCleanResponse\x12;\n" +
 	"\x04Save\x12\x18.kvd.v1.SaveStateRequest\x1a\x19.kvd.v1.SaveStateResponse\x121\n" +
 	"\x04Stop\x12\x13.kvd.v1.StopRequest\x1a\x14.kvd.v1.StopResponse\x12>\n" +
 	"\x05Probe\x12\x19.kvd.v1.ProbeStateRequest\x1a\x1a.kvd.v1.ProbeStateResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
@@ -830,36 +1007,44 @@ func file_kvd_v1_state_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_state_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_kvd_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_kvd_v1_state_proto_goTypes = []any{
 	(StateLease_Status)(0),     // 0: kvd.v1.StateLease.Status
 	(*PermitRequest)(nil),      // 1: kvd.v1.PermitRequest
 	(*PermitResponse)(nil),     // 2: kvd.v1.PermitResponse
-	(*SaveStateRequest)(nil),   // 3: kvd.v1.SaveStateRequest
-	(*SaveStateResponse)(nil),  // 4: kvd.v1.SaveStateResponse
-	(*StopRequest)(nil),        // 5: kvd.v1.StopRequest
-	(*StopResponse)(nil),       // 6: kvd.v1.StopResponse
-	(*ProbeStateRequest)(nil),  // 7: kvd.v1.ProbeStateRequest
-	(*ProbeStateResponse)(nil), // 8: kvd.v1.ProbeStateResponse
-	(*StateRecord)(nil),        // 9: kvd.v1.StateRecord
-	(*StateBlob)(nil),          // 10: kvd.v1.StateBlob
-	(*StateLease)(nil),         // 11: kvd.v1.StateLease
-	(*StateStatus)(nil),        // 12: kvd.v1.StateStatus
+	(*RecallRequest)(nil),      // 3: kvd.v1.RecallRequest
+	(*RecallResponse)(nil),     // 4: kvd.v1.RecallResponse
+	(*MarkCleanRequest)(nil),   // 5: kvd.v1.MarkCleanRequest
+	(*MarkCleanResponse)(nil),  // 6: kvd.v1.MarkCleanResponse
+	(*SaveStateRequest)(nil),   // 7: kvd.v1.SaveStateRequest
+	(*SaveStateResponse)(nil),  // 8: kvd.v1.SaveStateResponse
+	(*StopRequest)(nil),        // 9: kvd.v1.StopRequest
+	(*StopResponse)(nil),       // 10: kvd.v1.StopResponse
+	(*ProbeStateRequest)(nil),  // 11: kvd.v1.ProbeStateRequest
+	(*ProbeStateResponse)(nil), // 12: kvd.v1.ProbeStateResponse
+	(*StateRecord)(nil),        // 13: kvd.v1.StateRecord
+	(*StateBlob)(nil),          // 14: kvd.v1.StateBlob
+	(*StateLease)(nil),         // 15: kvd.v1.StateLease
+	(*StateStatus)(nil),        // 16: kvd.v1.StateStatus
 }
 var file_kvd_v1_state_proto_depIdxs = []int32{
-	10, // 0: kvd.v1.StateRecord.snapshot:type_name -> kvd.v1.StateBlob
+	14, // 0: kvd.v1.StateRecord.snapshot:type_name -> kvd.v1.StateBlob
 	0,  // 1: kvd.v1.StateLease.status:type_name -> kvd.v1.StateLease.Status
-	11, // 2: kvd.v1.StateStatus.lease:type_name -> kvd.v1.StateLease
+	15, // 2: kvd.v1.StateStatus.lease:type_name -> kvd.v1.StateLease
 	1,  // 3: kvd.v1.State.Permit:input_type -> kvd.v1.PermitRequest
-	3,  // 4: kvd.v1.State.Save:input_type -> kvd.v1.SaveStateRequest
-	5,  // 5: kvd.v1.State.Stop:input_type -> kvd.v1.StopRequest
-	7,  // 6: kvd.v1.State.Probe:input_type -> kvd.v1.ProbeStateRequest
-	2,  // 7: kvd.v1.State.Permit:output_type -> kvd.v1.PermitResponse
-	4,  // 8: kvd.v1.State.Save:output_type -> kvd.v1.SaveStateResponse
-	6,  // 9: kvd.v1.State.Stop:output_type -> kvd.v1.StopResponse
-	8,  // 10: kvd.v1.State.Probe:output_type -> kvd.v1.ProbeStateResponse
-	7,  // [7:11] is the sub-list for method output_type
-	3,  // [3:7] is the sub-list for method input_type
+	3,  // 4: kvd.v1.State.Recall:input_type -> kvd.v1.RecallRequest
+	5,  // 5: kvd.v1.State.MarkClean:input_type -> kvd.v1.MarkCleanRequest
+	7,  // 6: kvd.v1.State.Save:input_type -> kvd.v1.SaveStateRequest
+	9,  // 7: kvd.v1.State.Stop:input_type -> kvd.v1.StopRequest
+	11, // 8: kvd.v1.State.Probe:input_type -> kvd.v1.ProbeStateRequest
+	2,  // 9: kvd.v1.State.Permit:output_type -> kvd.v1.PermitResponse
+	4,  // 10: kvd.v1.State.Recall:output_type -> kvd.v1.RecallResponse
+	6,  // 11: kvd.v1.State.MarkClean:output_type -> kvd.v1.MarkCleanResponse
+	8,  // 12: kvd.v1.State.Save:output_type -> kvd.v1.SaveStateResponse
+	10, // 13: kvd.v1.State.Stop:output_type -> kvd.v1.StopResponse
+	12, // 14: kvd.v1.State.Probe:output_type -> kvd.v1.ProbeStateResponse
+	9,  // [9:15] is the sub-list for method output_type
+	3,  // [3:9] is the sub-list for method input_type
 	3,  // [3:3] is the sub-list for extension type_name
 	3,  // [3:3] is the sub-list for extension extendee
 	0,  // [0:3] is the sub-list for field type_name
@@ -876,7 +1061,7 @@ func file_kvd_v1_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_state_proto_rawDesc), len(file_kvd_v1_state_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   12,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

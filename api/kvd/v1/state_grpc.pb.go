@@ -19,10 +19,12 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	State_Permit_FullMethodName = "/kvd.v1.State/Permit"
-	State_Save_FullMethodName   = "/kvd.v1.State/Save"
-	State_Stop_FullMethodName   = "/kvd.v1.State/Stop"
-	State_Probe_FullMethodName  = "/kvd.v1.State/Probe"
+	State_Permit_FullMethodName    = "/kvd.v1.State/Permit"
+	State_Recall_FullMethodName    = "/kvd.v1.State/Recall"
+	State_MarkClean_FullMethodName = "/kvd.v1.State/MarkClean"
+	State_Save_FullMethodName      = "/kvd.v1.State/Save"
+	State_Stop_FullMethodName      = "/kvd.v1.State/Stop"
+	State_Probe_FullMethodName     = "/kvd.v1.State/Probe"
 )
 
 // StateClient is the client API for State service.
@@ -34,6 +36,10 @@ const (
 type StateClient interface {
 	// Permit lets the caller acknowledge and upload the writes of a namespace for a short time.
 	Permit(ctx context.Context, in *PermitRequest, opts ...grpc.CallOption) (*PermitResponse, error)
+	// Recall makes the node that receives it give back its permit for a namespace.
+	Recall(ctx context.Context, in *RecallRequest, opts ...grpc.CallOption) (*RecallResponse, error)
+	// MarkClean takes a namespace off the state's dirty list, if its origin has all of its writes.
+	MarkClean(ctx context.Context, in *MarkCleanRequest, opts ...grpc.CallOption) (*MarkCleanResponse, error)
 	// Save returns once the state has every change that was acknowledged before the call.
 	Save(ctx context.Context, in *SaveStateRequest, opts ...grpc.CallOption) (*SaveStateResponse, error)
 	// Stop announces that a server is about to stop. The leader saves what it can, and releases the
@@ -55,6 +61,26 @@ func (c *stateClient) Permit(ctx context.Context, in *PermitRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PermitResponse)
 	err := c.cc.Invoke(ctx, State_Permit_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *stateClient) Recall(ctx context.Context, in *RecallRequest, opts ...grpc.CallOption) (*RecallResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RecallResponse)
+	err := c.cc.Invoke(ctx, State_Recall_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *stateClient) MarkClean(ctx context.Context, in *MarkCleanRequest, opts ...grpc.CallOption) (*MarkCleanResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MarkCleanResponse)
+	err := c.cc.Invoke(ctx, State_MarkClean_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -100,6 +126,10 @@ func (c *stateClient) Probe(ctx context.Context, in *ProbeStateRequest, opts ...
 type StateServer interface {
 	// Permit lets the caller acknowledge and upload the writes of a namespace for a short time.
 	Permit(context.Context, *PermitRequest) (*PermitResponse, error)
+	// Recall makes the node that receives it give back its permit for a namespace.
+	Recall(context.Context, *RecallRequest) (*RecallResponse, error)
+	// MarkClean takes a namespace off the state's dirty list, if its origin has all of its writes.
+	MarkClean(context.Context, *MarkCleanRequest) (*MarkCleanResponse, error)
 	// Save returns once the state has every change that was acknowledged before the call.
 	Save(context.Context, *SaveStateRequest) (*SaveStateResponse, error)
 	// Stop announces that a server is about to stop. The leader saves what it can, and releases the
@@ -119,6 +149,12 @@ type UnimplementedStateServer struct{}
 
 func (UnimplementedStateServer) Permit(context.Context, *PermitRequest) (*PermitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Permit not implemented")
+}
+func (UnimplementedStateServer) Recall(context.Context, *RecallRequest) (*RecallResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Recall not implemented")
+}
+func (UnimplementedStateServer) MarkClean(context.Context, *MarkCleanRequest) (*MarkCleanResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method MarkClean not implemented")
 }
 func (UnimplementedStateServer) Save(context.Context, *SaveStateRequest) (*SaveStateResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Save not implemented")
@@ -164,6 +200,42 @@ func _State_Permit_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(StateServer).Permit(ctx, req.(*PermitRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _State_Recall_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RecallRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StateServer).Recall(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: State_Recall_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StateServer).Recall(ctx, req.(*RecallRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _State_MarkClean_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MarkCleanRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StateServer).MarkClean(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: State_MarkClean_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StateServer).MarkClean(ctx, req.(*MarkCleanRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -232,6 +304,14 @@ var State_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Permit",
 			Handler:    _State_Permit_Handler,
+		},
+		{
+			MethodName: "Recall",
+			Handler:    _State_Recall_Handler,
+		},
+		{
+			MethodName: "MarkClean",
+			Handler:    _State_MarkClean_Handler,
 		},
 		{
 			MethodName: "Save",

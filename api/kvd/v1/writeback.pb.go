@@ -208,7 +208,10 @@ type BacklogRequest struct {
 	Prefix  []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Upload the backlog's logs now, and delay the response by a fraction of a second unless the backlog
 	// becomes empty.
-	Wait          bool `protobuf:"varint,4,opt,name=wait,proto3" json:"wait,omitempty"`
+	Wait bool `protobuf:"varint,4,opt,name=wait,proto3" json:"wait,omitempty"`
+	// The caller is flushing. If the whole queue is empty, the cluster's state is told so before the
+	// response.
+	Flush         bool `protobuf:"varint,5,opt,name=flush,proto3" json:"flush,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -267,6 +270,13 @@ func (x *BacklogRequest) GetPrefix() []byte {
 func (x *BacklogRequest) GetWait() bool {
 	if x != nil {
 		return x.Wait
+	}
+	return false
+}
+
+func (x *BacklogRequest) GetFlush() bool {
+	if x != nil {
+		return x.Flush
 	}
 	return false
 }
@@ -2127,12 +2137,13 @@ var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"y\n" +
+	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x8f\x01\n" +
 	"\x0eBacklogRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x12\n" +
-	"\x04wait\x18\x04 \x01(\bR\x04wait\"\xc7\x04\n" +
+	"\x04wait\x18\x04 \x01(\bR\x04wait\x12\x14\n" +
+	"\x05flush\x18\x05 \x01(\bR\x05flush\"\xc7\x04\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +

@@ -35,7 +35,8 @@ func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(con
 	if !ns.WritesBack() {
 		return nil
 	}
-	return ns.flush(ctx, &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Prefix: prefix}, progress)
+	req := &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Prefix: prefix, Flush: true}
+	return ns.flush(ctx, req, progress)
 }
 
 func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progress func(conn.Backlog)) error {

@@ -105,10 +105,12 @@ var rules = map[string]rule{
 	kvdv1.WriteBack_Probe_FullMethodName:      {audience: peers},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {audience: peers},
 
-	kvdv1.State_Permit_FullMethodName: {audience: peers},
-	kvdv1.State_Save_FullMethodName:   {audience: peers},
-	kvdv1.State_Stop_FullMethodName:   {audience: peers},
-	kvdv1.State_Probe_FullMethodName:  {audience: peers},
+	kvdv1.State_Permit_FullMethodName:    {audience: peers},
+	kvdv1.State_Recall_FullMethodName:    {audience: peers},
+	kvdv1.State_MarkClean_FullMethodName: {audience: peers},
+	kvdv1.State_Save_FullMethodName:      {audience: peers},
+	kvdv1.State_Stop_FullMethodName:      {audience: peers},
+	kvdv1.State_Probe_FullMethodName:     {audience: peers},
 
 	kvdv1.Access_OpenSession_FullMethodName: {audience: clients},
 	kvdv1.Access_Connect_FullMethodName:     {audience: clients},

@@ -29,7 +29,9 @@
 //     permit lasts at most L/8 from when the node sent its request, and never longer than the
 //     leader's lease.
 //  3. The leader saves a snapshot whenever something has changed, and removes namespaces that are
-//     idle and fully uploaded from the dirty list (leaderTerm.saveChanges).
+//     idle and fully uploaded from the dirty list (leaderTerm.saveChanges). A flush that finds the
+//     upload queue empty has its namespace removed at once (leaderTerm.markClean). For that, the
+//     leader recalls the permits, and waits out those of nodes that do not answer.
 //  4. A successor's leader loads the newest snapshot into its own Raft groups (leaderTerm.load).
 //     That cluster then serves reads, but refuses writes to origins, while its leader polls the
 //     log. It lists writable namespaces anew, because their saved listings lack the later uploads.
@@ -91,8 +93,9 @@
 //     could end, and the namespace could leave the dirty list, before the write is in the upload
 //     queue.
 //  5. A namespace leaves the dirty list only if its upload queue was found empty after all its
-//     permits had ended, so no acknowledged write is overlooked. Only a record with an empty list
-//     is released, so no permit is valid when a successor skips the wait.
+//     permits had ended or been given back, and none has been requested since. No acknowledged
+//     write is thus overlooked. Only a record with an empty list is released, so no permit is valid
+//     when a successor skips the wait.
 //  6. A successor has loaded the record that it takes over from, and has marked that record's dirty
 //     namespaces with a possible loss. Otherwise a job could resume from an old checkpoint
 //     unawares.
@@ -104,7 +107,7 @@
 // A single lease object that is overwritten would need a conditional overwrite, which directories
 // and several object stores lack. An expiry time in the record would need synchronized clocks.
 // Recording each write in the state would put the bucket's latency on every write; with the dirty
-// list, only the first write after an idle period waits for it.
+// list, only the first write after a flush or an idle period waits for it.
 //
 // Clusters that run at once cannot share a state. Each copies the read-only namespaces of a source
 // state instead (--state-from), without its tokens or its lease.

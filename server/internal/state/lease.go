@@ -32,14 +32,16 @@ const (
 // and passes requests to it. The leaderTerm renews the cluster's lease on uploading, which keeps
 // other clusters from uploading at the same time, and saves the cluster's metadata in the bucket.
 type leaseManager struct {
-	cfg *Config
+	cfg      *Config
+	giveBack giveBackFunc
 
 	mu sync.Mutex
 	// current is nil while this node does not lead the meta group.
 	current *leaderTerm
 }
 
-func newLeaseManager(cfg *Config) *leaseManager { return &leaseManager{cfg: cfg} }
+// A giveBackFunc ends this node's permit for a namespace.
+type giveBackFunc func(ctx context.Context, namespace uint32) error
 
 func (m *leaseManager) run(ctx context.Context) {
 	for syncutil.Sleep(ctx, leaderPollInterval) {
@@ -47,7 +49,7 @@ func (m *leaseManager) run(ctx context.Context) {
 		if !status.Leading || (m.cfg.name() == "" && m.cfg.restored()) {
 			continue
 		}
-		t := newLeaderTerm(m.cfg, status.Term)
+		t := newLeaderTerm(m.cfg, m.giveBack, status.Term)
 		m.set(t)
 		t.run(ctx)
 		m.set(nil)
@@ -83,9 +85,9 @@ func (m *leaseManager) withTerm(ctx context.Context, f func(context.Context, *le
 	return err
 }
 
-func (m *leaseManager) permit(ctx context.Context, namespace uint32) (resp *kvdv1.PermitResponse, err error) {
+func (m *leaseManager) permit(ctx context.Context, req *kvdv1.PermitRequest) (resp *kvdv1.PermitResponse, err error) {
 	err = m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error {
-		resp, err = t.permit(ctx, namespace)
+		resp, err = t.permit(ctx, req.GetNamespaceId(), req.GetNodeId())
 		return err
 	})
 	return resp, err
@@ -93,6 +95,10 @@ func (m *leaseManager) permit(ctx context.Context, namespace uint32) (resp *kvdv
 
 func (m *leaseManager) awaitSaved(ctx context.Context, namespace uint32) error {
 	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.awaitSaved(ctx, namespace) })
+}
+
+func (m *leaseManager) markClean(ctx context.Context, namespace uint32) error {
+	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.markClean(ctx, namespace) })
 }
 
 func (m *leaseManager) stop(ctx context.Context, node uint64) error {
@@ -121,7 +127,8 @@ func (m *leaseManager) status() *kvdv1.StateStatus {
 // Raft term as the meta group's leader ends, or when it finds that the state was rolled back. The
 // next leaderTerm reads everything from the state again.
 type leaderTerm struct {
-	cfg *Config
+	cfg      *Config
+	giveBack giveBackFunc
 	// id is a random string that this leaderTerm puts in each record that it writes to the bucket
 	// to renew the cluster's lease on uploading, so that it can recognize its own records.
 	id string
@@ -146,6 +153,9 @@ type leaderTerm struct {
 	appending *semaphore.Weighted
 	// stoppingAt is when the cluster was last known to be stopping.
 	stoppingAt time.Time
+	// cleaning lets one call of markClean run at a time, so that the ranks of a job that all flush
+	// at once cause a single append.
+	cleaning *semaphore.Weighted
 
 	// Only the goroutine that runs renewals uses successor, and only the one that runs saves uses
 	// saver.
@@ -164,9 +174,11 @@ type leaderTerm struct {
 		// may not have reached the bucket, so after one, listed has only the namespaces that are in
 		// both the old record and the new one.
 		listed []uint32
-		// requested has the time of the latest request for a permit to write or upload, by
-		// namespace ID. The next record in the bucket lists all of these namespaces as dirty.
-		requested map[uint32]time.Time
+		// requested has the requests for permits, by namespace ID. The next record in the bucket
+		// lists all of these namespaces as dirty.
+		requested map[uint32]permitRequests
+		// lastSerial is the serial number of the latest request for a permit.
+		lastSerial uint64
 		// stopping counts the Stop requests in flight, by node ID.
 		stopping map[uint64]int
 		// fault is the error of the latest attempt to renew the cluster's lease on uploading. Until
@@ -182,9 +194,10 @@ type leaderTerm struct {
 	}
 }
 
-func newLeaderTerm(cfg *Config, term uint64) *leaderTerm {
+func newLeaderTerm(cfg *Config, giveBack giveBackFunc, term uint64) *leaderTerm {
 	t := &leaderTerm{
 		cfg:        cfg,
+		giveBack:   giveBack,
 		id:         rand.Text(),
 		term:       term,
 		began:      time.Now(),
@@ -192,9 +205,10 @@ func newLeaderTerm(cfg *Config, term uint64) *leaderTerm {
 		renewals:   newRounds[error](),
 		saves:      newRounds[saveResult](),
 		appending:  semaphore.NewWeighted(1),
+		cleaning:   semaphore.NewWeighted(1),
 	}
 	t.ctx, t.end = context.WithCancel(cfg.Life.Context())
-	t.mu.requested = map[uint32]time.Time{}
+	t.mu.requested = map[uint32]permitRequests{}
 	t.mu.stopping = map[uint64]int{}
 	return t
 }
@@ -518,7 +532,7 @@ func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLeas
 // permit grants a node a permit, the short-lived right to acknowledge and upload a namespace's
 // writes. If the lease has ended or the bucket does not list the namespace as dirty yet, it first
 // waits for a renewal. If the renewal fails, the response has the error instead of a permit.
-func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitResponse, error) {
+func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) (*kvdv1.PermitResponse, error) {
 	var renewErr error
 	for renewed := false; ; renewed = true {
 		if err := t.confirmLeadership(ctx); err != nil {
@@ -527,7 +541,7 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.Permi
 		if err := t.cfg.checkLeaseHeld(); err != nil {
 			return nil, err
 		}
-		duration, recentFault := t.grant(namespace)
+		duration, recentFault := t.grant(namespace, node)
 		if duration > 0 {
 			return &kvdv1.PermitResponse{DurationMs: duration.Milliseconds()}, nil
 		}
@@ -548,10 +562,10 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.Permi
 // grant records a request for a permit to write or upload, and returns the permit's duration, which
 // is zero if the lease must first be renewed in the bucket. It also returns the latest renewal's
 // error, if that is recent.
-func (t *leaderTerm) grant(namespace uint32) (duration time.Duration, recentFault error) {
+func (t *leaderTerm) grant(namespace uint32, node uint64) (duration time.Duration, recentFault error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.mu.requested[namespace] = time.Now()
+	t.noteRequestLocked(namespace, node)
 	if t.mu.faultEnd.remaining() > 0 {
 		recentFault = t.mu.fault
 	}

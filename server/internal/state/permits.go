@@ -147,6 +147,31 @@ func (s *Service) renew(ctx context.Context, namespace uint32) (permitResult, er
 	return p.permitResult, nil
 }
 
+// giveBack ends this node's permit for a namespace. It first waits for the request in flight, which
+// the leader may already have granted. Any later permit thus comes from a request that is sent
+// after the call.
+func (s *Service) giveBack(ctx context.Context, namespace uint32) error {
+	s.mu.Lock()
+	p := s.permits[namespace]
+	if p == nil {
+		s.mu.Unlock()
+		return nil
+	}
+	pending := p.pending
+	s.mu.Unlock()
+	if pending != nil {
+		select {
+		case <-pending:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	p.permitResult = permitResult{}
+	return nil
+}
+
 // requestLocked starts a request for a permit to write or upload, unless one is in flight. It
 // returns a channel that is closed when that request has ended.
 func (s *Service) requestLocked(namespace uint32, p *permit) <-chan struct{} {
@@ -171,7 +196,7 @@ func (s *Service) requestLocked(namespace uint32, p *permit) <-chan struct{} {
 // that has already ended.
 func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitResult {
 	sent := time.Now()
-	req := &kvdv1.PermitRequest{NamespaceId: namespace}
+	req := &kvdv1.PermitRequest{NamespaceId: namespace, NodeId: s.cfg.NodeID}
 	resp, err := callLeader(ctx, &s.cfg, permitTimeout, kvdv1.State_Permit_FullMethodName, req, s.Permit)
 	outage := deadline{sent.Add(outageDuration)}
 	switch {

@@ -185,7 +185,9 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			r.Snapshot = blob
 			r.SnapshotNumber = r.Number
 		}
-		t.removeCleanLocked(r, clean)
+		for id, serial := range clean {
+			t.removeCleanLocked(r, id, serial)
+		}
 	})
 	if err != nil {
 		// A write of a record that reports an error may still have reached the bucket, so it is
@@ -288,56 +290,6 @@ func (t *leaderTerm) collect(objects []origin.Object) {
 			t.cfg.Logger.Warn("failed to delete unused objects of the state; will retry", "err", err)
 		}
 	})
-}
-
-// findClean returns the namespaces that can be removed from the lease record's list of namespaces
-// with writes to upload. A namespace qualifies if its upload queue is empty after every node's
-// permit to write to it has expired. The result maps each to the time when a permit for it was last
-// requested.
-//
-// Unless a node is stopping, a namespace must also have been idle for a whole lease duration. The
-// first write after a removal waits for a new lease record, which would slow down a job that writes
-// often.
-func (t *leaderTerm) findClean(ctx context.Context) map[uint32]time.Time {
-	t.mu.Lock()
-	pause := t.cfg.LeaseDuration
-	if len(t.mu.stopping) > 0 {
-		pause = t.cfg.permitsEndAfter()
-	}
-	idle := map[uint32]time.Time{}
-	for _, id := range t.mu.record.GetDirty() {
-		if requested := t.mu.requested[id]; time.Since(requested) >= pause && time.Since(t.began) >= pause {
-			idle[id] = requested
-		}
-	}
-	t.mu.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
-	defer cancel()
-	ids := slices.Sorted(maps.Keys(idle))
-	errs := make([]error, len(ids))
-	var wg sync.WaitGroup
-	for i, id := range ids {
-		wg.Go(func() { errs[i] = t.cfg.Queues.CheckClean(ctx, id) })
-	}
-	wg.Wait()
-	for i, id := range ids {
-		if errs[i] != nil {
-			delete(idle, id)
-		}
-	}
-	return idle
-}
-
-// removeCleanLocked removes the namespaces that findClean has returned from r's list of namespaces
-// that may have writes to upload. It skips those for which a permit has been requested since,
-// because they may have new writes.
-func (t *leaderTerm) removeCleanLocked(r *kvdv1.StateRecord, clean map[uint32]time.Time) {
-	for id, requested := range clean {
-		if t.mu.requested[id].Equal(requested) {
-			delete(t.mu.requested, id)
-			r.Dirty = slices.DeleteFunc(r.Dirty, func(other uint32) bool { return other == id })
-		}
-	}
 }
 
 // takeSnapshot returns a snapshot of the cluster's cache namespaces, tokens and catalogs (revisions

@@ -27,6 +27,9 @@ const (
 	// saveTimeout is how long a change of a namespace, token or tag waits to be saved in the
 	// bucket, if its caller has no earlier deadline.
 	saveTimeout = 30 * time.Second
+	// cleanTimeout is the longest time for which the state delays a flush. With the default lease,
+	// it outlasts the permit of a node that does not answer.
+	cleanTimeout = 3 * time.Second
 	// stopTimeout is how long a stopping node waits for the leader's last save to the bucket, in
 	// addition to the time that the nodes' permits to write take to end.
 	stopTimeout = 3 * time.Second
@@ -144,7 +147,7 @@ type Service struct {
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	s := &Service{cfg: cfg, permits: map[uint32]*permit{}}
-	s.manager = newLeaseManager(&s.cfg)
+	s.manager = &leaseManager{cfg: &s.cfg, giveBack: s.giveBack}
 	return s
 }
 
@@ -207,10 +210,7 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 	if s.cfg.name() == "" {
 		return nil
 	}
-	limit := saveTimeout
-	if end, ok := ctx.Deadline(); ok {
-		limit = min(limit, time.Until(end)*3/4)
-	}
+	limit := timeLimit(ctx, saveTimeout)
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	req := &kvdv1.SaveStateRequest{NamespaceId: namespace}
@@ -229,6 +229,37 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
 		"the change is in effect, but state %s does not have it, so a successor would lack it: %s; %s",
 		s.cfg.name(), cause, remedy)
+}
+
+// ReportClean asks the leader to take a namespace whose upload queue is empty off the dirty list,
+// and waits for up to cleanTimeout. A failure is only logged: the origin has the writes either way,
+// and the leader also takes the namespace off the list once it has been idle.
+func (s *Service) ReportClean(ctx context.Context, namespace uint32) {
+	if s.cfg.name() == "" || s.cfg.leaseStatus() != held {
+		return
+	}
+	limit := timeLimit(ctx, cleanTimeout)
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	// The leader would recall this node's permit too, but does not know of a request that has
+	// failed to reach it, after which this node acknowledges writes without a permit.
+	err := s.giveBack(ctx, namespace)
+	if err == nil {
+		req := &kvdv1.MarkCleanRequest{NamespaceId: namespace}
+		_, err = callLeader(ctx, &s.cfg, limit, kvdv1.State_MarkClean_FullMethodName, req, s.MarkClean)
+	}
+	if err != nil {
+		s.cfg.Logger.Debug("a flushed namespace stays on the state's dirty list for now",
+			"namespace", namespace, "err", rpcerr.Item(err).GetMessage())
+	}
+}
+
+// timeLimit returns limit, or less if that leaves too little time to answer before ctx's deadline.
+func timeLimit(ctx context.Context, limit time.Duration) time.Duration {
+	if end, ok := ctx.Deadline(); ok {
+		return min(limit, time.Until(end)*3/4)
+	}
+	return limit
 }
 
 // Leave tells the meta group's leader that this server is about to stop, and waits briefly for the
@@ -271,7 +302,17 @@ func (s *Service) Status() *kvdv1.StateStatus {
 
 // Permit implements kvdv1.StateServer. It lets a node briefly write to and upload a namespace.
 func (s *Service) Permit(ctx context.Context, req *kvdv1.PermitRequest) (*kvdv1.PermitResponse, error) {
-	return s.manager.permit(ctx, req.GetNamespaceId())
+	return s.manager.permit(ctx, req)
+}
+
+// Recall implements kvdv1.StateServer. It gives back this node's permit for a namespace.
+func (s *Service) Recall(ctx context.Context, req *kvdv1.RecallRequest) (*kvdv1.RecallResponse, error) {
+	return &kvdv1.RecallResponse{}, toStatus(s.giveBack(ctx, req.GetNamespaceId()))
+}
+
+// MarkClean implements kvdv1.StateServer. It takes a fully uploaded namespace off the dirty list.
+func (s *Service) MarkClean(ctx context.Context, req *kvdv1.MarkCleanRequest) (*kvdv1.MarkCleanResponse, error) {
+	return &kvdv1.MarkCleanResponse{}, toStatus(s.manager.markClean(ctx, req.GetNamespaceId()))
 }
 
 // Save implements kvdv1.StateServer. It returns once the bucket has the current metadata.

@@ -37,7 +37,17 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 		// succeed right after an operator has acknowledged a possible loss of writes.
 		ns = s.cfg.Meta.Latest(ctx, ns)
 	}
-	return s.backlog(ctx, ns, req)
+	b, err := s.backlog(ctx, ns, req)
+	if err == nil && req.GetFlush() && b.GetChanges() == 0 && s.queueIsEmpty(ns) {
+		s.cfg.Permits.ReportClean(ctx, ns.GetId())
+	}
+	return b, err
+}
+
+// queueIsEmpty reports whether this node's replica of a namespace's upload queue has no changes.
+func (s *Service) queueIsEmpty(ns *kvdv1.NamespaceInfo) bool {
+	r := s.localReplica(ns)
+	return r != nil && r.Usage(ns.GetId()).DirtyChanges == 0
 }
 
 // backlog describes the queued changes up to the log index req.Through. If that is zero, it uses

@@ -112,6 +112,9 @@ type Permits interface {
 	// AwaitUploadable returns nil once this node may send a request that changes a namespace's
 	// origin.
 	AwaitUploadable(ctx context.Context, namespace uint32) error
+	// ReportClean says that a namespace's upload queue is empty, so that a successor of this
+	// cluster need not suspect a loss. It returns within a few seconds, and before ctx's deadline.
+	ReportClean(ctx context.Context, namespace uint32)
 }
 
 // Config configures a Service. All fields except MemoryBytes and Metrics are required.
