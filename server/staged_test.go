@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -37,6 +38,8 @@ const (
 	slotSample   = 900 << 10
 	// slotExpiry is longer than a node keeps a slot for a client.
 	slotExpiry = 1100 * time.Millisecond
+	// reportDelay is longer than a client takes to report its one-sided reads.
+	reportDelay = 5 * time.Second
 )
 
 // stagedFixture is one node with a simulated NIC that delays and tears READs.
@@ -64,13 +67,17 @@ func withStaging(t *testing.T, f func(*testing.T, *stagedFixture)) {
 	})
 }
 
-// overflow warms twice as many samples as fit in memory, and returns some that are only on disk.
-func (c *cacheFixture) overflow() (onDisk [][]byte) {
-	var keys [][]byte
+// warmOverflow warms twice as many samples as fit in memory, and returns their keys.
+func (c *cacheFixture) warmOverflow() (keys [][]byte) {
 	for i := range 2 * twoSlotArena / slotSample {
 		keys = append(keys, c.write(fmt.Sprintf("s/%02d", i), slotSample+i))
 	}
 	c.warm(client.WarmOptions{})
+	return keys
+}
+
+// findOnDisk reads the keys of warmOverflow, and returns those that the disk tier has served.
+func (c *cacheFixture) findOnDisk(keys [][]byte) (onDisk [][]byte) {
 	for _, key := range keys {
 		if c.epoch(c.sdk, key).Disk == 1 {
 			onDisk = append(onDisk, key)
@@ -78,6 +85,25 @@ func (c *cacheFixture) overflow() (onDisk [][]byte) {
 	}
 	require.GreaterOrEqual(c.t, len(onDisk), len(keys)/2)
 	return onDisk
+}
+
+// overflow warms twice as many samples as fit in memory, and returns some that are only on disk and
+// stay there when they are read once more.
+//
+// During the first epochs, a read from disk may still replace a sample in memory, depending on the
+// hashes of the keys. That ends once the node has learned how long an epoch is, and the client has
+// reported its one-sided reads of the samples in memory.
+func (c *stagedFixture) overflow() [][]byte {
+	keys := c.warmOverflow()
+	var previous [][]byte
+	for {
+		onDisk := c.findOnDisk(keys)
+		time.Sleep(reportDelay)
+		if slices.EqualFunc(onDisk, previous, bytes.Equal) {
+			return onDisk
+		}
+		previous = onDisk
+	}
 }
 
 // statsOf returns the counters of the reads that f makes with the fixture's client.
@@ -116,7 +142,7 @@ func TestStagedReads(t *testing.T) {
 			cold := c.statsOf(func() { c.epoch(c.sdk, c.write("unlisted", 100<<10)) })
 			require.Equal(t, client.ChunkStats{Origin: 1}, cold.Chunks)
 			require.Zero(t, cold.ChunkRPCBytes)
-			onDisk := c.overflow()
+			onDisk := c.findOnDisk(c.warmOverflow())
 			s := c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) })
 			require.Equal(t, client.ChunkStats{Disk: 1}, s.Chunks)
 			require.Zero(t, s.ChunkRPCBytes)
@@ -135,7 +161,7 @@ func TestStagedTiers(t *testing.T) {
 		onDisk := c.overflow()
 		node := c.nodes[0]
 		require.EqualValues(t, 1, readsFrom(t, node, "origin"))
-		require.EqualValues(t, len(onDisk), readsFrom(t, node, "disk"))
+		require.EqualValues(t, c.sdk.Stats().Chunks.Disk, readsFrom(t, node, "disk"))
 		require.Zero(t, counted(t, node, "kvd_cache_grpc_bytes_total", "data"))
 
 		const block = layout.BlockSize
