@@ -55,12 +55,14 @@ endif
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
 # PKGS names the slowest package first, so that the others run beside it.
 PKGS        ?= ./server work
-RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
-# These packages take minutes under the race detector, so race runs only the RACE_TESTS in them.
-RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/engine
-RACE_TESTS  ?= ^Test(ThreeNodes|Cache|Stag|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
-# These take long to compile or have little concurrency, so only race-full has them.
-RACE_SKIPPED = ./storage/origin/cloud ./storage/index ./storage/layout ./server/internal/cluster/placement
+# The race detector makes tests five times slower, so race leaves to race-full those that share little
+# between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
+RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./client/internal/,chunk lock session upload write) \
+	$(addprefix ./server/internal/,access/session cache/readthrough cache/revision grpcapi store/kv store/snapshot) \
+	./storage/origin ./storage/piece ./storage/vlog
+RACE_SKIP   ?= ^(TestSim|TestConformanceTLS|Example)
+RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/diskcache ./storage/engine
+RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|StagedMiss|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
 NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./app/doctor ./internal/test/e2e
@@ -99,10 +101,11 @@ demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	bin/demo $(DEMO_ARGS)
 
 .PHONY: test check check-full
-# Many packages mostly wait for timers, so twice as many run at once as there are cores. Linking over a
-# hundred test binaries takes as long as running them, and Go's own linker is much faster than the C
-# compiler's, which it would otherwise call for the binaries that have C code.
-TEST_PACKAGES_AT_ONCE = $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
+# Many packages mostly wait for timers, so one more runs at once than there are cores. Further ones would
+# take CPU time from the slowest package, which decides when the run ends. Linking over a hundred test
+# binaries takes as long as running them, and Go's own linker is much faster than the C compiler's,
+# which it would otherwise call for the binaries that have C code.
+TEST_PACKAGES_AT_ONCE = $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 TEST_LINKER = $(if $(filter linux/amd64,$(shell $(GO) env GOOS)/$(shell $(GO) env GOARCH)),-ldflags=-linkmode=internal)
 SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
@@ -139,8 +142,7 @@ test-full: ## run fast and slow tests with random seeds
 	@$(GOTEST) -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
 race: ## run the fast tests of the concurrent core under the race detector
-	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race $(TEST_FLAGS) \
-		$(filter-out $(shell $(GO) list $(RACE_LARGE) $(RACE_SKIPPED)),$(shell $(GO) list $(RACE_PKGS)))
+	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race -skip '$(RACE_SKIP)' $(TEST_FLAGS) $(RACE_PKGS)
 	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
 
 race-full: ## run fast and slow tests under the race detector
