@@ -136,6 +136,8 @@ func CheckWriteKey(key string) error {
 
 // PartSize returns the size in bytes of all but the last part of an object. It is a multiple of 1 MiB.
 // A part stays in memory while one connection sends it, so small ones allow more connections.
+//
+// Upload queues record the parts that they have sent by number, so the result is part of kvd's format.
 func PartSize(objectSize int64) int64 {
 	const mib = 1 << 20
 	return max(8, (objectSize+maxParts*mib-1)/(maxParts*mib)) * mib

@@ -26,7 +26,8 @@ const (
 	faultTime = 10 * time.Second
 )
 
-var errStalled = fmt.Errorf("a read or write has not returned for %v", stallAfter)
+// ErrStalled means that a drive hangs. Its copies may well be intact.
+var ErrStalled = fmt.Errorf("a read or write has not returned for %v", stallAfter)
 
 // A drive is one directory of a Store. All file system operations on it go through call, which
 // detects a hung drive.
@@ -65,14 +66,14 @@ func (d *drive) acquire(ctx context.Context, semaphore chan<- struct{}) error {
 	hung := d.hung()
 	select {
 	case <-hung:
-		return errStalled
+		return ErrStalled
 	default:
 	}
 	select {
 	case semaphore <- struct{}{}:
 		return nil
 	case <-hung:
-		return errStalled
+		return ErrStalled
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -94,7 +95,7 @@ func (d *drive) callWith(ctx context.Context, release func(), f func() error) er
 	returned := make(chan struct{})
 	watchdog := time.AfterFunc(stallAfter, func() {
 		d.addOverdue(1)
-		result <- errStalled
+		result <- ErrStalled
 		<-returned
 		d.addOverdue(-1)
 	})
@@ -126,7 +127,7 @@ func (d *drive) addOverdue(n int) {
 		d.log.Info("a drive for written data responds again")
 	case d.overdue == n:
 		close(d.stalled)
-		d.log.Error("a drive for written data hangs; other nodes will replace its copies", "err", errStalled)
+		d.log.Error("a drive for written data hangs; other nodes will replace its copies", "err", ErrStalled)
 	default:
 		return
 	}
@@ -154,7 +155,7 @@ func (d *drive) problem() error {
 	defer d.mu.Unlock()
 	switch {
 	case d.overdue > 0:
-		return errStalled
+		return ErrStalled
 	case !d.loaded.Load() || time.Since(d.failedAt) < faultTime:
 		return d.fault
 	}

@@ -97,7 +97,7 @@ func (s *Store) Read(ctx context.Context, c Chunk, off, n int, buf Buffer) (b Bl
 		b, err = s.readFile(ctx, e, e.drive.path(f), position, c, off, n, buf)
 		// After a cancellation or a stall, the drive may still write to buf, so no other copy can
 		// be read into it.
-		if err == nil || ctx.Err() != nil || errors.Is(err, errStalled) {
+		if err == nil || ctx.Err() != nil || errors.Is(err, ErrStalled) {
 			break
 		}
 		s.suspect(e, err)
@@ -232,7 +232,7 @@ func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) (damaged int,
 		if ctx.Err() != nil {
 			return damaged, ctx.Err()
 		}
-		if err == nil || errors.Is(err, errStalled) {
+		if err == nil || errors.Is(err, ErrStalled) {
 			continue
 		}
 		s.suspect(e, err)

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
@@ -27,6 +28,9 @@ var (
 	ErrDamaged = errors.New("the copy is damaged")
 	// ErrNoDrive means that all drives are full or have failed.
 	ErrNoDrive = errors.New("no drive can take more written data")
+	// ErrOccupied accompanies ErrNoDrive if a drive would have room without the copies of other
+	// uploads. Those are deleted some time after the origin has their values.
+	ErrOccupied = errors.New("earlier writes take the room")
 	// ErrInvalid means that a request has impossible sizes, or chunks that do not belong to the
 	// copy or differ from those already written.
 	ErrInvalid = errors.New("invalid chunks")
@@ -67,6 +71,8 @@ type Store struct {
 	mu     sync.Mutex
 	copies map[ID]*entry
 	sealed map[span][]*entry
+	// occupiedAt is when a copy was last refused with ErrOccupied.
+	occupiedAt time.Time
 }
 
 // A span is an aligned run of layout.PieceChunks chunks of one upload. Every piece lies within one
@@ -305,6 +311,13 @@ func (s *Store) Bytes() (total int64) {
 }
 
 func (s *Store) room(d *drive) int64 { return d.free.Load() - d.reserved.Load() - s.cfg.MinFree }
+
+// LastOccupied returns when a copy was last refused with ErrOccupied, or the zero time.
+func (s *Store) LastOccupied() time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.occupiedAt
+}
 
 // Reserved returns the space in bytes that open copies have reserved and not yet used.
 func (s *Store) Reserved() (total int64) {

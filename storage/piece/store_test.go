@@ -315,7 +315,7 @@ func TestHungRead(t *testing.T) {
 		require.EqualValues(t, 1, buf.refs.Load())
 		time.Sleep(stallAfter)
 		require.NotEqual(t, before, s.Generation())
-		require.Error(t, s.confirm(p))
+		require.ErrorIs(t, s.confirm(p), ErrStalled)
 		require.False(t, Lacks(s.read(p, 0, 0, 1)), "the data is not lost")
 
 		fs.Set(faultfs.None)

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"slices"
 	"sync"
+	"time"
 	"unsafe"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -64,18 +65,67 @@ func (s *Store) Create(ctx context.Context, id ID, chunkSize, chunks int) error 
 			return e.closedLocked()
 		})
 	}
+	return s.tryDrives(ctx, func(d *drive) error { return s.createOn(d, id, chunkSize, chunks) })
+}
+
+// CheckRoom returns ErrNoDrive if Create would. It reserves nothing.
+func (s *Store) CheckRoom(ctx context.Context, id ID, chunkSize, chunks int) error {
+	return s.tryDrives(ctx, func(d *drive) error {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return s.checkRoomLocked(d, id, int64(chunks*recordSize(chunkSize)))
+	})
+}
+
+// tryDrives calls try for one working drive after another, after measuring its free space, until
+// try succeeds. Otherwise it returns ErrNoDrive.
+func (s *Store) tryDrives(ctx context.Context, try func(*drive) error) error {
 	var refusals []error
 	for _, d := range s.candidates() {
 		err := d.problem()
 		if err == nil {
-			err = s.createOn(ctx, d, id, chunkSize, chunks)
+			err = d.call(ctx, d.measure)
+		}
+		if err == nil {
+			err = try(d)
 		}
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
 		refusals = append(refusals, fmt.Errorf("%s: %w", d.dir, err))
 	}
-	return fmt.Errorf("%w: %v", ErrNoDrive, refusals)
+	occupied := slices.IndexFunc(refusals, func(err error) bool { return errors.Is(err, ErrOccupied) })
+	if occupied < 0 {
+		return fmt.Errorf("%w: %v", ErrNoDrive, refusals)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.occupiedAt = time.Now()
+	return fmt.Errorf("%w: %w", ErrNoDrive, refusals[occupied])
+}
+
+// checkRoomLocked returns an error unless d has room for a copy of the given size in bytes.
+func (s *Store) checkRoomLocked(d *drive, id ID, size int64) error {
+	room := s.room(d)
+	if room >= size {
+		return nil
+	}
+	var others int64
+	for _, e := range s.copies {
+		if e.drive != d || e.id.Upload == id.Upload {
+			continue
+		}
+		if e.writer != nil {
+			others += int64(len(e.writer.lengths) * recordSize(e.writer.chunkSize))
+		} else if e.contents.Size > 0 {
+			others += e.contents.fileSize()
+		}
+	}
+	err := fmt.Errorf("it has %d bytes left beyond what is reserved, but a piece needs %d", max(room, 0), size)
+	if room+others >= size {
+		return fmt.Errorf("%w: %w", ErrOccupied, err)
+	}
+	return err
 }
 
 // candidates returns the drives that may get a new copy, starting with the drive whose open copies
@@ -89,10 +139,7 @@ func (s *Store) candidates() []*drive {
 }
 
 // createOn reserves space for a new copy on d and creates its file.
-func (s *Store) createOn(ctx context.Context, d *drive, id ID, chunkSize, chunks int) error {
-	if err := d.call(ctx, d.measure); err != nil {
-		return err
-	}
+func (s *Store) createOn(d *drive, id ID, chunkSize, chunks int) error {
 	w := &writer{
 		chunkSize: chunkSize,
 		inUse:     make(chan struct{}, 1),
@@ -122,7 +169,7 @@ func (s *Store) createOn(ctx context.Context, d *drive, id ID, chunkSize, chunks
 	}
 	// After a stall the entry stays, because the hung call may still create a file that Remove must
 	// delete.
-	if err != nil && !errors.Is(err, errStalled) {
+	if err != nil && !errors.Is(err, ErrStalled) {
 		s.forget(e)
 	}
 	return err
@@ -133,12 +180,11 @@ func (s *Store) createOn(ctx context.Context, d *drive, id ID, chunkSize, chunks
 func (s *Store) reserve(d *drive, id ID, w *writer) (*entry, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch room := s.room(d); {
-	case s.copies[id] != nil:
+	if s.copies[id] != nil {
 		return nil, fs.ErrExist
-	case room < w.reserved:
-		return nil, fmt.Errorf("it has %d bytes left beyond what is reserved, but a piece needs %d",
-			max(room, 0), w.reserved)
+	}
+	if err := s.checkRoomLocked(d, id, w.reserved); err != nil {
+		return nil, err
 	}
 	d.reserved.Add(w.reserved)
 	e := s.addLocked(id, d)
@@ -309,7 +355,7 @@ func (e *entry) closeWriterLocked() {
 
 // Confirm returns nil if a copy has the given contents and is durable. It seals an open copy, which
 // then accepts no more chunks even if Confirm fails. It reads the whole file if an earlier process
-// has left it unsealed, or if a read has failed.
+// has left it unsealed, or if a read has failed. ErrStalled says nothing about a sealed copy.
 func (s *Store) Confirm(ctx context.Context, id ID, c Contents) error {
 	if !c.valid() {
 		return fmt.Errorf("%w: a piece cannot have %d bytes in chunks of %d", ErrInvalid, c.Size, c.ChunkSize)
@@ -323,7 +369,7 @@ func (s *Store) Confirm(ctx context.Context, id ID, c Contents) error {
 	}
 	s.mu.Unlock()
 	if e == nil {
-		return ErrNotFound
+		return s.notFoundError()
 	}
 	if w != nil {
 		w.writes.Wait()

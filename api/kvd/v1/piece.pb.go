@@ -150,10 +150,12 @@ func (x *Piece) GetOpenedUnixMs() int64 {
 }
 
 type PieceCopy struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"` // Random, not zero, and never reused. It names the file.
-	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Synced        bool                   `protobuf:"varint,3,opt,name=synced,proto3" json:"synced,omitempty"` // The holder's last answer was that the file is complete and durable.
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Id     uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"` // Random, not zero, and never reused. It names the file.
+	NodeId uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Synced bool                   `protobuf:"varint,3,opt,name=synced,proto3" json:"synced,omitempty"` // The holder's last answer was that the file is complete and durable.
+	// The copy was synced, but its holder cannot check it now, because its drive hangs.
+	Stalled       bool `protobuf:"varint,10,opt,name=stalled,proto3" json:"stalled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -205,6 +207,13 @@ func (x *PieceCopy) GetNodeId() uint64 {
 func (x *PieceCopy) GetSynced() bool {
 	if x != nil {
 		return x.Synced
+	}
+	return false
+}
+
+func (x *PieceCopy) GetStalled() bool {
+	if x != nil {
+		return x.Stalled
 	}
 	return false
 }
@@ -763,7 +772,8 @@ func (x *Assignment) GetCopyId() uint64 {
 type PrepareCopyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Assignment    *Assignment            `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
-	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"` // The ID of the only token that may send chunks.
+	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`                   // The ID of the only token that may send chunks.
+	DryRun        bool                   `protobuf:"varint,10,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"` // Only check that the node could create the file.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -810,6 +820,13 @@ func (x *PrepareCopyRequest) GetOwner() string {
 		return x.Owner
 	}
 	return ""
+}
+
+func (x *PrepareCopyRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
 }
 
 type PrepareCopyResponse struct {
@@ -899,8 +916,9 @@ type ConfirmCopiesResponse struct {
 	Synced []bool `protobuf:"varint,1,rep,packed,name=synced,proto3" json:"synced,omitempty"`
 	// Changes whenever an earlier answer may no longer hold: at each start, and when the node finds a
 	// copy damaged, or a drive fails or recovers. It is read before the copies are examined.
-	Generation    uint64 `protobuf:"fixed64,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Departing     bool   `protobuf:"varint,3,opt,name=departing,proto3" json:"departing,omitempty"` // The node is about to stop and may not return, so others should take its copies.
+	Generation    uint64   `protobuf:"fixed64,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Departing     bool     `protobuf:"varint,3,opt,name=departing,proto3" json:"departing,omitempty"`      // The node is about to stop and may not return, so others should take its copies.
+	Stalled       []uint64 `protobuf:"fixed64,10,rep,packed,name=stalled,proto3" json:"stalled,omitempty"` // The IDs of the copies that could not be examined, because their drives hang.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -954,6 +972,13 @@ func (x *ConfirmCopiesResponse) GetDeparting() bool {
 		return x.Departing
 	}
 	return false
+}
+
+func (x *ConfirmCopiesResponse) GetStalled() []uint64 {
+	if x != nil {
+		return x.Stalled
+	}
+	return nil
 }
 
 type PullCopyResponse struct {
@@ -1325,11 +1350,13 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\x06copies\x18\t \x03(\v2\x11.kvd.v1.PieceCopyR\x06copies\x12'\n" +
 	"\x0frequired_copies\x18\n" +
 	" \x01(\rR\x0erequiredCopies\x12$\n" +
-	"\x0eopened_unix_ms\x18\v \x01(\x03R\fopenedUnixMs\"L\n" +
+	"\x0eopened_unix_ms\x18\v \x01(\x03R\fopenedUnixMs\"f\n" +
 	"\tPieceCopy\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x16\n" +
-	"\x06synced\x18\x03 \x01(\bR\x06synced\"\xa1\x02\n" +
+	"\x06synced\x18\x03 \x01(\bR\x06synced\x12\x18\n" +
+	"\astalled\x18\n" +
+	" \x01(\bR\astalled\"\xa1\x02\n" +
 	"\x10OpenPieceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1b\n" +
@@ -1381,21 +1408,25 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\n" +
 	"Assignment\x12#\n" +
 	"\x05piece\x18\x01 \x01(\v2\r.kvd.v1.PieceR\x05piece\x12\x17\n" +
-	"\acopy_id\x18\x02 \x01(\x06R\x06copyId\"^\n" +
+	"\acopy_id\x18\x02 \x01(\x06R\x06copyId\"w\n" +
 	"\x12PrepareCopyRequest\x122\n" +
 	"\n" +
 	"assignment\x18\x01 \x01(\v2\x12.kvd.v1.AssignmentR\n" +
 	"assignment\x12\x14\n" +
-	"\x05owner\x18\x02 \x01(\tR\x05owner\"\x15\n" +
+	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x17\n" +
+	"\adry_run\x18\n" +
+	" \x01(\bR\x06dryRun\"\x15\n" +
 	"\x13PrepareCopyResponse\"L\n" +
 	"\x14ConfirmCopiesRequest\x124\n" +
-	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"m\n" +
+	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\x87\x01\n" +
 	"\x15ConfirmCopiesResponse\x12\x16\n" +
 	"\x06synced\x18\x01 \x03(\bR\x06synced\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x06R\n" +
 	"generation\x12\x1c\n" +
-	"\tdeparting\x18\x03 \x01(\bR\tdeparting\"\x12\n" +
+	"\tdeparting\x18\x03 \x01(\bR\tdeparting\x12\x18\n" +
+	"\astalled\x18\n" +
+	" \x03(\x06R\astalled\"\x12\n" +
 	"\x10PullCopyResponse\"\xdb\x03\n" +
 	"\aPieceOp\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12*\n" +

@@ -138,6 +138,7 @@ const (
 	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
 	WriteBackOp_ACTION_FREEZE        WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
 	WriteBackOp_ACTION_ROLLBACK      WriteBackOp_Action = 11 // Discard all queued changes, if none is older than the index.
+	WriteBackOp_ACTION_SET_PARTS     WriteBackOp_Action = 30 // The origin has these parts of the multipart upload with the given ID.
 )
 
 // Enum value maps for WriteBackOp_Action.
@@ -155,6 +156,7 @@ var (
 		9:  "ACTION_FORGET",
 		10: "ACTION_FREEZE",
 		11: "ACTION_ROLLBACK",
+		30: "ACTION_SET_PARTS",
 	}
 	WriteBackOp_Action_value = map[string]int32{
 		"ACTION_UNSPECIFIED":   0,
@@ -169,6 +171,7 @@ var (
 		"ACTION_FORGET":        9,
 		"ACTION_FREEZE":        10,
 		"ACTION_ROLLBACK":      11,
+		"ACTION_SET_PARTS":     30,
 	}
 )
 
@@ -1312,8 +1315,10 @@ type Change struct {
 	UploadId        string   `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`                       // The multipart upload that was last created for it in the origin.
 	Attempts        uint32   `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                                      // Requests to make it visible, from the first that got no error as its answer.
 	ReplacesOutside bool     `protobuf:"varint,20,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // One of them was to replace another program's object.
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The tags of that upload's parts, in order. A part whose tag is empty or missing must still be sent.
+	PartTags      []string `protobuf:"bytes,40,rep,name=part_tags,json=partTags,proto3" json:"part_tags,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Change) Reset() {
@@ -1498,6 +1503,13 @@ func (x *Change) GetReplacesOutside() bool {
 		return x.ReplacesOutside
 	}
 	return false
+}
+
+func (x *Change) GetPartTags() []string {
+	if x != nil {
+		return x.PartTags
+	}
+	return nil
 }
 
 // KeyChanges locates the queued changes of one key, which Change.next links.
@@ -2048,6 +2060,58 @@ func (x *Change_Chunks) GetBytes() int64 {
 	return 0
 }
 
+type WriteBackOp_Part struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Number        uint32                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"` // From 1.
+	Tag           string                 `protobuf:"bytes,2,opt,name=tag,proto3" json:"tag,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteBackOp_Part) Reset() {
+	*x = WriteBackOp_Part{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteBackOp_Part) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteBackOp_Part) ProtoMessage() {}
+
+func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteBackOp_Part.ProtoReflect.Descriptor instead.
+func (*WriteBackOp_Part) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21, 0}
+}
+
+func (x *WriteBackOp_Part) GetNumber() uint32 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *WriteBackOp_Part) GetTag() string {
+	if x != nil {
+		return x.Tag
+	}
+	return ""
+}
+
 // A step does nothing if its change or version no longer exists.
 type WriteBackOp_Step struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2057,13 +2121,14 @@ type WriteBackOp_Step struct {
 	Origin          *OriginState           `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
 	UploadId        string                 `protobuf:"bytes,5,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
 	ReplacesOutside bool                   `protobuf:"varint,6,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // Of an attempt.
+	Parts           []*WriteBackOp_Part    `protobuf:"bytes,20,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2075,7 +2140,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2088,7 +2153,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21, 1}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -2131,6 +2196,13 @@ func (x *WriteBackOp_Step) GetReplacesOutside() bool {
 		return x.ReplacesOutside
 	}
 	return false
+}
+
+func (x *WriteBackOp_Step) GetParts() []*WriteBackOp_Part {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
 }
 
 var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
@@ -2238,7 +2310,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
 	"\tmark_only\x18\x02 \x01(\bR\bmarkOnly\"\x15\n" +
-	"\x13ProbeOriginResponse\"\x9f\x06\n" +
+	"\x13ProbeOriginResponse\"\xbc\x06\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
@@ -2265,7 +2337,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06frozen\x18\x0e \x01(\bR\x06frozen\x12\x1b\n" +
 	"\tupload_id\x18\f \x01(\tR\buploadId\x12\x1a\n" +
 	"\battempts\x18\r \x01(\rR\battempts\x12)\n" +
-	"\x10replaces_outside\x18\x14 \x01(\bR\x0freplacesOutside\x1a;\n" +
+	"\x10replaces_outside\x18\x14 \x01(\bR\x0freplacesOutside\x12\x1b\n" +
+	"\tpart_tags\x18( \x03(\tR\bpartTags\x1a;\n" +
 	"\x06Chunks\x12\x1b\n" +
 	"\tupload_id\x18\x01 \x01(\fR\buploadId\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"l\n" +
@@ -2287,19 +2360,23 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
 	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf8\x04\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf0\x05\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
 	"\x0fsettled_unix_ms\x18\x03 \x01(\x03R\rsettledUnixMs\x12.\n" +
-	"\x05steps\x18\x04 \x03(\v2\x18.kvd.v1.WriteBackOp.StepR\x05steps\x1a\xd7\x01\n" +
+	"\x05steps\x18\x04 \x03(\v2\x18.kvd.v1.WriteBackOp.StepR\x05steps\x1a0\n" +
+	"\x04Part\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\rR\x06number\x12\x10\n" +
+	"\x03tag\x18\x02 \x01(\tR\x03tag\x1a\x87\x02\n" +
 	"\x04Step\x122\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x1a.kvd.v1.WriteBackOp.ActionR\x06action\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12+\n" +
 	"\x06origin\x18\x04 \x01(\v2\x13.kvd.v1.OriginStateR\x06origin\x12\x1b\n" +
 	"\tupload_id\x18\x05 \x01(\tR\buploadId\x12)\n" +
-	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\"\xff\x01\n" +
+	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\x12.\n" +
+	"\x05parts\x18\x14 \x03(\v2\x18.kvd.v1.WriteBackOp.PartR\x05parts\"\x95\x02\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
@@ -2313,7 +2390,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FORGET\x10\t\x12\x11\n" +
 	"\rACTION_FREEZE\x10\n" +
 	"\x12\x13\n" +
-	"\x0fACTION_ROLLBACK\x10\v\"5\n" +
+	"\x0fACTION_ROLLBACK\x10\v\x12\x14\n" +
+	"\x10ACTION_SET_PARTS\x10\x1e\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xe8\x03\n" +
@@ -2341,7 +2419,7 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0), // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),          // 1: kvd.v1.Change.Condition
@@ -2373,13 +2451,14 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*RollbackPlan_Change)(nil),    // 27: kvd.v1.RollbackPlan.Change
 	(*ReconcileRequest_Key)(nil),   // 28: kvd.v1.ReconcileRequest.Key
 	(*Change_Chunks)(nil),          // 29: kvd.v1.Change.Chunks
-	(*WriteBackOp_Step)(nil),       // 30: kvd.v1.WriteBackOp.Step
-	(*ItemError)(nil),              // 31: kvd.v1.ItemError
+	(*WriteBackOp_Part)(nil),       // 30: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),       // 31: kvd.v1.WriteBackOp.Step
+	(*ItemError)(nil),              // 32: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	31, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	32, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
 	22, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	31, // 2: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	32, // 2: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
 	5,  // 3: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
 	26, // 4: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
 	0,  // 5: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
@@ -2387,30 +2466,31 @@ var file_kvd_v1_writeback_proto_depIdxs = []int32{
 	28, // 7: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
 	1,  // 8: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
 	29, // 9: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	30, // 10: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	31, // 10: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
 	2,  // 11: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
 	23, // 12: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	3,  // 13: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	6,  // 14: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	8,  // 15: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
-	10, // 16: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	12, // 17: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
-	14, // 18: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	16, // 19: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	18, // 20: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 21: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	7,  // 22: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	9,  // 23: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	11, // 24: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	13, // 25: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
-	15, // 26: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	17, // 27: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	19, // 28: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	21, // [21:29] is the sub-list for method output_type
-	13, // [13:21] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	30, // 13: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	3,  // 14: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	6,  // 15: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	8,  // 16: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	10, // 17: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	12, // 18: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
+	14, // 19: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	16, // 20: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	18, // 21: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 22: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	7,  // 23: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	9,  // 24: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	11, // 25: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	13, // 26: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
+	15, // 27: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	17, // 28: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	19, // 29: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	22, // [22:30] is the sub-list for method output_type
+	14, // [14:22] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -2425,7 +2505,7 @@ func file_kvd_v1_writeback_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -30,6 +30,10 @@ const (
 	// maxFailedNodes limits the number of failed nodes that an upload remembers and asks the leader
 	// to avoid.
 	maxFailedNodes = 16
+	// roomTimeouts is the number of timeouts for which a request waits while earlier writes fill the
+	// nodes' drives. One would not do: a timeout is as long as the grace period for which the nodes
+	// keep an evicted or deleted value, and that begins only after the value's upload.
+	roomTimeouts = 3
 )
 
 // A pieceSink stores an upload's chunks in pieces. A piece is a run of consecutive chunks that two
@@ -272,11 +276,11 @@ func (s *pieceSink) openAhead(first int64) {
 // open asks the shard's leader to open a piece that begins at chunk first. A maxChunks of zero lets
 // the leader choose the piece's capacity.
 func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*openPiece, error) {
-	ctx, cancel := context.WithTimeout(ctx, s.retryTimeout)
+	lookup, cancel := context.WithTimeout(ctx, s.retryTimeout)
 	defer cancel()
-	local := s.up.holders.local(ctx)
+	local := s.up.holders.local(lookup)
 	var resp *kvdv1.PieceResponse
-	err := s.up.CallLeader(ctx, s.shard(), func(ctx context.Context, r *conn.Remote) (err error) {
+	err := s.callLeader(ctx, s.retryTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = r.Pieces.Open(ctx, &kvdv1.OpenPieceRequest{
 			NamespaceId: s.target.GetNamespaceId(),
 			Key:         s.target.GetKey(),
@@ -300,6 +304,22 @@ func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*open
 		return nil, fmt.Errorf("%w: node returned an invalid piece", conn.ErrIncompatible)
 	}
 	return &openPiece{Piece: resp.GetPiece()}, nil
+}
+
+// callLeader delivers a request to the leader of the upload's shard within timeout, or within
+// roomTimeouts times as long if the leader says to wait for room.
+func (s *pieceSink) callLeader(
+	ctx context.Context, timeout time.Duration, rpc func(context.Context, *conn.Remote) error,
+) (err error) {
+	for range roomTimeouts {
+		call, cancel := context.WithTimeout(ctx, timeout)
+		err = s.up.CallLeader(call, s.shard(), rpc)
+		cancel()
+		if !errors.Is(err, conn.ErrDirtyLimit) || ctx.Err() != nil {
+			break
+		}
+	}
+	return err
 }
 
 func (s *pieceSink) shard() uint32 { return layout.ValueID(s.target.GetId()).Shard() }
@@ -442,10 +462,8 @@ func (s *pieceSink) seal(p *openPiece) {
 		FailedNodes: s.failedNodes(),
 	}
 	seal := func() error {
-		ctx, cancel := context.WithTimeout(s.ctx, max(s.retryTimeout, minSealTime))
-		defer cancel()
 		var resp *kvdv1.PieceResponse
-		err := s.up.CallLeader(ctx, s.shard(), func(ctx context.Context, r *conn.Remote) (err error) {
+		err := s.callLeader(s.ctx, max(s.retryTimeout, minSealTime), func(ctx context.Context, r *conn.Remote) (err error) {
 			resp, err = r.Pieces.Seal(ctx, req)
 			return conn.Idempotent(conn.FromRPC(r.Addr, err))
 		})

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
@@ -108,8 +109,16 @@ func (d *Drives) Reserved() int64 { return d.store.Reserved() }
 // ones.
 func (d *Drives) Scrub(ctx context.Context) (damaged int, err error) { return d.store.Scrub(ctx, nil) }
 
-// Available returns how many more bytes of write-back values the node can store.
+// occupiedFor is how long a node counts as full after it has refused a copy because earlier writes
+// take the room. It is longer than the interval at which the node considers evicting those.
+const occupiedFor = 10 * time.Second
+
+// Available returns how many more bytes of write-back values the node can store. What is left on
+// drives that have just refused a piece does not count, so that uploaded values make way for it.
 func (d *Drives) Available() uint64 {
+	if time.Since(d.store.LastOccupied()) < occupiedFor {
+		return 0
+	}
 	available := d.cfg.DataDisk.Available()
 	working := slices.DeleteFunc(d.store.Drives(), func(drive piece.Drive) bool { return drive.Fault != nil })
 	// If all of WriteDirs have failed, report the free space of DataDir instead of zero. Zero would

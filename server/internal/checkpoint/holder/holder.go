@@ -177,6 +177,8 @@ func toStatus(ctx context.Context, err error) error {
 		return status.FromContextError(ctx.Err()).Err()
 	case errors.Is(err, piece.ErrInvalid):
 		return rpcerr.Invalid("%v", err)
+	case errors.Is(err, piece.ErrOccupied):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY_LIMIT, "%v", err)
 	}
 	// A drive's failure is reported as REASON_READ_ONLY, because REASON_NOT_READY would also make
 	// other nodes stop reading from this one.
@@ -184,18 +186,23 @@ func toStatus(ctx context.Context, err error) error {
 }
 
 // Prepare implements kvdv1.CopiesServer. It creates this node's data file for a piece that a client
-// is about to write, reserves space for it, and starts accepting its chunks.
+// is about to write, reserves space for it, and starts accepting its chunks. A dry run only checks for
+// that space.
 func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*kvdv1.PrepareCopyResponse, error) {
 	id, err := parse(req.GetAssignment())
 	if err != nil {
 		return nil, err
+	}
+	p := req.GetAssignment().GetPiece()
+	if req.GetDryRun() {
+		err := s.cfg.Store.CheckRoom(ctx, id, int(p.GetChunkSize()), int(p.GetMaxChunks()))
+		return &kvdv1.PrepareCopyResponse{}, toStatus(ctx, err)
 	}
 	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, id.Namespace)
 	if err != nil {
 		return nil, err
 	}
 	s.cfg.Cache.Open(ns)
-	p := req.GetAssignment().GetPiece()
 	c := &openCopy{id: id, piece: p, owner: req.GetOwner()}
 	if !c.isFirst() {
 		s.cfg.Chunks.Connect(p.GetCopies()[0].GetNodeId(), ns)
@@ -236,6 +243,8 @@ func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) 
 			// the request, because answering "not synced" would make the shard's leader treat the
 			// file as lost.
 			return nil, rpcerr.ErrShuttingDown
+		case errors.Is(err, piece.ErrStalled):
+			resp.Stalled = append(resp.Stalled, id.Copy)
 		case err != nil && !errors.Is(err, piece.ErrNotFound):
 			s.cfg.Logger.Warn("cannot confirm a copy of written data; another node will replace it", "err", err)
 		}

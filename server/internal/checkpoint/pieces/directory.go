@@ -235,7 +235,8 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 	mayReturn := func(m *member) bool { return v.health[m.GetNodeId()] != health.Dead }
 	for _, p := range resp.Pieces {
 		evicted := v.condition(p) >= Unreachable && d.evictForReader(ctx, r, p)
-		if evicted || !slices.ContainsFunc(v.syncedMembers(p), mayReturn) {
+		holders := append(v.syncedMembers(p), v.stalledMembers(p)...)
+		if evicted || !slices.ContainsFunc(holders, mayReturn) {
 			resp.Lost = append(resp.Lost, p.GetFirstChunk())
 		}
 	}

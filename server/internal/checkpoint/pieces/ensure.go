@@ -230,8 +230,7 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 	errs := make([]error, len(copies))
 	concurrently(copies, func(i int, c *kvdv1.PieceCopy) {
 		node := cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())
-		answers[i] = &kvdv1.PieceCopy{Id: c.GetId(), NodeId: node}
-		answers[i].Synced, errs[i] = t.isSynced(ctx, v, node, c.GetId())
+		answers[i], errs[i] = t.ask(ctx, v, node, c)
 	})
 	dirty := isDirty(t.leader.replica.Shard, t.piece)
 	u := &kvdv1.PieceOp_Update{}
@@ -252,25 +251,30 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 			// needs the piece, so it is safe to remove the copy from the record.
 			u.Set = append(u.Set, answer)
 			u.Drop = append(u.Drop, c.GetId())
-		case moved, answer.Synced != c.GetSynced():
+		case moved, answer.Synced != c.GetSynced(), answer.Stalled != c.GetStalled():
 			u.Set = append(u.Set, answer)
 		}
 	}
 	return t.update(ctx, u)
 }
 
-// isSynced asks a node whether it has synced the copy with the given ID. It never relies on the
+// ask returns the record that c should have according to a node's answer. It never relies on the
 // writing client's word, because a faulty client could then make the cluster acknowledge data that
-// no node has (invariant 2 in doc.go).
-func (t *task) isSynced(ctx context.Context, v view, node, copyID uint64) (bool, error) {
+// no node has (invariant 2 in doc.go). The record names the copy and the node even after an error.
+func (t *task) ask(ctx context.Context, v view, node uint64, c *kvdv1.PieceCopy) (*kvdv1.PieceCopy, error) {
+	answer := &kvdv1.PieceCopy{Id: c.GetId(), NodeId: node}
 	if chaos.Broken(chaos.WriterTrusted) && t.goal.forWriter {
-		return true, nil
+		answer.Synced = true
+		return answer, nil
 	}
 	if !v.isMember(node) {
-		return false, nil
+		return answer, nil
 	}
-	synced, err := t.holders.confirm(ctx, node, &kvdv1.Assignment{Piece: t.piece, CopyId: copyID})
-	return slices.Contains(synced, true), err
+	resp, err := t.holders.confirm(ctx, node, &kvdv1.Assignment{Piece: t.piece, CopyId: c.GetId()})
+	wasSynced := c.GetSynced() || c.GetStalled()
+	answer.Synced = slices.Contains(resp.GetSynced(), true)
+	answer.Stalled = wasSynced && len(resp.GetStalled()) > 0
+	return answer, err
 }
 
 // addCopies has more nodes fetch (pull) the piece, one at a time, until it has enough copies, no

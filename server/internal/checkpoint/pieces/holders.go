@@ -103,15 +103,26 @@ func (h *holders) penalize(ctx context.Context, node uint64, err error) {
 // may write.
 func (h *holders) prepare(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy, owner string) error {
 	req := &kvdv1.PrepareCopyRequest{Assignment: &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, Owner: owner}
-	_, err := call(ctx, h.cfg, c.GetNodeId(), prepareTimeout,
-		kvdv1.Copies_Prepare_FullMethodName, req, kvdv1.CopiesServer.Prepare)
-	h.penalize(ctx, c.GetNodeId(), err)
+	return h.sendPrepare(ctx, c.GetNodeId(), req)
+}
+
+// checkRoom asks the node that is to store c whether prepare would succeed.
+func (h *holders) checkRoom(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy) error {
+	req := &kvdv1.PrepareCopyRequest{Assignment: &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, DryRun: true}
+	return h.sendPrepare(ctx, c.GetNodeId(), req)
+}
+
+func (h *holders) sendPrepare(ctx context.Context, node uint64, req *kvdv1.PrepareCopyRequest) error {
+	_, err := call(ctx, h.cfg, node, prepareTimeout, kvdv1.Copies_Prepare_FullMethodName, req, kvdv1.CopiesServer.Prepare)
+	h.penalize(ctx, node, err)
 	return err
 }
 
 // confirm asks a node to sync the given data files (copies) to its drives, and reports for each
 // whether it is complete and durable.
-func (h *holders) confirm(ctx context.Context, node uint64, copies ...*kvdv1.Assignment) ([]bool, error) {
+func (h *holders) confirm(
+	ctx context.Context, node uint64, copies ...*kvdv1.Assignment,
+) (*kvdv1.ConfirmCopiesResponse, error) {
 	resp, err := call(ctx, h.cfg, node, confirmTimeout,
 		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{Assignments: copies}, kvdv1.CopiesServer.Confirm)
 	if err == nil && len(resp.GetSynced()) != len(copies) {
@@ -121,7 +132,7 @@ func (h *holders) confirm(ctx context.Context, node uint64, copies ...*kvdv1.Ass
 	if err != nil {
 		return nil, err
 	}
-	return resp.GetSynced(), nil
+	return resp, nil
 }
 
 // pull has the node that is to store c read the piece from the nodes that have it, and sync it. A

@@ -88,7 +88,8 @@ type Report struct {
 	// these. samples is nil if any piece had too few reachable copies.
 	samples map[string]*kvdv1.Piece
 	// unavailableSince has the pieces that no node can serve, with the time at which a scan first
-	// found each in that state.
+	// found each in that state. The time of a Stalled piece keeps advancing, because its holder is
+	// not gone.
 	unavailableSince map[pieceID]time.Time
 }
 
@@ -98,7 +99,7 @@ type UnavailableValue struct {
 	// Index is the Raft log index of the write that stored the value.
 	Index uint64
 	// Lost means that no member has the piece, or that its holders have been unreachable for
-	// health.DeadAfter. If Lost is false, the holders may only be restarting.
+	// health.DeadAfter. If Lost is false, the holders may only be restarting, or their drives hang.
 	Lost bool
 	// Copyable means that the origin already has the value's bytes under another key, so a
 	// server-side copy can upload the value without reading any piece.
@@ -257,10 +258,13 @@ func (m *Monitor) scanPieces(previous *Report) (*Report, error) {
 			return true
 		}
 		condition := m.cfg.Cluster.Condition(p)
-		if condition >= Unreachable {
+		switch condition {
+		case Stalled:
+			r.unavailableSince[idOf(p)] = time.Now()
+		case Unreachable, Lost:
 			r.unavailableSince[idOf(p)] = previous.firstUnavailable(idOf(p))
 		}
-		holders := SyncedHolders(p)
+		holders := lastHolders(p)
 		name := fmt.Sprint(holders)
 		if condition != Safe {
 			r.samples = nil

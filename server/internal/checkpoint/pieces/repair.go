@@ -190,13 +190,13 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 	concurrently(sortedKeys(due), func(_ int, node uint64) {
 		clean := true
 		for page := range slices.Chunk(byNode[node], auditPage) {
-			synced, err := m.holders.confirm(ctx, node, page...)
+			resp, err := m.holders.confirm(ctx, node, page...)
 			if err != nil {
 				return
 			}
 			mu.Lock()
 			for i, a := range page {
-				if !synced[i] {
+				if !resp.GetSynced()[i] {
 					missing[idOf(a.GetPiece())] = true
 					clean = false
 				}

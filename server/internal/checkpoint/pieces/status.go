@@ -30,10 +30,13 @@ const (
 	Safe Condition = iota
 	// Degraded means that reachable nodes have at least one synced copy, but fewer than required.
 	Degraded
-	// Unreachable means that all synced copies are on members that do not answer.
+	// Unreachable means that all remaining copies are on members that do not answer.
 	Unreachable
-	// Lost means that no member has a synced copy. The piece recovers only if a node later reports
-	// a copy's file.
+	// Stalled means that no copy can be read, but that a member that answers has one on a drive
+	// that hangs.
+	Stalled
+	// Lost means that no member has a synced or stalled copy. The piece recovers only if a node
+	// later reports a copy's file.
 	Lost
 )
 
@@ -41,6 +44,17 @@ const (
 func (v view) syncedMembers(p *kvdv1.Piece) (holders []*member) {
 	for _, c := range p.GetCopies() {
 		if m := v.byID[c.GetNodeId()]; m != nil && c.GetSynced() && !slices.Contains(holders, m) {
+			holders = append(holders, m)
+		}
+	}
+	return holders
+}
+
+// stalledMembers returns the members that had a synced copy of a piece when their drives began to
+// hang. Such a copy does not count toward the required number, but it is not lost.
+func (v view) stalledMembers(p *kvdv1.Piece) (holders []*member) {
+	for _, c := range p.GetCopies() {
+		if m := v.byID[c.GetNodeId()]; m != nil && c.GetStalled() {
 			holders = append(holders, m)
 		}
 	}
@@ -58,12 +72,15 @@ func (v view) countReachable(ms []*member) (n int) {
 
 func (v view) condition(p *kvdv1.Piece) Condition {
 	holders := v.syncedMembers(p)
+	stalled := v.stalledMembers(p)
 	switch countReachable := v.countReachable(holders); {
 	case countReachable >= v.required:
 		return Safe
 	case countReachable > 0:
 		return Degraded
-	case len(holders) > 0:
+	case v.countReachable(stalled) > 0:
+		return Stalled
+	case len(holders) > 0, len(stalled) > 0:
 		return Unreachable
 	}
 	return Lost
@@ -91,6 +108,22 @@ func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
 func SyncedHolders(p *kvdv1.Piece) (nodes []uint64) {
 	for _, c := range p.GetCopies() {
 		if c.GetSynced() {
+			nodes = append(nodes, c.GetNodeId())
+		}
+	}
+	slices.Sort(nodes)
+	return slices.Compact(nodes)
+}
+
+// lastHolders is like SyncedHolders. If there are none, it returns the nodes with stalled copies,
+// since the piece then depends on those.
+func lastHolders(p *kvdv1.Piece) []uint64 {
+	nodes := SyncedHolders(p)
+	if len(nodes) > 0 {
+		return nodes
+	}
+	for _, c := range p.GetCopies() {
+		if c.GetStalled() {
 			nodes = append(nodes, c.GetNodeId())
 		}
 	}

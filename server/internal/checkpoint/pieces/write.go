@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -93,10 +95,17 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 	}
 	owner := auth.FromContext(ctx).ID()
 	refused := refusals{}
-	for {
+	for ctx.Err() == nil {
 		p := m.place(req, id, refused)
 		if p == nil {
 			return nil, refused.err(m.directory.view().required)
+		}
+		// Holders that are likely to refuse are asked first, or a writer that waits for room would
+		// cost a log entry for each pair of full nodes, at each retry.
+		checkRoom := func(c *kvdv1.PieceCopy) error { return m.holders.checkRoom(ctx, p, c) }
+		doubtful := len(refused) > 0 || !m.directory.view().allHealthy(p)
+		if doubtful && !refused.askAll(p, checkRoom) {
+			continue
 		}
 		outcome, err := m.commitOpen(ctx, l, p, req.GetKey(), owner)
 		if err != nil {
@@ -105,20 +114,19 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 		if outcome != applied {
 			return &kvdv1.PieceResponse{Outcome: outcome}, nil
 		}
-		errs := make([]error, len(p.Copies))
-		concurrently(p.Copies, func(i int, c *kvdv1.PieceCopy) { errs[i] = m.holders.prepare(ctx, p, c, owner) })
-		if cmp.Or(errs...) == nil {
+		prepare := func(c *kvdv1.PieceCopy) error { return m.holders.prepare(ctx, p, c, owner) }
+		if refused.askAll(p, prepare) {
 			return &kvdv1.PieceResponse{Outcome: applied, Piece: p}, nil
 		}
-		if ctx.Err() != nil {
-			return nil, status.FromContextError(ctx.Err()).Err()
-		}
-		for i, err := range errs {
-			if err != nil {
-				refused[p.Copies[i].NodeId] = err
-			}
-		}
 	}
+	return nil, status.FromContextError(ctx.Err()).Err()
+}
+
+// allHealthy reports whether none of a piece's holders has failed lately.
+func (v view) allHealthy(p *kvdv1.Piece) bool {
+	return !slices.ContainsFunc(p.GetCopies(), func(c *kvdv1.PieceCopy) bool {
+		return v.health[c.GetNodeId()] != health.Healthy
+	})
 }
 
 // commitOpen commits the record of a new piece. It must return before any node is told to create a
@@ -235,12 +243,29 @@ type refusals map[uint64]error
 // allows reports whether m has not refused the piece.
 func (r refusals) allows(m *member) bool { return r[m.GetNodeId()] == nil }
 
-// err returns the status error for a piece that did not get the required copies.
+// askAll calls ask concurrently for each copy of p, and adds its errors to r. It reports whether
+// there were none.
+func (r refusals) askAll(p *kvdv1.Piece, ask func(*kvdv1.PieceCopy) error) bool {
+	errs := make([]error, len(p.Copies))
+	concurrently(p.Copies, func(i int, c *kvdv1.PieceCopy) { errs[i] = ask(c) })
+	for i, err := range errs {
+		if err != nil {
+			r[p.Copies[i].NodeId] = err
+		}
+	}
+	return cmp.Or(errs...) == nil
+}
+
+// err returns the status error for a piece that did not get the required copies. If a node will
+// have room once earlier writes are uploaded and evicted, the writer is told to wait as it does at
+// the dirty limit.
 func (r refusals) err(required int) error {
 	var causes []string
 	full := len(r) > 0
+	occupied := false
 	for _, node := range sortedKeys(r) {
 		full = full && rpcerr.ReasonOf(r[node]) == kvdv1.ErrorDetail_REASON_READ_ONLY
+		occupied = occupied || rpcerr.ReasonOf(r[node]) == kvdv1.ErrorDetail_REASON_DIRTY_LIMIT
 		causes = append(causes, fmt.Sprintf("node %d: %s", node, rpcerr.Item(r[node]).GetMessage()))
 	}
 	if len(causes) > maxCauses {
@@ -249,6 +274,10 @@ func (r refusals) err(required int) error {
 	message := fmt.Sprintf("a piece of the value needs a copy on %d node(s), but too few can store one", required)
 	if len(causes) > 0 {
 		message += " (" + strings.Join(causes, "; ") + ")"
+	}
+	if occupied {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY_LIMIT, time.Second,
+			"%s; uploads to the origin will make room; to avoid the wait, free disk space or add a node", message)
 	}
 	if full {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second,

@@ -20,6 +20,7 @@
 //   - task.go: late requests, which the origin applies after their sender has given up.
 //   - conflict.go: objects that another program has changed.
 //   - senders.go: which node sends each part of a large value.
+//   - resume.go: continuing a multipart upload after a change of leader.
 //   - room.go: the limits on dirty data.
 //   - loss.go: changes that have lost their data, and rollback.
 //   - stop.go: stopping a node without losing writes.

@@ -64,7 +64,7 @@ type task struct {
 	// change is the queued write or delete. Until freeze is called, a newer write of the key can
 	// replace its value.
 	change *kvdv1.Change
-	upload origin.Upload // the multipart upload; it has no ID until this task has recorded one
+	upload origin.Upload // the multipart upload; it has no ID until this task has recorded or resumed one
 	parts  []origin.Part // the upload's parts; a part without a tag has not been sent yet
 	alone  bool          // whether the cluster had only one node when the task began
 
@@ -118,6 +118,7 @@ func (t *task) run(ctx context.Context) bool {
 		// upload.
 		return true
 	}
+	t.resumeUpload()
 	if t.multipart() && !t.retry(ctx, t.prepare) {
 		return false
 	}
@@ -421,10 +422,10 @@ func (t *task) sendParts(ctx context.Context) error {
 	}
 	size := origin.PartSize(m.Size)
 	if t.parts == nil {
-		for offset := int64(0); offset < m.Size; offset += size {
-			t.parts = append(t.parts, origin.Part{Number: len(t.parts) + 1, Offset: offset})
-		}
+		t.parts = divideIntoParts(m.Size)
 	}
+	record, stopRecording := t.recordParts(ctx)
+	defer stopRecording()
 	// After a failure, no new part starts, but the parts in flight finish. Each attempt thus makes
 	// progress even if the origin fails often.
 	var failed atomic.Bool
@@ -443,6 +444,7 @@ func (t *task) sendParts(ctx context.Context) error {
 			}
 			t.parts[i] = sent
 			t.sent.Add(part.Size)
+			record(sent)
 			return nil
 		})
 	}

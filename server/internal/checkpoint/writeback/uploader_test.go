@@ -131,6 +131,43 @@ func TestFailedPartsAreSentAgain(t *testing.T) {
 	})
 }
 
+func TestNewLeaderResumesAnUpload(t *testing.T) {
+	for _, expired := range []bool{false, true} {
+		inWorld(t, func(w *world) {
+			var requests atomic.Int64
+			hang := make(chan struct{})
+			w.setFault(func(op, _ string) error {
+				if op == "part" && requests.Add(1) == 1 {
+					<-hang
+					return origin.ErrUnavailable
+				}
+				return nil
+			})
+			w.putLarge("k", "large", "")
+			w.elect()
+			pass(2 * recordInterval)
+			w.mu.Lock()
+			w.crashAt = w.points + 1
+			if expired {
+				clear(w.uploads)
+			}
+			w.mu.Unlock()
+			close(hang)
+			w.settle()
+			require.Equal(w.t, 2, w.partsSent)
+
+			w.elect()
+			w.settle()
+			require.Equal(w.t, map[string]string{"k": "large"}, w.contents())
+			require.Empty(w.t, w.uploads)
+			if !expired {
+				require.Equal(w.t, 3, w.partsSent)
+				require.Equal(w.t, 1, w.created)
+			}
+		})
+	}
+}
+
 func TestExpiredUploadStartsOver(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.setFault(failing("change", "k", origin.ErrUnavailable))

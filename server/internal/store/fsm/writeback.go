@@ -356,6 +356,11 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		c.Condition = kvdv1.Change_CONDITION_NONE
 	case kvdv1.WriteBackOp_ACTION_SET_UPLOAD_ID:
 		c.UploadId = step.GetUploadId()
+		c.PartTags = nil
+	case kvdv1.WriteBackOp_ACTION_SET_PARTS:
+		if c.UploadId == step.GetUploadId() {
+			setPartTags(c, step.GetParts())
+		}
 	case kvdv1.WriteBackOp_ACTION_ATTEMPT:
 		c.Attempts++
 		c.ReplacesOutside = c.ReplacesOutside || step.GetReplacesOutside()
@@ -377,6 +382,17 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		return fmt.Errorf("%w: unknown write-back action %v; upgrade kvd on this node", engine.ErrCorrupt, step.GetAction())
 	}
 	return s.saveChange(b, namespace, c)
+}
+
+// setPartTags records that the origin has the given parts of c's multipart upload.
+func setPartTags(c *kvdv1.Change, parts []*kvdv1.WriteBackOp_Part) {
+	for _, p := range parts {
+		number := int(p.GetNumber())
+		for len(c.PartTags) < number {
+			c.PartTags = append(c.PartTags, "")
+		}
+		c.PartTags[number-1] = p.GetTag()
+	}
 }
 
 // rollBack discards all of the writes to op's namespace that are queued for upload to the origin.
