@@ -58,6 +58,7 @@ func testConfig(t testing.TB, i int, shards uint32) Config {
 		TickInterval:     testTick(),
 		ArenaBytes:       64 << 20,
 		MinFreeDisk:      1,
+		LogReserveBytes:  1,
 		BootstrapTimeout: 20 * time.Second,
 		Logger:           testLogger(t).With("node", i+1),
 	}

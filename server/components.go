@@ -69,6 +69,7 @@ func newNode(cfg Config, bootID uint64, sim simulation) (*Node, error) {
 		DataDir:      cfg.DataDir,
 		DataDisk:     n.cluster.Disk,
 		MinFreeBytes: cfg.MinFreeDisk,
+		LogBytes:     cfg.logReserve(),
 		Logger:       n.log,
 	})
 	n.store = n.newStore(sim)
@@ -408,6 +409,7 @@ func (n *Node) openCheckpoint() *checkpoint.Components {
 		PieceChunks:      n.cfg.PieceChunks,
 		WriteBufferBytes: n.cfg.WriteBufferBytes,
 		UploadBytes:      n.cfg.Memory.OriginWrites(),
+		FlushTimeout:     n.cfg.FlushTimeout,
 		RequestLifetime:  n.cfg.OriginRequestLifetime,
 		FollowsOrigins:   n.cfg.followsOrigins(),
 		WriteThrough:     n.cfg.WriteThroughNamespace,

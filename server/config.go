@@ -132,6 +132,9 @@ type Config struct {
 	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at
 	// 1.5 times that amount. The default is 256 MiB.
 	MinFreeDisk uint64
+	// LogReserveBytes is the further space that a server's copies of written data leave free for
+	// its Raft logs. The default is what the logs of all shards retain; see LogRetainBytes.
+	LogReserveBytes uint64
 	// LockTTL is how long a client's locks last if it does not renew them. The default is 30
 	// seconds.
 	LockTTL time.Duration
@@ -145,6 +148,9 @@ type Config struct {
 	// PieceChunks limits the number of chunks in a piece, the unit in which nodes store the large
 	// values of writable cache namespaces. The default is the maximum, 64.
 	PieceChunks int
+	// FlushTimeout is how long [Node.Flush] waits for uploads that make no progress, and for
+	// connected clients that do not write. The default is 30 seconds.
+	FlushTimeout time.Duration
 	// OriginRequestLifetime is how long an origin may still apply an upload or deletion after the
 	// node's request has timed out. The node waits that long before it sends the key's next write,
 	// which the delayed request could otherwise overwrite. The default is one minute.
@@ -253,6 +259,7 @@ func (c Config) withDefaults() Config {
 	c.MaxInlineBytes = cmp.Or(c.MaxInlineBytes, 1<<20)
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
 	c.OriginRequestLifetime = cmp.Or(c.OriginRequestLifetime, time.Minute)
+	c.FlushTimeout = cmp.Or(c.FlushTimeout, 30*time.Second)
 	c.StateLease = cmp.Or(c.StateLease, 15*time.Second)
 	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"errors"
 	"io/fs"
 	"math"
@@ -55,4 +56,12 @@ func volumeSize(dir string) int64 {
 		return volumeSize(parent)
 	}
 	return int64(min(usage.TotalBytes, maxDriveBytes))
+}
+
+// logReserve returns the space in bytes that copies of written data must leave for the Raft logs.
+func (c *Config) logReserve() uint64 {
+	if c.isCache() {
+		return 0
+	}
+	return cmp.Or(c.LogReserveBytes, uint64(c.Shards)*c.LogRetainBytes)
 }

@@ -259,15 +259,17 @@ func (n *Node) Address() string { return n.cluster.Members.Address() }
 // ClusterID returns the ID of the node's cluster.
 func (n *Node) ClusterID() string { return n.cluster.Members.ClusterID() }
 
-// Flush waits until the origins of all writable namespaces have the writes that were acknowledged
-// before the call. Several times per second, it calls progress with a backlog (a namespace's writes
-// that are not yet uploaded) that it still waits for. It returns the backlogs that are left because
-// ctx is done or because they need an operator. If no leader answered and this node has no replica
-// of the upload queue, a backlog has an error but no size.
+// Flush prepares the node to stop for good, alone or together with any others. It serves the saves
+// that need it, and waits until the origins or the nodes that stay have all acknowledged writes. It
+// gives up after [Config.FlushTimeout] without progress, so ctx needs no deadline. Several times
+// per second, it calls progress with a backlog (a namespace's writes that are not yet uploaded)
+// that it still waits for. It returns the backlogs that still depend on the node. If no leader
+// answered and this node has no replica of the upload queue, a backlog may have an error but no
+// size.
 //
-// Stop does not wait for origins, so call Flush first if the cluster may not come back.
+// The node takes no more written data afterwards, so the caller must go on to Leave and Stop.
 func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
-	return n.checkpoint.Flush(ctx, progress)
+	return n.checkpoint.WriteBack.Flush(ctx, progress)
 }
 
 // BeginWriteThrough discards the unacknowledged changes that an earlier process has left in

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"fmt"
 	"io/fs"
 	"os"
@@ -159,6 +160,31 @@ func TestWrittenValuesHaveNoReplicatedChunks(t *testing.T) {
 	})
 }
 
+// The state machine checks only a value's own chunks. One that shares missing ones could never be
+// uploaded.
+func TestValueCannotShareMissingChunks(t *testing.T) {
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		w.store("a", randomValue(smallPiece))
+		shared := w.records()[0]
+		namespace := shared.GetNamespaceId()
+		key := layout.WriteBackKey(namespace, []byte("b"))
+		ctx := as(w.ctx, writableRoot)
+		uploads := kvdv1.NewUploadsClient(w.conns[0])
+		upload, err := uploads.Begin(ctx, &kvdv1.BeginUploadRequest{NamespaceId: namespace, Key: key})
+		require.NoError(t, err)
+		_, err = uploads.Share(ctx, &kvdv1.ShareRequest{
+			NamespaceId: namespace, Referrer: upload.GetId(), Ids: [][]byte{shared.GetUploadId()},
+		})
+		require.NoError(t, err)
+		tooLong := layout.Extent{
+			ID: layout.ValueID(shared.GetUploadId()), UploadSize: 2 * smallPiece, ChunkSize: smallChunk, Length: 2 * smallPiece,
+		}
+		m := layout.Compose(layout.ValueID(upload.GetId()), []layout.Extent{tooLong})
+		_, err = w.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: namespace, Key: key, Value: m.Encode(), Manifest: true})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_VALUE_LOST)
+	})
+}
+
 func TestFullNodeEvictsOnlyWhatItHolds(t *testing.T) {
 	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
 		value := randomValue(smallPiece)
@@ -180,6 +206,25 @@ func TestFullNodeEvictsOnlyWhatItHolds(t *testing.T) {
 		w.requireValue("older", value)
 	}, func(cfg *Config) {
 		cfg.MinFreeDisk = testMinFree
+		disk := &fakeDisk{FS: cfg.FS}
+		disk.free.Store(1 << 40)
+		cfg.FS = disk
+	})
+}
+
+func TestPiecesLeaveRoomForTheLog(t *testing.T) {
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		w.cfgs[0].FS.(*fakeDisk).free.Store(testMinFree*3/2 + 64<<20)
+		ctx, cancel := context.WithTimeout(w.ctx, 5*time.Second)
+		defer cancel()
+		require.NoError(t, w.nodes[0].checkpoint.Holder.Sweep(ctx)) // measures the free space
+		_, err := w.runs.Put(ctx, []byte("large"), randomValue(smallPiece))
+		require.Error(t, err)
+		require.Empty(t, w.copyFiles(0))
+		w.store("small", []byte("in the log"))
+	}, func(cfg *Config) {
+		cfg.MinFreeDisk = testMinFree
+		cfg.LogReserveBytes = 0
 		disk := &fakeDisk{FS: cfg.FS}
 		disk.free.Store(1 << 40)
 		cfg.FS = disk
@@ -299,28 +344,6 @@ func TestCacheNodesHoldPieces(t *testing.T) {
 		w.awaitHolders(0, "the node was removed too early", func(nodes []uint64) bool {
 			return len(nodes) == 2 && !slices.Contains(nodes, partner)
 		})
-		w.requireValue("a", value)
-	})
-}
-
-func TestStoppingCacheNodeHandsOverItsPieces(t *testing.T) {
-	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
-		w.addCacheNodes(3, func(cfg *Config) {
-			cfg.MaxInlineBytes = smallChunk
-			cfg.HostID = cfg.Host
-		})
-		value := randomValue(2 * smallPiece)
-		w.writeFrom(1, "a", value)
-
-		// Both holders stop, one right after the other, while the origin is down.
-		for _, id := range holdersOf(w.records()[0]) {
-			i := slices.IndexFunc(w.nodes, func(n *Node) bool { return n != nil && n.cluster.Members.NodeID() == id })
-			require.Empty(t, w.nodes[i].Flush(w.ctx, func(*kvdv1.Backlog) {}))
-			w.stopNode(i)
-			w.awaitHolders(0, "the node stopped too early", func(nodes []uint64) bool {
-				return len(nodes) == 2 && !slices.Contains(nodes, id)
-			})
-		}
 		w.requireValue("a", value)
 	})
 }

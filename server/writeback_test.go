@@ -416,13 +416,12 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 		require.EqualValues(t, 2*len(value), backlogs["runs"].Bytes)
 		require.Equal(t, "a", backlogs["runs"].BlockedKey)
 		leader := w.leaderOf(w.runs.ShardOf([]byte("a")))
-		require.Len(t, w.nodes[(leader+1)%3].Flush(w.ctx, func(*kvdv1.Backlog) {}), 1)
 
 		// The next leader continues, and a write that waits at the limit succeeds then.
 		w.stopNode(leader)
 		w.refusal.Store(nil)
 		w.store("c", value)
-		require.Empty(t, w.nodes[(leader+1)%3].Flush(w.ctx, func(*kvdv1.Backlog) {}))
+		w.flush()
 		w.requireOrigin(map[string][]byte{"done/k": nil, "a": value, "b": value, "c": value})
 
 		require.NoError(t, w.start(leader))

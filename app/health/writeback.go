@@ -79,8 +79,9 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 }
 
 // PiecesWithout returns the writable namespaces that would have no copy of a dirty piece if the given node
-// stopped now. Like QuorumWithout, it counts nodes in a leaders-only drain as down. It includes those whose
-// leaders have not looked at their pieces yet.
+// stopped now, or of a piece of an unfinished write. It counts departing nodes as down, and like
+// QuorumWithout also those in a leaders-only drain. It includes those whose leaders have not looked
+// at their pieces yet.
 func PiecesWithout(cluster admin.ClusterReport, node uint64) (namespaces []string) {
 	stops := stoppingNodes(cluster, node)
 	stays := func(id uint64) bool {
@@ -91,7 +92,8 @@ func PiecesWithout(cluster admin.ClusterReport, node uint64) (namespaces []strin
 		return slices.Contains(g.GetHolders(), node) && !slices.ContainsFunc(g.GetHolders(), stays)
 	}
 	for _, b := range Backlogs(cluster) {
-		if b.GetChanges() > 0 && (b.GetPieces() == nil || slices.ContainsFunc(b.GetPieces().GetGroups(), isLast)) {
+		unknown := b.GetChanges() > 0 && b.GetPieces() == nil
+		if unknown || slices.ContainsFunc(b.GetPieces().GetGroups(), isLast) {
 			namespaces = append(namespaces, b.GetNamespace())
 		}
 	}

@@ -158,7 +158,8 @@ func (w earlierWrites) unchecked(namespaces []admin.Namespace, backlogs []*kvdv1
 		if _, seen := w[name]; !seen {
 			w[name] = b.GetThrough()
 		}
-		checked[name] = b.GetChanges() == 0 || b.GetPieces().GetThrough() >= w[name]
+		idle := b.GetChanges() == 0 && b.GetOpenBytes() == 0
+		checked[name] = idle || b.GetPieces().GetThrough() >= w[name]
 	}
 	for _, ns := range namespaces {
 		if ns.Writable && !checked[ns.Name] {

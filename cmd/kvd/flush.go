@@ -54,7 +54,7 @@ func notUploaded(left []*kvdv1.Backlog) error {
 		if b.GetChanges() > 0 {
 			amount = backlogText(client.Backlog{Changes: b.GetChanges(), Bytes: b.GetBytes()})
 		}
-		cause := cmp.Or(b.GetError().GetMessage(), "the upload takes longer than --flush-timeout")
+		cause := cmp.Or(b.GetError().GetMessage(), "the upload was interrupted, or made no progress for --flush-timeout")
 		fmt.Fprintf(&lines, "not uploaded: %s of namespace %s: %s\n", amount, b.GetNamespace(), cause)
 	}
 	if lines.Len() > 0 {

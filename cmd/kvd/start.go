@@ -60,7 +60,6 @@ type startSettings struct {
 	logLevel     string
 	logFormat    string
 	stopTimeout  time.Duration
-	flushTimeout time.Duration
 	ignoreTerm   ignoreSIGTERM
 	chaos        chaosSettings
 }
@@ -175,8 +174,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
 	})
 	cliflags.Group(fs, "Shutdown", func() {
-		fs.DurationVar(&s.flushTimeout, "flush-timeout", 10*time.Second,
-			"how long to wait before shutdown for the origins of writable namespaces to get all writes")
+		fs.DurationVar(&s.FlushTimeout, "flush-timeout", 30*time.Second,
+			"how long a stopping node waits for uploads that make no progress, and for clients that may yet write")
 		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
 		s.ignoreTerm.define(fs)
 	})
@@ -214,8 +213,9 @@ func newStart() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "start",
 		Short: "Run a node",
-		Long: `Run a node. On SIGTERM or SIGINT, the node waits for the uploads of writable namespaces, transfers
-leadership, finishes in-flight requests and exits. A second signal ends the wait for the uploads.
+		Long: `Run a node. On SIGTERM or SIGINT, the node serves the saves that need it, and waits until other nodes
+or the origins have all writes. Then it transfers leadership, finishes in-flight requests and exits,
+with status 5 if it had to give up. A second signal ends the wait.
 
 Every flag can also be set in the environment (KVD_DATA_DIR for --data-dir) or in the --config
 file (shards: 64). Flags override the environment, which overrides the file.`,
@@ -338,13 +338,11 @@ func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.
 	return errors.Join(err, notUploaded(left))
 }
 
-// flush gives the origins time to get what the cluster has acknowledged, and returns what they still
-// lack. running is the context that the first signal has ended; a second one ends the wait.
+// flush waits until no acknowledged write depends on the node, and otherwise returns those that
+// do. running is the context that the first signal has ended; a second one ends the wait.
 func (s *startSettings) flush(running context.Context, node *server.Node, log *slog.Logger) []*kvdv1.Backlog {
 	ctx, stop := untilSecondSignal(running)
 	defer stop()
-	ctx, cancel := context.WithTimeout(ctx, s.flushTimeout)
-	defer cancel()
 	var logged time.Time
 	return node.Flush(ctx, func(b *kvdv1.Backlog) {
 		if time.Since(logged) >= flushReportInterval {

@@ -284,8 +284,10 @@ type WriteChunksResponse struct {
 	// The node could not get intact chunks from the sender's memory. The sender should send the data.
 	Unread bool `protobuf:"varint,1,opt,name=unread,proto3" json:"unread,omitempty"`
 	// Another holder has not taken the chunks, for this reason.
-	FailedNode    uint64 `protobuf:"varint,2,opt,name=failed_node,json=failedNode,proto3" json:"failed_node,omitempty"`
-	Failure       string `protobuf:"bytes,3,opt,name=failure,proto3" json:"failure,omitempty"`
+	FailedNode uint64 `protobuf:"varint,2,opt,name=failed_node,json=failedNode,proto3" json:"failed_node,omitempty"`
+	Failure    string `protobuf:"bytes,3,opt,name=failure,proto3" json:"failure,omitempty"`
+	// A holder has begun to depart since the piece was opened. The writer should seal it, and open another.
+	Departing     bool `protobuf:"varint,4,opt,name=departing,proto3" json:"departing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -341,6 +343,13 @@ func (x *WriteChunksResponse) GetFailure() string {
 	return ""
 }
 
+func (x *WriteChunksResponse) GetDeparting() bool {
+	if x != nil {
+		return x.Departing
+	}
+	return false
+}
+
 var File_kvd_v1_holder_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_holder_proto_rawDesc = "" +
@@ -366,12 +375,13 @@ const file_kvd_v1_holder_proto_rawDesc = "" +
 	"\x05batch\x18\x01 \x01(\v2\x12.kvd.v1.ChunkBatchR\x05batch\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x12\n" +
-	"\x04data\x18\x04 \x01(\fR\x04data\"h\n" +
+	"\x04data\x18\x04 \x01(\fR\x04data\"\x86\x01\n" +
 	"\x13WriteChunksResponse\x12\x16\n" +
 	"\x06unread\x18\x01 \x01(\bR\x06unread\x12\x1f\n" +
 	"\vfailed_node\x18\x02 \x01(\x04R\n" +
 	"failedNode\x12\x18\n" +
-	"\afailure\x18\x03 \x01(\tR\afailure2\xda\x01\n" +
+	"\afailure\x18\x03 \x01(\tR\afailure\x12\x1c\n" +
+	"\tdeparting\x18\x04 \x01(\bR\tdeparting2\xda\x01\n" +
 	"\x06Holder\x12@\n" +
 	"\x05Write\x12\x1a.kvd.v1.WriteChunksRequest\x1a\x1b.kvd.v1.WriteChunksResponse\x12H\n" +
 	"\tWriteLent\x12\x1e.kvd.v1.WriteLentChunksRequest\x1a\x1b.kvd.v1.WriteChunksResponse\x12D\n" +

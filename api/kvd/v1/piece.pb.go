@@ -916,11 +916,15 @@ type ConfirmCopiesResponse struct {
 	Synced []bool `protobuf:"varint,1,rep,packed,name=synced,proto3" json:"synced,omitempty"`
 	// Changes whenever an earlier answer may no longer hold: at each start, and when the node finds a
 	// copy damaged, or a drive fails or recovers. It is read before the copies are examined.
-	Generation    uint64   `protobuf:"fixed64,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Departing     bool     `protobuf:"varint,3,opt,name=departing,proto3" json:"departing,omitempty"`      // The node is about to stop and may not return, so others should take its copies.
-	Stalled       []uint64 `protobuf:"fixed64,10,rep,packed,name=stalled,proto3" json:"stalled,omitempty"` // The IDs of the copies that could not be examined, because their drives hang.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Generation uint64   `protobuf:"fixed64,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Departing  bool     `protobuf:"varint,3,opt,name=departing,proto3" json:"departing,omitempty"`      // The node is about to stop and may not return, so others should take its copies.
+	Stalled    []uint64 `protobuf:"fixed64,10,rep,packed,name=stalled,proto3" json:"stalled,omitempty"` // The IDs of the copies that could not be examined, because their drives hang.
+	Stopping   bool     `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`        // The node is departing, and takes no more copies.
+	// These are set only in the answer to a request without assignments.
+	OpenNamespaces []uint32 `protobuf:"varint,5,rep,packed,name=open_namespaces,json=openNamespaces,proto3" json:"open_namespaces,omitempty"` // The writable namespaces in which a client that may write has a session.
+	Receiving      bool     `protobuf:"varint,6,opt,name=receiving,proto3" json:"receiving,omitempty"`                                        // Chunks of a writer have arrived in the last few seconds.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ConfirmCopiesResponse) Reset() {
@@ -979,6 +983,27 @@ func (x *ConfirmCopiesResponse) GetStalled() []uint64 {
 		return x.Stalled
 	}
 	return nil
+}
+
+func (x *ConfirmCopiesResponse) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
+}
+
+func (x *ConfirmCopiesResponse) GetOpenNamespaces() []uint32 {
+	if x != nil {
+		return x.OpenNamespaces
+	}
+	return nil
+}
+
+func (x *ConfirmCopiesResponse) GetReceiving() bool {
+	if x != nil {
+		return x.Receiving
+	}
+	return false
 }
 
 type PullCopyResponse struct {
@@ -1139,8 +1164,10 @@ type PieceOp_Update struct {
 	Set            []*PieceCopy           `protobuf:"bytes,4,rep,name=set,proto3" json:"set,omitempty"` // Replaces the copies with these IDs, if the piece still has them.
 	Drop           []uint64               `protobuf:"fixed64,5,rep,packed,name=drop,proto3" json:"drop,omitempty"`
 	RequiredCopies uint32                 `protobuf:"varint,6,opt,name=required_copies,json=requiredCopies,proto3" json:"required_copies,omitempty"` // Zero keeps the number.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Any number of copies may remain, but the update fails unless the piece is only a cache of its origin.
+	OnlyIfCached  bool `protobuf:"varint,7,opt,name=only_if_cached,json=onlyIfCached,proto3" json:"only_if_cached,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PieceOp_Update) Reset() {
@@ -1213,6 +1240,13 @@ func (x *PieceOp_Update) GetRequiredCopies() uint32 {
 		return x.RequiredCopies
 	}
 	return 0
+}
+
+func (x *PieceOp_Update) GetOnlyIfCached() bool {
+	if x != nil {
+		return x.OnlyIfCached
+	}
+	return false
 }
 
 type PieceOp_Step struct {
@@ -1418,7 +1452,7 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	" \x01(\bR\x06dryRun\"\x15\n" +
 	"\x13PrepareCopyResponse\"L\n" +
 	"\x14ConfirmCopiesRequest\x124\n" +
-	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\x87\x01\n" +
+	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\xea\x01\n" +
 	"\x15ConfirmCopiesResponse\x12\x16\n" +
 	"\x06synced\x18\x01 \x03(\bR\x06synced\x12\x1e\n" +
 	"\n" +
@@ -1426,11 +1460,14 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"generation\x12\x1c\n" +
 	"\tdeparting\x18\x03 \x01(\bR\tdeparting\x12\x18\n" +
 	"\astalled\x18\n" +
-	" \x03(\x06R\astalled\"\x12\n" +
-	"\x10PullCopyResponse\"\xdb\x03\n" +
+	" \x03(\x06R\astalled\x12\x1a\n" +
+	"\bstopping\x18\x04 \x01(\bR\bstopping\x12'\n" +
+	"\x0fopen_namespaces\x18\x05 \x03(\rR\x0eopenNamespaces\x12\x1c\n" +
+	"\treceiving\x18\x06 \x01(\bR\treceiving\"\x12\n" +
+	"\x10PullCopyResponse\"\x81\x04\n" +
 	"\aPieceOp\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12*\n" +
-	"\x05steps\x18\x02 \x03(\v2\x14.kvd.v1.PieceOp.StepR\x05steps\x1a\xcd\x01\n" +
+	"\x05steps\x18\x02 \x03(\v2\x14.kvd.v1.PieceOp.StepR\x05steps\x1a\xf3\x01\n" +
 	"\x06Update\x12\x1b\n" +
 	"\tupload_id\x18\x01 \x01(\fR\buploadId\x12\x1f\n" +
 	"\vfirst_chunk\x18\x02 \x01(\x03R\n" +
@@ -1438,7 +1475,8 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\x03add\x18\x03 \x03(\v2\x11.kvd.v1.PieceCopyR\x03add\x12#\n" +
 	"\x03set\x18\x04 \x03(\v2\x11.kvd.v1.PieceCopyR\x03set\x12\x12\n" +
 	"\x04drop\x18\x05 \x03(\x06R\x04drop\x12'\n" +
-	"\x0frequired_copies\x18\x06 \x01(\rR\x0erequiredCopies\x1a\xbf\x01\n" +
+	"\x0frequired_copies\x18\x06 \x01(\rR\x0erequiredCopies\x12$\n" +
+	"\x0eonly_if_cached\x18\a \x01(\bR\fonlyIfCached\x1a\xbf\x01\n" +
 	"\x04Step\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12#\n" +

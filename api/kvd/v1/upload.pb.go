@@ -1092,6 +1092,7 @@ type UploadRecord struct {
 	Multipart         *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`                                             // Set while it is an open multipart upload.
 	PartManifestBytes int64      `protobuf:"varint,11,opt,name=part_manifest_bytes,json=partManifestBytes,proto3" json:"part_manifest_bytes,omitempty"` // The size of the manifests of its parts.
 	Queued            bool       `protobuf:"varint,12,opt,name=queued,proto3" json:"queued,omitempty"`                                                  // Its value is in an upload queue, so it does not retire.
+	Held              bool       `protobuf:"varint,13,opt,name=held,proto3" json:"held,omitempty"`                                                      // A reader has postponed the deadline since the value was replaced.
 	// While the upload of a write-back key is open, the room that its chunks or parts may take.
 	ReservedBytes int64 `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1201,6 +1202,13 @@ func (x *UploadRecord) GetPartManifestBytes() int64 {
 func (x *UploadRecord) GetQueued() bool {
 	if x != nil {
 		return x.Queued
+	}
+	return false
+}
+
+func (x *UploadRecord) GetHeld() bool {
+	if x != nil {
+		return x.Held
 	}
 	return false
 }
@@ -1613,7 +1621,7 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x03ids\x18\x02 \x03(\fR\x03ids\"E\n" +
 	"\x0fReleasedUploads\x12\x18\n" +
 	"\aretired\x18\x01 \x03(\fR\aretired\x12\x18\n" +
-	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xfe\x03\n" +
+	"\adeleted\x18\x02 \x03(\fR\adeleted\"\x92\x04\n" +
 	"\fUploadRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1628,7 +1636,8 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\tmultipart\x18\n" +
 	" \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12.\n" +
 	"\x13part_manifest_bytes\x18\v \x01(\x03R\x11partManifestBytes\x12\x16\n" +
-	"\x06queued\x18\f \x01(\bR\x06queued\x12%\n" +
+	"\x06queued\x18\f \x01(\bR\x06queued\x12\x12\n" +
+	"\x04held\x18\r \x01(\bR\x04held\x12%\n" +
 	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"P\n" +
 	"\x05State\x12\x0e\n" +
 	"\n" +

@@ -67,7 +67,7 @@ func (x ResolveRequest_Resolution) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ResolveRequest_Resolution.Descriptor instead.
 func (ResolveRequest_Resolution) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6, 0}
 }
 
 // Condition says which objects in the origin the change may replace.
@@ -120,7 +120,7 @@ func (x Change_Condition) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Change_Condition.Descriptor instead.
 func (Change_Condition) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20, 0}
 }
 
 type WriteBackOp_Action int32
@@ -199,7 +199,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24, 0}
 }
 
 type BacklogRequest struct {
@@ -306,10 +306,12 @@ type Backlog struct {
 	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while the namespace has a possible_loss.
 	// Changes whose data no node can serve. While there are any, the namespace refuses writes.
 	LostChanges int64 `protobuf:"varint,24,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
-	// The pieces that the changes need, grouped by their holders. It is unset until the leader has scanned them.
-	Pieces        *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The pieces that the changes and the open uploads need, grouped by their holders. It is unset until the
+	// leader has scanned them.
+	Pieces         *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
+	DepartingNodes []uint64     `protobuf:"varint,26,rep,packed,name=departing_nodes,json=departingNodes,proto3" json:"departing_nodes,omitempty"` // They answer, but are about to stop.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Backlog) Reset() {
@@ -461,6 +463,13 @@ func (x *Backlog) GetPieces() *DirtyPieces {
 	return nil
 }
 
+func (x *Backlog) GetDepartingNodes() []uint64 {
+	if x != nil {
+		return x.DepartingNodes
+	}
+	return nil
+}
+
 // DirtyPieces describes the copies of the pieces that an origin does not have yet.
 type DirtyPieces struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -522,6 +531,230 @@ func (x *DirtyPieces) GetThrough() uint64 {
 	return 0
 }
 
+type DepartRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Stopping      bool                   `protobuf:"varint,3,opt,name=stopping,proto3" json:"stopping,omitempty"` // The node takes no more copies, and no new write may depend on its vote.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DepartRequest) Reset() {
+	*x = DepartRequest{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DepartRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DepartRequest) ProtoMessage() {}
+
+func (x *DepartRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DepartRequest.ProtoReflect.Descriptor instead.
+func (*DepartRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DepartRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *DepartRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *DepartRequest) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
+}
+
+type DepartResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Backlog       *Backlog               `protobuf:"bytes,1,opt,name=backlog,proto3" json:"backlog,omitempty"` // Of the whole namespace.
+	Dependence    *Dependence            `protobuf:"bytes,2,opt,name=dependence,proto3" json:"dependence,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DepartResponse) Reset() {
+	*x = DepartResponse{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DepartResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DepartResponse) ProtoMessage() {}
+
+func (x *DepartResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DepartResponse.ProtoReflect.Descriptor instead.
+func (*DepartResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *DepartResponse) GetBacklog() *Backlog {
+	if x != nil {
+		return x.Backlog
+	}
+	return nil
+}
+
+func (x *DepartResponse) GetDependence() *Dependence {
+	if x != nil {
+		return x.Dependence
+	}
+	return nil
+}
+
+// Dependence says what a namespace would lose if all departing nodes stopped now, and one of them in particular.
+type Dependence struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The pieces that have a copy on the node, and too few on nodes that stay.
+	DirtyPieces   int64 `protobuf:"varint,1,opt,name=dirty_pieces,json=dirtyPieces,proto3" json:"dirty_pieces,omitempty"`
+	OpenPieces    int64 `protobuf:"varint,2,opt,name=open_pieces,json=openPieces,proto3" json:"open_pieces,omitempty"`          // Of unfinished writes. While too_few_stay, all of them, until the node is stopping.
+	CachedPieces  int64 `protobuf:"varint,3,opt,name=cached_pieces,json=cachedPieces,proto3" json:"cached_pieces,omitempty"`    // Only those whose copies are about to be dropped.
+	QuorumDeparts bool  `protobuf:"varint,4,opt,name=quorum_departs,json=quorumDeparts,proto3" json:"quorum_departs,omitempty"` // The shard or the meta group needs a departing voter for its quorum.
+	TooFewStay    bool  `protobuf:"varint,5,opt,name=too_few_stay,json=tooFewStay,proto3" json:"too_few_stay,omitempty"`        // New writes may need the departing nodes. It is implied by quorum_departs.
+	// Other nodes that will ask again: those that are not stopping yet, and cache nodes that are still running.
+	OtherNodes int64 `protobuf:"varint,6,opt,name=other_nodes,json=otherNodes,proto3" json:"other_nodes,omitempty"`
+	// The leader's latest poll of all nodes, which began this long ago. It is unset if there has been none.
+	PollAgeMs        *int64 `protobuf:"varint,7,opt,name=poll_age_ms,json=pollAgeMs,proto3,oneof" json:"poll_age_ms,omitempty"`
+	WritersConnected bool   `protobuf:"varint,8,opt,name=writers_connected,json=writersConnected,proto3" json:"writers_connected,omitempty"` // To any node.
+	Receiving        bool   `protobuf:"varint,9,opt,name=receiving,proto3" json:"receiving,omitempty"`                                       // Chunks are arriving for the pieces that open_pieces would count.
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *Dependence) Reset() {
+	*x = Dependence{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Dependence) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Dependence) ProtoMessage() {}
+
+func (x *Dependence) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Dependence.ProtoReflect.Descriptor instead.
+func (*Dependence) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Dependence) GetDirtyPieces() int64 {
+	if x != nil {
+		return x.DirtyPieces
+	}
+	return 0
+}
+
+func (x *Dependence) GetOpenPieces() int64 {
+	if x != nil {
+		return x.OpenPieces
+	}
+	return 0
+}
+
+func (x *Dependence) GetCachedPieces() int64 {
+	if x != nil {
+		return x.CachedPieces
+	}
+	return 0
+}
+
+func (x *Dependence) GetQuorumDeparts() bool {
+	if x != nil {
+		return x.QuorumDeparts
+	}
+	return false
+}
+
+func (x *Dependence) GetTooFewStay() bool {
+	if x != nil {
+		return x.TooFewStay
+	}
+	return false
+}
+
+func (x *Dependence) GetOtherNodes() int64 {
+	if x != nil {
+		return x.OtherNodes
+	}
+	return 0
+}
+
+func (x *Dependence) GetPollAgeMs() int64 {
+	if x != nil && x.PollAgeMs != nil {
+		return *x.PollAgeMs
+	}
+	return 0
+}
+
+func (x *Dependence) GetWritersConnected() bool {
+	if x != nil {
+		return x.WritersConnected
+	}
+	return false
+}
+
+func (x *Dependence) GetReceiving() bool {
+	if x != nil {
+		return x.Receiving
+	}
+	return false
+}
+
 type ResolveRequest struct {
 	state         protoimpl.MessageState    `protogen:"open.v1"`
 	NamespaceId   uint32                    `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -533,7 +766,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -545,7 +778,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -558,7 +791,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ResolveRequest) GetNamespaceId() uint32 {
@@ -591,7 +824,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -603,7 +836,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -616,7 +849,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ResolveResponse) GetFound() bool {
@@ -638,7 +871,7 @@ type RollbackRequest struct {
 
 func (x *RollbackRequest) Reset() {
 	*x = RollbackRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -650,7 +883,7 @@ func (x *RollbackRequest) String() string {
 func (*RollbackRequest) ProtoMessage() {}
 
 func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -663,7 +896,7 @@ func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
 func (*RollbackRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RollbackRequest) GetNamespaceId() uint32 {
@@ -703,7 +936,7 @@ type RollbackPlan struct {
 
 func (x *RollbackPlan) Reset() {
 	*x = RollbackPlan{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -715,7 +948,7 @@ func (x *RollbackPlan) String() string {
 func (*RollbackPlan) ProtoMessage() {}
 
 func (x *RollbackPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -728,7 +961,7 @@ func (x *RollbackPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackPlan.ProtoReflect.Descriptor instead.
 func (*RollbackPlan) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RollbackPlan) GetFrom() uint64 {
@@ -790,7 +1023,7 @@ type PruneRequest struct {
 
 func (x *PruneRequest) Reset() {
 	*x = PruneRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -802,7 +1035,7 @@ func (x *PruneRequest) String() string {
 func (*PruneRequest) ProtoMessage() {}
 
 func (x *PruneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -815,7 +1048,7 @@ func (x *PruneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PruneRequest.ProtoReflect.Descriptor instead.
 func (*PruneRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PruneRequest) GetNamespaceId() uint32 {
@@ -840,7 +1073,7 @@ type PruneResponse struct {
 
 func (x *PruneResponse) Reset() {
 	*x = PruneResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -852,7 +1085,7 @@ func (x *PruneResponse) String() string {
 func (*PruneResponse) ProtoMessage() {}
 
 func (x *PruneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -865,7 +1098,7 @@ func (x *PruneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PruneResponse.ProtoReflect.Descriptor instead.
 func (*PruneResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
 }
 
 type ReconcileRequest struct {
@@ -878,7 +1111,7 @@ type ReconcileRequest struct {
 
 func (x *ReconcileRequest) Reset() {
 	*x = ReconcileRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +1123,7 @@ func (x *ReconcileRequest) String() string {
 func (*ReconcileRequest) ProtoMessage() {}
 
 func (x *ReconcileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +1136,7 @@ func (x *ReconcileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReconcileRequest.ProtoReflect.Descriptor instead.
 func (*ReconcileRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ReconcileRequest) GetNamespaceId() uint32 {
@@ -929,7 +1162,7 @@ type ReconcileResponse struct {
 
 func (x *ReconcileResponse) Reset() {
 	*x = ReconcileResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -941,7 +1174,7 @@ func (x *ReconcileResponse) String() string {
 func (*ReconcileResponse) ProtoMessage() {}
 
 func (x *ReconcileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -954,7 +1187,7 @@ func (x *ReconcileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReconcileResponse.ProtoReflect.Descriptor instead.
 func (*ReconcileResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReconcileResponse) GetRemoved() []bool {
@@ -976,7 +1209,7 @@ type EvictRequest struct {
 
 func (x *EvictRequest) Reset() {
 	*x = EvictRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -988,7 +1221,7 @@ func (x *EvictRequest) String() string {
 func (*EvictRequest) ProtoMessage() {}
 
 func (x *EvictRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1001,7 +1234,7 @@ func (x *EvictRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictRequest.ProtoReflect.Descriptor instead.
 func (*EvictRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *EvictRequest) GetNamespaceId() uint32 {
@@ -1040,7 +1273,7 @@ type EvictResponse struct {
 
 func (x *EvictResponse) Reset() {
 	*x = EvictResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1052,7 +1285,7 @@ func (x *EvictResponse) String() string {
 func (*EvictResponse) ProtoMessage() {}
 
 func (x *EvictResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1065,7 +1298,7 @@ func (x *EvictResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictResponse.ProtoReflect.Descriptor instead.
 func (*EvictResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
 }
 
 type SendPartRequest struct {
@@ -1082,7 +1315,7 @@ type SendPartRequest struct {
 
 func (x *SendPartRequest) Reset() {
 	*x = SendPartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1094,7 +1327,7 @@ func (x *SendPartRequest) String() string {
 func (*SendPartRequest) ProtoMessage() {}
 
 func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1107,7 +1340,7 @@ func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartRequest.ProtoReflect.Descriptor instead.
 func (*SendPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SendPartRequest) GetNamespaceId() uint32 {
@@ -1161,7 +1394,7 @@ type SendPartResponse struct {
 
 func (x *SendPartResponse) Reset() {
 	*x = SendPartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1173,7 +1406,7 @@ func (x *SendPartResponse) String() string {
 func (*SendPartResponse) ProtoMessage() {}
 
 func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1186,7 +1419,7 @@ func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartResponse.ProtoReflect.Descriptor instead.
 func (*SendPartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SendPartResponse) GetTag() string {
@@ -1206,7 +1439,7 @@ type ProbeOriginRequest struct {
 
 func (x *ProbeOriginRequest) Reset() {
 	*x = ProbeOriginRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1218,7 +1451,7 @@ func (x *ProbeOriginRequest) String() string {
 func (*ProbeOriginRequest) ProtoMessage() {}
 
 func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1231,7 +1464,7 @@ func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
 func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
@@ -1256,7 +1489,7 @@ type ProbeOriginResponse struct {
 
 func (x *ProbeOriginResponse) Reset() {
 	*x = ProbeOriginResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1268,7 +1501,7 @@ func (x *ProbeOriginResponse) String() string {
 func (*ProbeOriginResponse) ProtoMessage() {}
 
 func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1281,7 +1514,7 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
 }
 
 // Change is a write or delete in an upload queue.
@@ -1323,7 +1556,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1335,7 +1568,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1348,7 +1581,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -1523,7 +1756,7 @@ type KeyChanges struct {
 
 func (x *KeyChanges) Reset() {
 	*x = KeyChanges{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1535,7 +1768,7 @@ func (x *KeyChanges) String() string {
 func (*KeyChanges) ProtoMessage() {}
 
 func (x *KeyChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1548,7 +1781,7 @@ func (x *KeyChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
 func (*KeyChanges) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *KeyChanges) GetFirst() uint64 {
@@ -1576,7 +1809,7 @@ type Replacements struct {
 
 func (x *Replacements) Reset() {
 	*x = Replacements{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1588,7 +1821,7 @@ func (x *Replacements) String() string {
 func (*Replacements) ProtoMessage() {}
 
 func (x *Replacements) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1601,7 +1834,7 @@ func (x *Replacements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
 func (*Replacements) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Replacements) GetObjects() int64 {
@@ -1634,7 +1867,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1646,7 +1879,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1659,7 +1892,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -1718,7 +1951,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1730,7 +1963,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1743,7 +1976,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -1785,7 +2018,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1797,7 +2030,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1810,7 +2043,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -1837,7 +2070,7 @@ type DirtyPieces_Group struct {
 
 func (x *DirtyPieces_Group) Reset() {
 	*x = DirtyPieces_Group{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1849,7 +2082,7 @@ func (x *DirtyPieces_Group) String() string {
 func (*DirtyPieces_Group) ProtoMessage() {}
 
 func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1891,7 +2124,7 @@ type RollbackPlan_Change struct {
 
 func (x *RollbackPlan_Change) Reset() {
 	*x = RollbackPlan_Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +2136,7 @@ func (x *RollbackPlan_Change) String() string {
 func (*RollbackPlan_Change) ProtoMessage() {}
 
 func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +2149,7 @@ func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackPlan_Change.ProtoReflect.Descriptor instead.
 func (*RollbackPlan_Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9, 0}
 }
 
 func (x *RollbackPlan_Change) GetKey() []byte {
@@ -1958,7 +2191,7 @@ type ReconcileRequest_Key struct {
 
 func (x *ReconcileRequest_Key) Reset() {
 	*x = ReconcileRequest_Key{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1970,7 +2203,7 @@ func (x *ReconcileRequest_Key) String() string {
 func (*ReconcileRequest_Key) ProtoMessage() {}
 
 func (x *ReconcileRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1983,7 +2216,7 @@ func (x *ReconcileRequest_Key) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReconcileRequest_Key.ProtoReflect.Descriptor instead.
 func (*ReconcileRequest_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12, 0}
 }
 
 func (x *ReconcileRequest_Key) GetKey() []byte {
@@ -2018,7 +2251,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2030,7 +2263,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2043,7 +2276,7 @@ func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
 func (*Change_Chunks) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20, 0}
 }
 
 func (x *Change_Chunks) GetUploadId() []byte {
@@ -2070,7 +2303,7 @@ type WriteBackOp_Part struct {
 
 func (x *WriteBackOp_Part) Reset() {
 	*x = WriteBackOp_Part{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2082,7 +2315,7 @@ func (x *WriteBackOp_Part) String() string {
 func (*WriteBackOp_Part) ProtoMessage() {}
 
 func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2095,7 +2328,7 @@ func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Part.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Part) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24, 0}
 }
 
 func (x *WriteBackOp_Part) GetNumber() uint32 {
@@ -2128,7 +2361,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2140,7 +2373,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2153,7 +2386,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21, 1}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24, 1}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -2215,7 +2448,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x12\n" +
 	"\x04wait\x18\x04 \x01(\bR\x04wait\x12\x14\n" +
-	"\x05flush\x18\x05 \x01(\bR\x05flush\"\xc7\x04\n" +
+	"\x05flush\x18\x05 \x01(\bR\x05flush\"\xf0\x04\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -2239,14 +2472,39 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"open_bytes\x18\x16 \x01(\x03R\topenBytes\x12%\n" +
 	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\x12!\n" +
 	"\flost_changes\x18\x18 \x01(\x03R\vlostChanges\x12+\n" +
-	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\"\xbc\x01\n" +
+	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\x12'\n" +
+	"\x0fdeparting_nodes\x18\x1a \x03(\x04R\x0edepartingNodes\"\xbc\x01\n" +
 	"\vDirtyPieces\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.kvd.v1.DirtyPieces.GroupR\x06groups\x12%\n" +
 	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x12\x18\n" +
 	"\athrough\x18\x03 \x01(\x04R\athrough\x1a9\n" +
 	"\x05Group\x12\x18\n" +
 	"\aholders\x18\x01 \x03(\x04R\aholders\x12\x16\n" +
-	"\x06pieces\x18\x02 \x01(\x03R\x06pieces\"\xe4\x01\n" +
+	"\x06pieces\x18\x02 \x01(\x03R\x06pieces\"g\n" +
+	"\rDepartRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1a\n" +
+	"\bstopping\x18\x03 \x01(\bR\bstopping\"o\n" +
+	"\x0eDepartResponse\x12)\n" +
+	"\abacklog\x18\x01 \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\x122\n" +
+	"\n" +
+	"dependence\x18\x02 \x01(\v2\x12.kvd.v1.DependenceR\n" +
+	"dependence\"\xdf\x02\n" +
+	"\n" +
+	"Dependence\x12!\n" +
+	"\fdirty_pieces\x18\x01 \x01(\x03R\vdirtyPieces\x12\x1f\n" +
+	"\vopen_pieces\x18\x02 \x01(\x03R\n" +
+	"openPieces\x12#\n" +
+	"\rcached_pieces\x18\x03 \x01(\x03R\fcachedPieces\x12%\n" +
+	"\x0equorum_departs\x18\x04 \x01(\bR\rquorumDeparts\x12 \n" +
+	"\ftoo_few_stay\x18\x05 \x01(\bR\n" +
+	"tooFewStay\x12\x1f\n" +
+	"\vother_nodes\x18\x06 \x01(\x03R\n" +
+	"otherNodes\x12#\n" +
+	"\vpoll_age_ms\x18\a \x01(\x03H\x00R\tpollAgeMs\x88\x01\x01\x12+\n" +
+	"\x11writers_connected\x18\b \x01(\bR\x10writersConnected\x12\x1c\n" +
+	"\treceiving\x18\t \x01(\bR\treceivingB\x0e\n" +
+	"\f_poll_age_ms\"\xe4\x01\n" +
 	"\x0eResolveRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12A\n" +
@@ -2394,7 +2652,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10ACTION_SET_PARTS\x10\x1e\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xe8\x03\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xa1\x04\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
@@ -2402,7 +2660,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\bRollback\x12\x17.kvd.v1.RollbackRequest\x1a\x14.kvd.v1.RollbackPlan\x124\n" +
 	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x12@\n" +
 	"\tReconcile\x12\x18.kvd.v1.ReconcileRequest\x1a\x19.kvd.v1.ReconcileResponse\x124\n" +
-	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x12=\n" +
+	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x127\n" +
+	"\x06Depart\x12\x15.kvd.v1.DepartRequest\x1a\x16.kvd.v1.DepartResponse\x12=\n" +
 	"\bSendPart\x12\x17.kvd.v1.SendPartRequest\x1a\x18.kvd.v1.SendPartResponse\x12@\n" +
 	"\x05Probe\x12\x1a.kvd.v1.ProbeOriginRequest\x1a\x1b.kvd.v1.ProbeOriginResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
@@ -2419,7 +2678,7 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0), // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),          // 1: kvd.v1.Change.Condition
@@ -2427,70 +2686,77 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*BacklogRequest)(nil),         // 3: kvd.v1.BacklogRequest
 	(*Backlog)(nil),                // 4: kvd.v1.Backlog
 	(*DirtyPieces)(nil),            // 5: kvd.v1.DirtyPieces
-	(*ResolveRequest)(nil),         // 6: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),        // 7: kvd.v1.ResolveResponse
-	(*RollbackRequest)(nil),        // 8: kvd.v1.RollbackRequest
-	(*RollbackPlan)(nil),           // 9: kvd.v1.RollbackPlan
-	(*PruneRequest)(nil),           // 10: kvd.v1.PruneRequest
-	(*PruneResponse)(nil),          // 11: kvd.v1.PruneResponse
-	(*ReconcileRequest)(nil),       // 12: kvd.v1.ReconcileRequest
-	(*ReconcileResponse)(nil),      // 13: kvd.v1.ReconcileResponse
-	(*EvictRequest)(nil),           // 14: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),          // 15: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),        // 16: kvd.v1.SendPartRequest
-	(*SendPartResponse)(nil),       // 17: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),     // 18: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),    // 19: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                 // 20: kvd.v1.Change
-	(*KeyChanges)(nil),             // 21: kvd.v1.KeyChanges
-	(*Replacements)(nil),           // 22: kvd.v1.Replacements
-	(*OriginState)(nil),            // 23: kvd.v1.OriginState
-	(*WriteBackOp)(nil),            // 24: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                // 25: kvd.v1.Arrival
-	(*DirtyPieces_Group)(nil),      // 26: kvd.v1.DirtyPieces.Group
-	(*RollbackPlan_Change)(nil),    // 27: kvd.v1.RollbackPlan.Change
-	(*ReconcileRequest_Key)(nil),   // 28: kvd.v1.ReconcileRequest.Key
-	(*Change_Chunks)(nil),          // 29: kvd.v1.Change.Chunks
-	(*WriteBackOp_Part)(nil),       // 30: kvd.v1.WriteBackOp.Part
-	(*WriteBackOp_Step)(nil),       // 31: kvd.v1.WriteBackOp.Step
-	(*ItemError)(nil),              // 32: kvd.v1.ItemError
+	(*DepartRequest)(nil),          // 6: kvd.v1.DepartRequest
+	(*DepartResponse)(nil),         // 7: kvd.v1.DepartResponse
+	(*Dependence)(nil),             // 8: kvd.v1.Dependence
+	(*ResolveRequest)(nil),         // 9: kvd.v1.ResolveRequest
+	(*ResolveResponse)(nil),        // 10: kvd.v1.ResolveResponse
+	(*RollbackRequest)(nil),        // 11: kvd.v1.RollbackRequest
+	(*RollbackPlan)(nil),           // 12: kvd.v1.RollbackPlan
+	(*PruneRequest)(nil),           // 13: kvd.v1.PruneRequest
+	(*PruneResponse)(nil),          // 14: kvd.v1.PruneResponse
+	(*ReconcileRequest)(nil),       // 15: kvd.v1.ReconcileRequest
+	(*ReconcileResponse)(nil),      // 16: kvd.v1.ReconcileResponse
+	(*EvictRequest)(nil),           // 17: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),          // 18: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),        // 19: kvd.v1.SendPartRequest
+	(*SendPartResponse)(nil),       // 20: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),     // 21: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),    // 22: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                 // 23: kvd.v1.Change
+	(*KeyChanges)(nil),             // 24: kvd.v1.KeyChanges
+	(*Replacements)(nil),           // 25: kvd.v1.Replacements
+	(*OriginState)(nil),            // 26: kvd.v1.OriginState
+	(*WriteBackOp)(nil),            // 27: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                // 28: kvd.v1.Arrival
+	(*DirtyPieces_Group)(nil),      // 29: kvd.v1.DirtyPieces.Group
+	(*RollbackPlan_Change)(nil),    // 30: kvd.v1.RollbackPlan.Change
+	(*ReconcileRequest_Key)(nil),   // 31: kvd.v1.ReconcileRequest.Key
+	(*Change_Chunks)(nil),          // 32: kvd.v1.Change.Chunks
+	(*WriteBackOp_Part)(nil),       // 33: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),       // 34: kvd.v1.WriteBackOp.Step
+	(*ItemError)(nil),              // 35: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	32, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	22, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	32, // 2: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	35, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	25, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	35, // 2: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
 	5,  // 3: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
-	26, // 4: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
-	0,  // 5: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	27, // 6: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
-	28, // 7: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
-	1,  // 8: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	29, // 9: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	31, // 10: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 11: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	23, // 12: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	30, // 13: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
-	3,  // 14: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	6,  // 15: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	8,  // 16: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
-	10, // 17: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	12, // 18: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
-	14, // 19: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	16, // 20: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	18, // 21: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 22: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	7,  // 23: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	9,  // 24: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	11, // 25: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	13, // 26: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
-	15, // 27: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	17, // 28: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	19, // 29: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	22, // [22:30] is the sub-list for method output_type
-	14, // [14:22] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	29, // 4: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
+	4,  // 5: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
+	8,  // 6: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
+	0,  // 7: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
+	30, // 8: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
+	31, // 9: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
+	1,  // 10: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	32, // 11: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	34, // 12: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 13: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	26, // 14: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	33, // 15: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	3,  // 16: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	9,  // 17: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	11, // 18: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	13, // 19: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	15, // 20: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
+	17, // 21: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	6,  // 22: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
+	19, // 23: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	21, // 24: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 25: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	10, // 26: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	12, // 27: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	14, // 28: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	16, // 29: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
+	18, // 30: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	7,  // 31: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
+	20, // 32: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	22, // 33: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	25, // [25:34] is the sub-list for method output_type
+	16, // [16:25] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -2499,13 +2765,14 @@ func file_kvd_v1_writeback_proto_init() {
 		return
 	}
 	file_kvd_v1_kv_proto_init()
+	file_kvd_v1_writeback_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   29,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,7 @@ const (
 	WriteBack_Prune_FullMethodName      = "/kvd.v1.WriteBack/Prune"
 	WriteBack_Reconcile_FullMethodName  = "/kvd.v1.WriteBack/Reconcile"
 	WriteBack_Evict_FullMethodName      = "/kvd.v1.WriteBack/Evict"
+	WriteBack_Depart_FullMethodName     = "/kvd.v1.WriteBack/Depart"
 	WriteBack_SendPart_FullMethodName   = "/kvd.v1.WriteBack/SendPart"
 	WriteBack_Probe_FullMethodName      = "/kvd.v1.WriteBack/Probe"
 )
@@ -51,6 +52,9 @@ type WriteBackClient interface {
 	Reconcile(ctx context.Context, in *ReconcileRequest, opts ...grpc.CallOption) (*ReconcileResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(ctx context.Context, in *EvictRequest, opts ...grpc.CallOption) (*EvictResponse, error)
+	// Depart says that a node is about to stop, and returns what still depends on it. Any node takes note,
+	// but only the leader answers. Only nodes may call it.
+	Depart(ctx context.Context, in *DepartRequest, opts ...grpc.CallOption) (*DepartResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
 	SendPart(ctx context.Context, in *SendPartRequest, opts ...grpc.CallOption) (*SendPartResponse, error)
 	// Probe fails unless the node can write to the origin. Only nodes may call it.
@@ -125,6 +129,16 @@ func (c *writeBackClient) Evict(ctx context.Context, in *EvictRequest, opts ...g
 	return out, nil
 }
 
+func (c *writeBackClient) Depart(ctx context.Context, in *DepartRequest, opts ...grpc.CallOption) (*DepartResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DepartResponse)
+	err := c.cc.Invoke(ctx, WriteBack_Depart_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *writeBackClient) SendPart(ctx context.Context, in *SendPartRequest, opts ...grpc.CallOption) (*SendPartResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SendPartResponse)
@@ -167,6 +181,9 @@ type WriteBackServer interface {
 	Reconcile(context.Context, *ReconcileRequest) (*ReconcileResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(context.Context, *EvictRequest) (*EvictResponse, error)
+	// Depart says that a node is about to stop, and returns what still depends on it. Any node takes note,
+	// but only the leader answers. Only nodes may call it.
+	Depart(context.Context, *DepartRequest) (*DepartResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
 	SendPart(context.Context, *SendPartRequest) (*SendPartResponse, error)
 	// Probe fails unless the node can write to the origin. Only nodes may call it.
@@ -198,6 +215,9 @@ func (UnimplementedWriteBackServer) Reconcile(context.Context, *ReconcileRequest
 }
 func (UnimplementedWriteBackServer) Evict(context.Context, *EvictRequest) (*EvictResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Evict not implemented")
+}
+func (UnimplementedWriteBackServer) Depart(context.Context, *DepartRequest) (*DepartResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Depart not implemented")
 }
 func (UnimplementedWriteBackServer) SendPart(context.Context, *SendPartRequest) (*SendPartResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SendPart not implemented")
@@ -334,6 +354,24 @@ func _WriteBack_Evict_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _WriteBack_Depart_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DepartRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WriteBackServer).Depart(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WriteBack_Depart_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WriteBackServer).Depart(ctx, req.(*DepartRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _WriteBack_SendPart_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SendPartRequest)
 	if err := dec(in); err != nil {
@@ -400,6 +438,10 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Evict",
 			Handler:    _WriteBack_Evict_Handler,
+		},
+		{
+			MethodName: "Depart",
+			Handler:    _WriteBack_Depart_Handler,
 		},
 		{
 			MethodName: "SendPart",

@@ -69,6 +69,9 @@ type pieceSink struct {
 	ahead        *opening   // the request that opens the next piece in advance, or nil
 	failingSince time.Time  // when writes began to fail, or zero after a success
 	delays       backoff.Backoff
+	// ending means that the open pieces are sealed as soon as the flights have ended, because a
+	// holder is about to stop.
+	ending bool
 }
 
 // A batch is a buffer of consecutive chunks that the sink must store.
@@ -96,9 +99,10 @@ type flight struct {
 	chunks *kvdv1.ChunkBatch
 	cancel context.CancelFunc
 
-	done    chan struct{} // closed once err and culprit are final
-	err     error
-	culprit uint64 // the node that has caused err
+	done      chan struct{} // closed once err and culprit are final
+	err       error
+	culprit   uint64 // the node that has caused err
+	departing bool   // whether a holder has asked the writer to seal the piece
 }
 
 // An opening is a request that opens the next piece before the current one is full, so that the
@@ -179,10 +183,13 @@ func (s *pieceSink) run() {
 // step waits for one event and handles it: a new batch, the answer to the oldest write request, a
 // call of drain, or the idle timeout.
 func (s *pieceSink) step() error {
+	if s.ending && len(s.flights) == 0 {
+		s.endPieces()
+	}
 	batches, drains := s.batches, s.drains
 	var answered <-chan struct{}
 	var idle <-chan time.Time
-	if len(s.unconfirmed) == maxBatches {
+	if len(s.unconfirmed) == maxBatches || s.ending {
 		batches = nil
 	}
 	if len(s.flights) > 0 {
@@ -357,6 +364,7 @@ func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, siz
 		}
 		var resp *kvdv1.WriteChunksResponse
 		resp, f.err = s.up.holders.write(ctx, holder.GetNodeId(), f.chunks, b.buf, offset)
+		f.departing = resp.GetDeparting()
 		if f.err == nil && resp.GetFailedNode() != 0 {
 			f.culprit = resp.GetFailedNode()
 			f.err = errors.New(resp.GetFailure())
@@ -371,6 +379,7 @@ func (s *pieceSink) confirmFirst() {
 	s.flights = s.flights[1:]
 	s.failingSince = time.Time{}
 	s.delays.Reset()
+	s.ending = s.ending || f.departing
 
 	p := f.piece
 	p.checksums = append(p.checksums, f.chunks.GetChecksums()...)
@@ -439,6 +448,7 @@ func (s *pieceSink) endPieces() {
 		pieces = append(pieces, s.ahead.piece)
 	}
 	s.flights = nil
+	s.ending = false
 	s.current = nil
 	s.ahead = nil
 	for _, p := range slices.Compact(pieces) {

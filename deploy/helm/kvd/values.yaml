@@ -60,8 +60,9 @@ csi:
   mounterResources:
     requests: { cpu: 100m, memory: 512Mi }
 
-# How long a stopping node waits for checkpoints to be uploaded or moved to other nodes.
-flushTimeoutSeconds: 300
+# How long a stopping node waits for uploads that make no progress, and for a job to begin its last save.
+# Kubernetes kills the node after five times as long, plus 30 seconds.
+flushTimeoutSeconds: 60
 
 # By default the chart creates a CA, a certificate and a root token, and keeps them across upgrades.
 # Tools that only render the chart, such as Argo CD, would replace them each time, and need this instead:

@@ -8,7 +8,6 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/server/internal/access"
@@ -45,8 +44,9 @@ type Config struct {
 	WriteBufferBytes uint64
 	// UploadBytes limits the memory for data that this node is uploading to origins.
 	UploadBytes uint64
-	// RequestLifetime, FollowsOrigins and WriteThrough set the fields of the same names in
-	// [writeback.Config].
+	// FlushTimeout, RequestLifetime, FollowsOrigins and WriteThrough set the fields of the same
+	// names in [writeback.Config].
+	FlushTimeout    time.Duration
 	RequestLifetime time.Duration
 	FollowsOrigins  bool
 	WriteThrough    string
@@ -84,14 +84,15 @@ func (c *Components) openPieces() {
 	cfg := c.cfg
 	members := cfg.Cluster.Members
 	c.Directory = pieces.NewDirectory(pieces.DirectoryConfig{
-		Copies:   cfg.Copies,
-		Replicas: cfg.Store.Replicas,
-		Shards:   cfg.Store.Shards,
-		Registry: members,
-		Health:   cfg.Cluster.Health,
-		Life:     cfg.Life,
-		Clock:    members.Clock(),
-		Logger:   logutil.RateLimited(cfg.Logger),
+		Copies:     cfg.Copies,
+		Replicas:   cfg.Store.Replicas,
+		Shards:     cfg.Store.Shards,
+		Registry:   members,
+		MetaVoters: func() []uint64 { return cfg.Store.Host.Group(0).Status().Conf.GetVoters() },
+		Health:     cfg.Cluster.Health,
+		Life:       cfg.Life,
+		Clock:      members.Clock(),
+		Logger:     logutil.RateLimited(cfg.Logger),
 	})
 	directories := &pieces.Client{Router: cfg.Cluster.Router, Local: c.Directory}
 	c.Reader = holder.NewReader(holder.ReaderConfig{
@@ -141,7 +142,8 @@ func (c *Components) openWriteBack() {
 		MemoryBytes:     cfg.UploadBytes,
 		FollowsOrigins:  cfg.FollowsOrigins,
 		WriteThrough:    cfg.WriteThrough,
-		MovesCopies:     cfg.Cluster.IsCacheNode(),
+		FlushTimeout:    cfg.FlushTimeout,
+		IsServer:        !cfg.Cluster.IsCacheNode(),
 		Namespaces:      cfg.Cluster.Namespaces,
 		Meta:            cfg.Cluster.Meta,
 		Members:         members,
@@ -199,17 +201,6 @@ func (c *Components) sweepLeftovers(ctx context.Context) {
 	}
 	sweep()
 	clock.Every(ctx, c.cfg.Clock, leftoverInterval, sweep)
-}
-
-// Flush waits until stopping this node cannot lose an acknowledged write. If it has to give up, it
-// describes the writes that still await upload to the origin; see [writeback.Service.Flush]. A
-// cache node, unlike a server, is not expected to restart, so it first asks for the written data on
-// its drives to be moved to other nodes.
-func (c *Components) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
-	if c.cfg.Cluster.IsCacheNode() {
-		c.Holder.Depart()
-	}
-	return c.WriteBack.Flush(ctx, progress)
 }
 
 // Close closes the connections to origins. No request or background task may be running.

@@ -78,7 +78,8 @@
 // piece is sealed, repair has another node pull the piece from the surviving holder. If the leader
 // fails, the next leader finds the pieces and the queue in its replica, and continues. If both
 // holders of a piece are lost before the origin has it, the write is lost. No later change is
-// uploaded then, so the origin keeps its last complete checkpoint.
+// uploaded then, so the origin keeps its last complete checkpoint. Nodes that are told to stop
+// first hand their pieces to the nodes that stay, or to the origin (writeback/stop.go).
 //
 // Every request with which package writeback changes the origin first waits for
 // [writeback.Permits], in origin.Origin.attemptWrite (storage/origin/write.go). If the cluster

@@ -102,6 +102,7 @@ var rules = map[string]rule{
 	kvdv1.WriteBack_Prune_FullMethodName:      {audience: clients},
 	kvdv1.WriteBack_Reconcile_FullMethodName:  {audience: clients},
 	kvdv1.WriteBack_Evict_FullMethodName:      {audience: peers},
+	kvdv1.WriteBack_Depart_FullMethodName:     {audience: peers},
 	kvdv1.WriteBack_Probe_FullMethodName:      {audience: peers},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {audience: peers},
 

@@ -19,7 +19,8 @@ serviceAccountName: {{ quote . }}
 {{- end }}
 # The node fetches the keys with which it verifies the tokens of service accounts.
 automountServiceAccountToken: true
-terminationGracePeriodSeconds: {{ add $.Values.flushTimeoutSeconds 30 }}
+# A node serves saves for up to four times the flush timeout, and then needs time to upload them.
+terminationGracePeriodSeconds: {{ add (mul $.Values.flushTimeoutSeconds 5) 30 }}
 securityContext:
   {{- include "kvd.unprivilegedPod" $ | nindent 2 }}
 initContainers:

@@ -81,6 +81,10 @@ func NewManager(cfg Config) *Manager {
 // Count returns the number of sessions, including those that are still closing.
 func (m *Manager) Count() int { return m.sessions.count() }
 
+// OpenNamespaces returns the IDs of the writable namespaces in which a client that may write has a
+// session.
+func (m *Manager) OpenNamespaces() []uint32 { return m.sessions.openNamespaces() }
+
 // EvictAll ends all sessions and sends the given reason to their clients. It does not wait for them
 // to close.
 func (m *Manager) EvictAll(reason string) {
@@ -163,6 +167,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return err
 	}
 	defer m.sessions.close(s)
+	s.writer.Store(ns.GetWritable() && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns.GetName()))
 	if req.GetUrl() != "" || req.UrlPrefix != nil {
 		s.urlPrefix = &location.Prefix
 	}

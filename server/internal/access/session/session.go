@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -24,6 +25,8 @@ type session struct {
 	owner     string // ID of the token that opened the session; empty without authentication
 	namespace *kvdv1.NamespaceInfo
 	canRead   bool // whether the session's token has read permission, which memory access requires
+	// writer is set if a client, not a node, may write to a writable namespace through the session.
+	writer atomic.Bool
 	// urlPrefix is the prefix of the keys under the URL that the client has opened, or nil if the
 	// client opened the namespace by name. Only the stream's handler uses it.
 	urlPrefix *string
@@ -264,4 +267,15 @@ func (t *sessionTable) count() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return len(t.mu.byID)
+}
+
+func (t *sessionTable) openNamespaces() (ids []uint32) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, s := range t.mu.byID {
+		if s.writer.Load() && !slices.Contains(ids, s.namespace.GetId()) {
+			ids = append(ids, s.namespace.GetId())
+		}
+	}
+	return ids
 }

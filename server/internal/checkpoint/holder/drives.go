@@ -22,6 +22,9 @@ import (
 // has. That frees space in DataDir too, which stores small values and the metadata of large ones.
 const lowDataDisk = 1 << 30
 
+// maxLogShare limits the space that is kept for the Raft logs to an eighth of their volume.
+const maxLogShare = 8
+
 // DrivesConfig configures Drives.
 type DrivesConfig struct {
 	FS vfs.FS
@@ -33,7 +36,9 @@ type DrivesConfig struct {
 	DataDisk *datadir.DiskMonitor
 	// MinFreeBytes is the free space below which the node rejects replicated writes.
 	MinFreeBytes uint64
-	Logger       *slog.Logger
+	// LogBytes is the size to which the node's Raft logs may grow. It is zero for a cache node.
+	LogBytes uint64
+	Logger   *slog.Logger
 }
 
 // Drives are the directories in which a node stores its copies of pieces, the files with the data
@@ -43,6 +48,8 @@ type Drives struct {
 	cfg   DrivesConfig
 	locks []io.Closer
 	store *piece.Store
+	// logReserve is the space that copies leave for the Raft logs to grow into.
+	logReserve uint64
 }
 
 // NewDrives returns Drives that are neither locked nor open.
@@ -83,6 +90,13 @@ func (d *Drives) Open(clusterID string) {
 	if slices.Contains(dirs, old) {
 		old = ""
 	}
+	// A server whose log cannot grow commits nothing, not even the end of an upload that would free
+	// space. Any of the directories may share the log's volume. A small volume cannot spare the
+	// whole size of the logs, and would otherwise take no copy at all.
+	d.logReserve = d.cfg.LogBytes
+	if usage, err := d.cfg.FS.GetDiskUsage(d.cfg.DataDir); err == nil {
+		d.logReserve = min(d.logReserve, usage.TotalBytes/maxLogShare)
+	}
 	d.store = piece.Open(piece.Config{
 		Dirs:   dirs,
 		OldDir: old,
@@ -90,7 +104,7 @@ func (d *Drives) Open(clusterID string) {
 		// A node rejects writes once its free space falls below MinFreeBytes, and accepts them
 		// again only at 1.5 times that. The data files leave the larger amount free, so that they
 		// cannot keep the node from accepting writes.
-		MinFree: int64(d.cfg.MinFreeBytes + d.cfg.MinFreeBytes/2),
+		MinFree: int64(d.cfg.MinFreeBytes + d.cfg.MinFreeBytes/2 + d.logReserve),
 		Logger:  d.cfg.Logger,
 	})
 }
@@ -120,6 +134,7 @@ func (d *Drives) Available() uint64 {
 		return 0
 	}
 	available := d.cfg.DataDisk.Available()
+	available -= min(available, d.logReserve)
 	working := slices.DeleteFunc(d.store.Drives(), func(drive piece.Drive) bool { return drive.Fault != nil })
 	// If all of WriteDirs have failed, report the free space of DataDir instead of zero. Zero would
 	// make the node evict values to free space, which does not help with a failed drive.

@@ -41,11 +41,14 @@ type Cache interface {
 	Open(*kvdv1.NamespaceInfo)
 }
 
-// Sessions reads the shared memory that clients on this host have lent to the node, which means
-// that they let the node map it. session.Manager implements it.
+// Sessions knows the node's clients, and reads the shared memory that those on this host have lent
+// to the node, which means that they let the node map it. session.Manager implements it.
 type Sessions interface {
 	// ReadLent fills dst from the memory that one of the caller's sessions has lent.
 	ReadLent(ctx context.Context, session, dst []byte, offset uint64) error
+	// OpenNamespaces returns the IDs of the writable namespaces in which a client that may write
+	// has a session.
+	OpenNamespaces() []uint32
 }
 
 // Config configures a Service. All fields except BufferBytes and Metrics are required.
@@ -83,14 +86,31 @@ type Service struct {
 	writes activity
 
 	departing atomic.Bool
+	stopping  atomic.Bool
 
 	mu   sync.Mutex
 	open map[uint64]*openCopy // by copy ID
 }
 
-// Depart announces that this node is about to stop. The shards' leaders learn of that when they
-// next poll the node, and then move its files of written data to other nodes.
-func (s *Service) Depart() { s.departing.Store(true) }
+// Depart makes the node answer polls by saying that it is about to stop. It also asks the writers
+// of the open copies to continue in new pieces, since a piece can move only once it is sealed.
+func (s *Service) Depart() {
+	s.departing.Store(true)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.open {
+		c.departing.Store(true)
+	}
+}
+
+// StopAccepting makes a departing node refuse new copies. It still completes and serves those that
+// it has.
+func (s *Service) StopAccepting() { s.stopping.Store(true) }
+
+// HasWriters reports whether a client that may write to a namespace is connected to this node.
+func (s *Service) HasWriters(namespace uint32) bool {
+	return slices.Contains(s.cfg.Sessions.OpenNamespaces(), namespace)
+}
 
 // An openCopy is this node's file of a piece that a client is still writing.
 type openCopy struct {
@@ -98,6 +118,8 @@ type openCopy struct {
 	piece *kvdv1.Piece
 	// owner is the ID of the only authentication token that may write to the file.
 	owner string
+	// departing is set if the node has begun to depart since it created the file.
+	departing atomic.Bool
 }
 
 // isFirst reports whether this node is the piece's first holder, which receives the chunks from the
@@ -185,10 +207,15 @@ func toStatus(ctx context.Context, err error) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY, "%v", err)
 }
 
+var errStopping = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "the node is stopping, and takes no more copies")
+
 // Prepare implements kvdv1.CopiesServer. It creates this node's data file for a piece that a client
 // is about to write, reserves space for it, and starts accepting its chunks. A dry run only checks for
 // that space.
 func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*kvdv1.PrepareCopyResponse, error) {
+	if s.stopping.Load() {
+		return nil, errStopping
+	}
 	id, err := parse(req.GetAssignment())
 	if err != nil {
 		return nil, err
@@ -223,11 +250,20 @@ func (s *Service) close(id piece.ID) {
 	delete(s.open, id.Copy)
 }
 
+// receivingFor is how long after its last chunk a node says that it is receiving. It spans the time
+// between two polls.
+const receivingFor = 3 * time.Second
+
 // Confirm implements kvdv1.CopiesServer. It ends the writing of the given files (copies) if they
 // are still open, and reports for each whether it is complete and durable. A request without copies
-// only checks that this node is alive.
+// is a poll.
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
 	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), Departing: s.departing.Load()}
+	resp.Stopping = s.stopping.Load()
+	if len(req.GetAssignments()) == 0 {
+		resp.OpenNamespaces = s.cfg.Sessions.OpenNamespaces()
+		resp.Receiving = s.writes.within(receivingFor)
+	}
 	for _, a := range req.GetAssignments() {
 		id, err := parse(a)
 		if err != nil {

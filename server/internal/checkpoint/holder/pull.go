@@ -20,6 +20,9 @@ const parallelPulls = 2
 // Pull implements kvdv1.CopiesServer. It gives this node a copy of a completely written piece by
 // reading the chunks from the nodes that have it, and returns once the new file is durable.
 func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCopyResponse, error) {
+	if s.stopping.Load() {
+		return nil, errStopping
+	}
 	id, err := parse(a)
 	if err != nil {
 		return nil, err

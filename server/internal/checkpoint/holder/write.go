@@ -84,9 +84,12 @@ func (s *Service) fromWriter(
 		return &kvdv1.WriteChunksResponse{Unread: true}, nil
 	}
 	defer b.release()
+	departing := d.departing.Load()
 	for _, other := range d.piece.GetCopies()[1:] {
 		err := s.cfg.Chunks.Call(ctx, other.GetNodeId(), func(ctx context.Context, conn grpc.ClientConnInterface) error {
-			return forward(ctx, kvdv1.NewHolderClient(conn), d, b, other.GetId())
+			resp, err := forward(ctx, kvdv1.NewHolderClient(conn), d, b, other.GetId())
+			departing = departing || resp.GetDeparting()
+			return err
 		})
 		if ctx.Err() != nil {
 			return nil, toStatus(ctx, ctx.Err())
@@ -95,24 +98,25 @@ func (s *Service) fromWriter(
 			return &kvdv1.WriteChunksResponse{FailedNode: other.GetNodeId(), Failure: rpcerr.Item(err).GetMessage()}, nil
 		}
 	}
-	return &kvdv1.WriteChunksResponse{}, nil
+	return &kvdv1.WriteChunksResponse{Departing: departing}, nil
 }
 
 // forward passes a batch of chunks to another node that must store it. It first sends only the
 // batch's address, for a one-sided READ. If that is impossible or the holder fails to read the
 // memory, it sends the data over gRPC.
-func forward(ctx context.Context, to kvdv1.HolderClient, d *incomingBatch, b *buffer, copyID uint64) error {
+func forward(
+	ctx context.Context, to kvdv1.HolderClient, d *incomingBatch, b *buffer, copyID uint64,
+) (*kvdv1.WriteChunksResponse, error) {
 	batch := proto.CloneOf(d.batch)
 	batch.CopyId = copyID
 	if b.slot != nil && d.namespace.GetOneSided() {
 		at := b.slot.Place()
 		resp, err := to.Forward(ctx, &kvdv1.ForwardChunksRequest{Batch: batch, Region: at.Region, Offset: at.Offset})
 		if !resp.GetUnread() {
-			return err
+			return resp, err
 		}
 	}
-	_, err := to.Forward(ctx, &kvdv1.ForwardChunksRequest{Batch: batch, Data: b.pack()})
-	return err
+	return to.Forward(ctx, &kvdv1.ForwardChunksRequest{Batch: batch, Data: b.pack()})
 }
 
 // Forward implements kvdv1.HolderServer. It receives a batch of chunks from the first holder, the
@@ -142,7 +146,7 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 	if b != nil {
 		b.release()
 	}
-	return &kvdv1.WriteChunksResponse{Unread: b == nil}, nil
+	return &kvdv1.WriteChunksResponse{Unread: b == nil, Departing: d.departing.Load()}, nil
 }
 
 // newIncomingBatch checks that the caller may write to a batch's namespace, finds the open file

@@ -11,6 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -55,6 +56,8 @@ type DirectoryConfig struct {
 	Shards   Shards
 	Registry Registry
 	Health   *health.Table
+	// MetaVoters returns the voters of the meta group. It is called only on servers.
+	MetaVoters func() []uint64
 
 	Life   *lifecycle.State
 	Clock  clock.Clock
@@ -67,6 +70,8 @@ type DirectoryConfig struct {
 type Directory struct {
 	cfg     DirectoryConfig
 	members atomic.Pointer[members]
+	// These signals make the Manager poll and repair before its next tick.
+	pollDue, repairDue syncutil.Signal
 
 	mu       sync.Mutex
 	leading  map[uint32]*leader  // by shard
@@ -75,7 +80,13 @@ type Directory struct {
 
 // NewDirectory returns a Directory.
 func NewDirectory(cfg DirectoryConfig) *Directory {
-	return &Directory{cfg: cfg, leading: map[uint32]*leader{}, monitors: map[uint32]*Monitor{}}
+	return &Directory{
+		cfg:       cfg,
+		pollDue:   syncutil.NewSignal(),
+		repairDue: syncutil.NewSignal(),
+		leading:   map[uint32]*leader{},
+		monitors:  map[uint32]*Monitor{},
+	}
 }
 
 // view returns what the Directory now knows about the cluster's nodes.
@@ -130,6 +141,19 @@ func (d *Directory) leaders() (leaders []*leader) {
 	return leaders
 }
 
+// takeSurveyRequests returns the leaders that want all members to be polled, and clears their
+// requests.
+func (d *Directory) takeSurveyRequests() (leaders []*leader) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, l := range d.leading {
+		if l.surveyRequested.Swap(false) {
+			leaders = append(leaders, l)
+		}
+	}
+	return leaders
+}
+
 // notServing returns the error of a replica that does not serve as leader.
 func notServing(r *replica.Replica) error {
 	if r.Raft.Status().Leading {
@@ -137,11 +161,6 @@ func notServing(r *replica.Replica) error {
 	}
 	return rpcerr.NotLeader(r.Number, r.Raft)
 }
-
-// Unavailable reports whether no reachable node has a synced copy of p. This node must lead the
-// piece's shard, because only the leader polls the nodes that store it. Unavailable does not block,
-// and reflects a node's failure within seconds.
-func (d *Directory) Unavailable(p *kvdv1.Piece) bool { return d.view().condition(p) >= Unreachable }
 
 // Monitor returns a Monitor for the pieces of a namespace, which lasts for one term of r, the
 // leader of the namespace's shard. The caller must call its Run method, and then RemoveMonitor.

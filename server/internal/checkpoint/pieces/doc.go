@@ -42,6 +42,12 @@
 // reliable way to report faults. repairShard calls the same ensure for every piece whose holder has
 // lost its copy, is being drained, is about to stop, or has been unreachable for health.DeadAfter.
 //
+// What ensure does depends on the piece's fsm.Use. Dirty pieces are repaired first, then those of
+// unfinished writes, then those that a reader holds. Any other piece is only cache. It gives up
+// such copies and gets no new ones, unless a write comes to share it ([Directory.CheckCopies]). The
+// same classification (status.go) tells health checks and drains which nodes hold what, and a
+// departing node whether it may stop ([Directory.Dependence]).
+//
 // Each node also reports its files, like an HDFS block report, and deletes those that are in no
 // record (Directory.report). If a record expects a reported copy on a node that is gone, ensure
 // confirms the copy where it is now. That is how a node that rejoins under a new ID keeps its

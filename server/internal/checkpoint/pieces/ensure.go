@@ -29,6 +29,8 @@ type goal struct {
 	// chunks.
 	allDamaged bool
 
+	// cached means that the piece is only a cache of the origin, so it gets no new copies.
+	cached bool
 	// extraCopy means that the piece should have maxCopies copies, because its upload to the origin
 	// is overdue.
 	extraCopy bool
@@ -119,6 +121,9 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 // met reports whether the record of p lists exactly the copies that it should, all synced, so that
 // ensure would have nothing to do unless a node has lost its file.
 func (g goal) met(v view, p *kvdv1.Piece) bool {
+	if g.cached {
+		return len(v.obsolete(p)) == 0
+	}
 	unconfirmed := func(c *kvdv1.PieceCopy) bool { return !c.GetSynced() || !v.isMember(c.GetNodeId()) }
 	return !slices.ContainsFunc(p.GetCopies(), unconfirmed) && int(p.GetRequiredCopies()) == v.required &&
 		g.target(v, p, nil) == nil && len(g.surplus(v, p)) == 0
@@ -140,7 +145,11 @@ func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 	if t.piece, err = l.piece(id); err != nil {
 		return 0, err
 	}
-	for _, step := range []func(context.Context) error{t.confirmCopies, t.addCopies, t.dropCopies} {
+	steps := []func(context.Context) error{t.confirmCopies, t.addCopies, t.dropCopies}
+	if g.cached {
+		steps = []func(context.Context) error{t.confirmCopies, t.dropObsolete}
+	}
+	for _, step := range steps {
 		if !fsm.Sealed(t.piece) {
 			break
 		}
@@ -152,6 +161,7 @@ func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 	switch holders := len(v.syncedMembers(t.piece)); {
 	case !fsm.Sealed(t.piece):
 		return kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil
+	case g.cached:
 	case holders == 0 && len(t.refused) == 0:
 		return kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE, nil
 	case len(g.counted(v, t.piece)) < v.required:
@@ -288,7 +298,7 @@ func (t *task) addCopies(ctx context.Context) error {
 		node := m.GetNodeId()
 		// Check that the node answers before asking it to fetch the piece. A poll has a short
 		// timeout, whereas a request to fetch would wait for all of pullTimeout if the node hangs.
-		if err := t.holders.poll(ctx, node); err != nil {
+		if _, err := t.holders.poll(ctx, node); err != nil {
 			t.refused[node] = err
 			continue
 		}
@@ -332,4 +342,10 @@ func (t *task) dropCopies(ctx context.Context) error {
 		}
 	}
 	return t.update(ctx, &kvdv1.PieceOp_Update{Drop: t.goal.surplus(v, t.piece)})
+}
+
+// dropObsolete removes the copies that a cached piece should give up. The state machine refuses
+// that if a write has come to need the piece meanwhile.
+func (t *task) dropObsolete(ctx context.Context) error {
+	return t.update(ctx, &kvdv1.PieceOp_Update{Drop: t.view().obsolete(t.piece), OnlyIfCached: true})
 }

@@ -10,6 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 )
 
 const (
@@ -74,21 +75,22 @@ func call[Req, Resp any](
 // poll sends an empty Confirm request to a node. It records whether the node answered, whether the
 // node is about to stop, and the node's generation, a number that changes when it may have lost
 // files.
-func (h *holders) poll(ctx context.Context, node uint64) error {
+func (h *holders) poll(ctx context.Context, node uint64) (*kvdv1.ConfirmCopiesResponse, error) {
+	sent := time.Now()
 	resp, err := call(ctx, h.cfg, node, pollTimeout,
 		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{}, kvdv1.CopiesServer.Confirm)
 	if ctx.Err() != nil {
-		return ctx.Err()
+		return nil, ctx.Err()
 	}
 	if err != nil {
 		h.cfg.Health.PollFailed(node, h.cfg.Clock.Now())
-		return err
+		return nil, err
 	}
 	h.mu.Lock()
 	h.generations[node] = resp.GetGeneration()
 	h.mu.Unlock()
-	h.cfg.Health.PollAnswered(node, resp.GetDeparting())
-	return nil
+	h.cfg.Health.PollAnswered(node, health.Departure(resp.GetDeparting(), resp.GetStopping()), sent)
+	return resp, nil
 }
 
 // penalize records in the health table that a request to a node has failed with err. It does

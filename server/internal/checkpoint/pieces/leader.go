@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -44,6 +45,19 @@ type leader struct {
 	// last describes the previous repair pass. It is used only by Manager.repairShard, so it needs
 	// no lock.
 	last lastPass
+	// repairRequested makes the next repair pass run even if no node's state has changed.
+	repairRequested atomic.Bool
+	// survey is the latest poll of all members that began in this term, or nil.
+	survey atomic.Pointer[survey]
+	// surveyRequested makes the next poll a survey.
+	surveyRequested atomic.Bool
+
+	// scan is the latest result of pieces.
+	scan struct {
+		sync.Mutex
+		index  uint64 // the scan includes the log entries up to this one
+		pieces []usedPiece
+	}
 
 	mu       sync.Mutex
 	queue    []*queuedStep
@@ -87,6 +101,24 @@ func (l *leader) piece(id pieceID) (*kvdv1.Piece, error) {
 		return nil, notServing(l.replica)
 	}
 	return p, nil
+}
+
+// pieces returns all pieces of the shard, as of the call or later. The result must not be modified:
+// callers share a scan, since hundreds of nodes may depart at once. An error is a status error.
+func (l *leader) pieces() ([]usedPiece, error) {
+	wanted := l.replica.AppliedIndex()
+	l.scan.Lock()
+	defer l.scan.Unlock()
+	if l.scan.index < wanted {
+		index := l.replica.AppliedIndex()
+		all, err := scanUses(l.replica.Shard)
+		if err := checkRead(l.replica, err); err != nil {
+			return nil, err
+		}
+		l.scan.index = index
+		l.scan.pieces = all
+	}
+	return l.scan.pieces, nil
 }
 
 // commit proposes a change of a piece's record, and waits until the shard has applied it. An error

@@ -73,8 +73,8 @@ type Monitor struct {
 
 // A Report is the result of one scan of a namespace's pieces. It is immutable.
 type Report struct {
-	// Dirty says which nodes store data that has not yet been uploaded to the origin. It accounts
-	// for all writes up to the Raft log index Dirty.Through.
+	// Dirty says which nodes store the dirty and open pieces. It accounts for all writes up to the
+	// Raft log index Dirty.Through.
 	Dirty *kvdv1.DirtyPieces
 	// Queued lists the writes that are queued for upload to the origin, but part of whose data no
 	// reachable node has. They are in ascending order of Raft log index.
@@ -253,9 +253,11 @@ func (m *Monitor) scanPieces(previous *Report) (*Report, error) {
 		return r, nil
 	}
 	groups := map[string]*kvdv1.DirtyPieces_Group{}
-	err := shard.ScanPieces(func(p *kvdv1.Piece) bool {
+	all, err := scanUses(shard)
+	for _, used := range all {
+		p := used.Piece
 		if p.GetNamespaceId() != m.cfg.Namespace || isOpen(p) {
-			return true
+			continue
 		}
 		condition := m.cfg.Cluster.Condition(p)
 		switch condition {
@@ -271,8 +273,11 @@ func (m *Monitor) scanPieces(previous *Report) (*Report, error) {
 		} else if r.samples != nil {
 			r.samples[name] = p
 		}
-		if !isDirty(shard, p) {
-			return true
+		// An open piece counts from when its writer has been told that it is durable, and for as
+		// long as it can be saved. Its loss fails only that write.
+		saving := used.use == fsm.Open && condition <= Degraded && fsm.SyncedCopies(p) >= int(p.GetRequiredCopies())
+		if used.use != fsm.Dirty && !saving {
+			continue
 		}
 		if condition != Safe {
 			r.Dirty.LackingCopies++
@@ -281,8 +286,7 @@ func (m *Monitor) scanPieces(previous *Report) (*Report, error) {
 			groups[name] = &kvdv1.DirtyPieces_Group{Holders: holders}
 		}
 		groups[name].Pieces++
-		return true
-	})
+	}
 	for _, name := range slices.Sorted(maps.Keys(groups)) {
 		r.Dirty.Groups = append(r.Dirty.Groups, groups[name])
 	}

@@ -161,6 +161,7 @@ func (v view) choose(c choice) (best *member) {
 // candidate is better if a flag is false, if domains is lower, or if score is higher.
 type rank struct {
 	failing    bool
+	departing  bool
 	sharesHost bool
 	unready    bool
 	// notPreferred is false for the nodes that are normally chosen. For the first copy of a piece,
@@ -176,6 +177,7 @@ func (v view) rank(c choice, m *member) rank {
 	id := m.GetNodeId()
 	r := rank{
 		failing:      !v.reachable(id) || slices.Contains(c.failed, id),
+		departing:    v.departs(id),
 		sharesHost:   sharesHost(m, c.holders),
 		unready:      !v.ready(m),
 		notPreferred: len(c.holders) > 0 || !slices.Contains(c.local, id),
@@ -190,7 +192,8 @@ func (v view) rank(c choice, m *member) rank {
 // compare returns a negative number if the node with rank a should store a piece in preference to
 // the node with rank b.
 func (a rank) compare(b rank) int {
-	return cmp.Or(compareBool(a.failing, b.failing), compareBool(a.sharesHost, b.sharesHost),
+	return cmp.Or(compareBool(a.failing, b.failing), compareBool(a.departing, b.departing),
+		compareBool(a.sharesHost, b.sharesHost),
 		compareBool(a.unready, b.unready), compareBool(a.notPreferred, b.notPreferred),
 		cmp.Compare(a.domains, b.domains), cmp.Compare(b.score, a.score))
 }

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -60,12 +60,27 @@ func (m *Manager) Run(ctx context.Context) {
 	// Polls have their own goroutine, so that failed nodes are still noticed during a long repair.
 	var polling sync.WaitGroup
 	defer polling.Wait()
-	polling.Go(func() { clock.Every(ctx, m.cfg.Clock, pollInterval, func() { m.poll(ctx) }) })
-	clock.Every(ctx, m.cfg.Clock, pollInterval, func() {
+	polling.Go(func() { m.every(ctx, m.directory.pollDue, func() { m.poll(ctx) }) })
+	m.every(ctx, m.directory.repairDue, func() {
 		if err := m.repair(ctx); err != nil && ctx.Err() == nil {
 			m.cfg.Logger.Info("failed to repair pieces; will retry", "err", err)
 		}
 	})
+}
+
+// every calls f once per pollInterval, and whenever due is signaled, until ctx is done.
+func (m *Manager) every(ctx context.Context, due syncutil.Signal, f func()) {
+	ticker := m.cfg.Clock.NewTicker(pollInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C():
+		case <-due:
+		case <-ctx.Done():
+			return
+		}
+		f()
+	}
 }
 
 // Repair polls the holders and repairs the pieces once, for callers that do not use Run. Calls must
@@ -77,6 +92,7 @@ func (m *Manager) Repair(ctx context.Context) error {
 
 // poll updates the health table by polling two kinds of nodes: the holders of the pieces in the
 // shards that this node leads, and the nodes that were unhealthy, which may have recovered.
+// For a departing node it polls all members, since that must know which of them stay.
 func (m *Manager) poll(ctx context.Context) {
 	v := m.directory.view()
 	m.holders.forgetUnless(v.isMember)
@@ -84,10 +100,22 @@ func (m *Manager) poll(ctx context.Context) {
 	for _, l := range m.directory.leaders() {
 		nodes = append(nodes, sortedKeys(l.replica.CopiesByNode())...)
 	}
+	surveying := m.directory.takeSurveyRequests()
+	if len(surveying) > 0 {
+		nodes = sortedKeys(v.byID)
+	}
 	slices.Sort(nodes)
 	nodes = slices.DeleteFunc(slices.Compact(nodes), func(node uint64) bool { return !v.isMember(node) })
+	result := &survey{began: time.Now(), answers: map[uint64]*kvdv1.ConfirmCopiesResponse{}}
+	answers := make([]*kvdv1.ConfirmCopiesResponse, len(nodes))
 	// Errors are ignored here, because holders.poll records them in the health table.
-	concurrently(nodes, func(_ int, node uint64) { _ = m.holders.poll(ctx, node) })
+	concurrently(nodes, func(i int, node uint64) { answers[i], _ = m.holders.poll(ctx, node) })
+	for i, node := range nodes {
+		result.answers[node] = answers[i]
+	}
+	for _, l := range surveying {
+		l.survey.Store(result)
+	}
 }
 
 // repair runs repairShard concurrently for each shard with pieces that this node leads.
@@ -110,51 +138,58 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	// the clock has jumped back. The pass then runs at once, because waiting for the scheduled time
 	// could suspend repair for long.
 	waiting := now.Before(l.last.next) && l.last.next.Sub(now) <= auditInterval
-	if unchanged && waiting && len(audits)+len(reportedAt) == 0 {
+	// A departing node waits for the pieces that writers are still sealing on it.
+	urgent := l.repairRequested.Swap(false) || len(v.departing()) > 0
+	if unchanged && waiting && !urgent && len(audits)+len(reportedAt) == 0 {
 		return nil
 	}
 	l.last.members = v.members
 	l.last.health = v.health
 	l.last.next = now.Add(retryInterval)
 
-	var pieces []*kvdv1.Piece
-	unsealed := false
-	err := l.replica.ScanPieces(func(p *kvdv1.Piece) bool {
-		if isOpen(p) {
-			unsealed = true
-		} else {
-			pieces = append(pieces, p)
-		}
-		return true
-	})
+	all, err := l.pieces()
 	if err != nil {
 		return err
 	}
+	pieces := slices.DeleteFunc(slices.Clone(all), func(p usedPiece) bool { return isOpen(p.Piece) })
+	unsealed := len(pieces) < len(all)
 	overdue, err := overdueUploads(l.replica.Shard, pieces, now.Add(-extraCopyAfter))
 	if err != nil {
 		return err
 	}
 	missing := m.audit(ctx, l, pieces, audits)
-	goalOf := func(p *kvdv1.Piece) goal { return goal{extraCopy: overdue[idOf(p).upload], reportedAt: reportedAt} }
-	pieces = slices.DeleteFunc(pieces, func(p *kvdv1.Piece) bool { return !missing[idOf(p)] && goalOf(p).met(v, p) })
+	goalOf := func(p usedPiece) goal {
+		return goal{cached: p.use == fsm.Cached, extraCopy: overdue[idOf(p.Piece).upload], reportedAt: reportedAt}
+	}
+	pieces = slices.DeleteFunc(pieces, func(p usedPiece) bool {
+		return !missing[idOf(p.Piece)] && goalOf(p).met(v, p.Piece)
+	})
 	if len(pieces) == 0 && !unsealed {
 		l.last.next = now.Add(auditInterval)
 	}
 
-	// The pieces with the fewest reachable copies are closest to being lost, so they are repaired
-	// first.
-	slices.SortStableFunc(pieces, func(a, b *kvdv1.Piece) int {
-		return cmp.Compare(v.countReachable(v.syncedMembers(a)), v.countReachable(v.syncedMembers(b)))
+	// Dirty pieces are repaired first, and among them those that are closest to being lost.
+	slices.SortStableFunc(pieces, func(a, b usedPiece) int {
+		return cmp.Or(cmp.Compare(a.use, b.use), cmp.Compare(v.stayingCopies(a.Piece), v.stayingCopies(b.Piece)))
 	})
 	var repairs errgroup.Group
 	repairs.SetLimit(min(repairsPerNode*max(v.staying, 1), maxRepairs))
+	dropped := map[uint32]*kvdv1.Piece{} // by namespace, a cached piece that gives up all copies
 	for _, p := range pieces {
+		if p.use == fsm.Cached && len(v.obsolete(p.Piece)) == len(p.GetCopies()) {
+			dropped[p.GetNamespaceId()] = p.Piece
+		}
 		repairs.Go(func() error {
-			_, err := m.ensure(ctx, l, idOf(p), goalOf(p))
+			_, err := m.ensure(ctx, l, idOf(p.Piece), goalOf(p))
 			return err
 		})
 	}
-	return repairs.Wait()
+	err = repairs.Wait()
+	// The Monitor's next scan would evict these values too, but until then an append would fail.
+	for _, p := range dropped {
+		m.directory.evictForReader(ctx, l.replica, p)
+	}
+	return err
 }
 
 // dueAudits returns the reachable nodes that must confirm their files again, because they have
@@ -176,12 +211,13 @@ func (m *Manager) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
 
 // audit asks each node in due to confirm its synced copies, and returns the pieces of which a node
 // no longer has its copy.
-func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, due map[uint64]audit) map[pieceID]bool {
+func (m *Manager) audit(ctx context.Context, l *leader, pieces []usedPiece, due map[uint64]audit) map[pieceID]bool {
 	byNode := map[uint64][]*kvdv1.Assignment{}
 	for _, p := range pieces {
 		for _, c := range p.GetCopies() {
 			if c.GetSynced() {
-				byNode[c.GetNodeId()] = append(byNode[c.GetNodeId()], &kvdv1.Assignment{Piece: p, CopyId: c.GetId()})
+				a := &kvdv1.Assignment{Piece: p.Piece, CopyId: c.GetId()}
+				byNode[c.GetNodeId()] = append(byNode[c.GetNodeId()], a)
 			}
 		}
 	}
@@ -217,7 +253,7 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 
 // overdueUploads returns the upload IDs of the values that clients wrote before the given time and
 // that are still queued for the origin. It examines only the namespaces of the given pieces.
-func overdueUploads(shard *fsm.Shard, pieces []*kvdv1.Piece, before time.Time) (map[layout.ValueID]bool, error) {
+func overdueUploads(shard *fsm.Shard, pieces []usedPiece, before time.Time) (map[layout.ValueID]bool, error) {
 	overdue := map[layout.ValueID]bool{}
 	examined := map[uint32]bool{}
 	for _, p := range pieces {

@@ -5,6 +5,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
 
@@ -20,6 +21,86 @@ func isOpen(p *kvdv1.Piece) bool { return !fsm.Sealed(p) }
 // origin, or if the client has not committed the value yet.
 func isDirty(shard *fsm.Shard, p *kvdv1.Piece) bool {
 	return shard.Queue(p.GetNamespaceId()).Needs(p.GetUploadId())
+}
+
+// A usedPiece is the record of a piece, and what would be lost with it.
+type usedPiece struct {
+	*kvdv1.Piece
+	use fsm.Use
+}
+
+// scanUses returns all pieces of a shard with their uses.
+func scanUses(shard *fsm.Shard) (all []usedPiece, err error) {
+	err = shard.ScanPieces(func(p *kvdv1.Piece) bool {
+		all = append(all, usedPiece{Piece: p})
+		return true
+	})
+	for i := 0; i < len(all) && err == nil; i++ {
+		// The pieces of an upload are adjacent, and have the same use.
+		if i > 0 && idOf(all[i].Piece).upload == idOf(all[i-1].Piece).upload {
+			all[i].use = all[i-1].use
+			continue
+		}
+		all[i].use, err = shard.UseOf(all[i].GetUploadId())
+	}
+	return all, err
+}
+
+// departs reports whether a node answers, but has said that it is about to stop.
+func (v view) departs(node uint64) bool {
+	return v.health[node] == health.Departing || v.health[node] == health.Stopping
+}
+
+// stays reports whether a node answers, and nothing suggests that it will be stopped. An operator
+// may stop a drained node at any time, even one that has kept its replicas.
+func (v view) stays(node uint64) bool { return v.inService(node) && v.health[node] < health.Departing }
+
+// inService reports whether a node is a member that is not being drained or removed.
+func (v view) inService(node uint64) bool {
+	m := v.byID[node]
+	return m != nil && m.GetState() != meta.Draining && m.GetState() != meta.Decommissioning
+}
+
+// stayingCopies returns the number of nodes that have a synced copy of a piece and stay.
+func (v view) stayingCopies(p *kvdv1.Piece) (n int) {
+	for _, m := range v.syncedMembers(p) {
+		if v.stays(m.GetNodeId()) {
+			n++
+		}
+	}
+	return n
+}
+
+// hasCopyOn reports whether a piece has a copy, synced or not, on a node for which f returns true.
+func hasCopyOn(p *kvdv1.Piece, f func(node uint64) bool) bool {
+	return slices.ContainsFunc(p.GetCopies(), func(c *kvdv1.PieceCopy) bool { return f(c.GetNodeId()) })
+}
+
+// obsolete returns the IDs of the copies that a cached piece should give up. They are not replaced,
+// since the origin has the data.
+//
+// A copy on a stopping node normally remains, because the node may only be restarting. But if the
+// cluster goes on without any of the piece's holders, an append could neither use the piece nor,
+// until the holders count as dead, the origin's object. The piece then gives up all copies at once.
+func (v view) obsolete(p *kvdv1.Piece) (ids []uint64) {
+	stopping := func(node uint64) bool { return v.health[node] == health.Stopping }
+	abandoned := hasCopyOn(p, stopping) && v.stayingCopies(p) == 0 && v.countNodes(v.stays) >= v.required
+	for _, c := range p.GetCopies() {
+		m := v.byID[c.GetNodeId()]
+		if abandoned || !c.GetSynced() || m == nil || m.leaving() || v.health[c.GetNodeId()] == health.Dead {
+			ids = append(ids, c.GetId())
+		}
+	}
+	return ids
+}
+
+func (v view) countNodes(f func(node uint64) bool) (n int) {
+	for _, m := range v.all {
+		if f(m.GetNodeId()) {
+			n++
+		}
+	}
+	return n
 }
 
 // Condition says how many copies of a piece can be read. A higher value is worse.
@@ -86,13 +167,15 @@ func (v view) condition(p *kvdv1.Piece) Condition {
 	return Lost
 }
 
-// retained returns up to n nodes that should keep their synced copies of a piece. It omits nodes
-// that are being removed, about to stop or dead, and prefers nodes on distinct hosts.
+// retained returns up to n nodes that should keep their synced copies of a piece, preferably on
+// distinct hosts. It omits nodes that are being removed or dead. If a holder is about to stop, it
+// omits all that may not stay, since that holder cannot wait to see whether they return.
 func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
 	var colocated []*member
+	departing := hasCopyOn(p, v.departs)
 	for _, m := range v.syncedMembers(p) {
 		switch {
-		case m.leaving(), v.health[m.GetNodeId()] == health.Departing, v.health[m.GetNodeId()] == health.Dead:
+		case m.leaving(), v.health[m.GetNodeId()] == health.Dead, departing && !v.stays(m.GetNodeId()):
 		case sharesHost(m, kept):
 			colocated = append(colocated, m)
 		default:

@@ -8,7 +8,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -159,7 +158,11 @@ func (s *Service) addUploadStatus(
 	b.OpenBytes = r.Usage(ns.GetId()).OpenBytes
 	b.WritersWaiting = s.claims.writersWaiting(ns.GetId())
 	b.Loss = lossOf(ns)
+	b.DepartingNodes = s.cfg.Pieces.Departing()
 	if b.Changes == 0 {
+		if l := s.leaderOf(ns.GetId()); l != nil && b.OpenBytes > 0 {
+			b.Pieces = l.uploader.dirtyPieces()
+		}
 		return b, nil
 	}
 	if _, err := s.origin(ns); err != nil {
@@ -249,18 +252,6 @@ func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 	// An error is ignored, because a replica that cannot be read reports its own failure.
 	b, _ := s.wholeBacklog(ns, r)
 	return b
-}
-
-// askLeader returns a namespace's changes that await upload, as described by the leader of its
-// shard.
-func (s *Service) askLeader(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
-) (*kvdv1.Backlog, error) {
-	local := func(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
-		return s.backlog(ctx, ns, req)
-	}
-	route := router.Route{Shard: s.shardOf(ns), Timeout: leaderTimeout}
-	return router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
 }
 
 // blockedReason returns the label under which metrics report an error.

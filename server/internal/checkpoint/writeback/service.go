@@ -105,6 +105,12 @@ type Holder interface {
 	// AwaitWriters returns once no writer is waiting for this node's drives or network link, or ctx
 	// is done.
 	AwaitWriters(context.Context)
+	// HasWriters reports whether a client that may write to a namespace is connected to this node.
+	HasWriters(namespace uint32) bool
+	// Depart makes the node tell leaders and writers that it is about to stop.
+	Depart()
+	// StopAccepting makes the node refuse new copies.
+	StopAccepting()
 }
 
 // Permits keeps two clusters from uploading at once. state.Service implements it.
@@ -134,10 +140,10 @@ type Config struct {
 	// before BeginWriteThrough has been called.
 	WriteThrough string
 
-	// MovesCopies means that during Flush, the data that this node stores for writes that await
-	// upload is moved to other nodes, as it is for a cache node. Flush then waits only for that
-	// move.
-	MovesCopies bool
+	// FlushTimeout is how long Flush waits without progress, and for clients that do not write.
+	FlushTimeout time.Duration
+	// IsServer means that the node may be a voter, on which other nodes depend.
+	IsServer bool
 
 	Namespaces *meta.Namespaces
 	Meta       Meta

@@ -6,128 +6,204 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 )
 
 // # Stopping a node
 //
-// A scheduler may stop all nodes of a cluster at once and erase their disks, and a node cannot tell
-// that from its own restart. It therefore waits for the uploads before it stops, and reports those
-// that it could not wait for.
+// A scheduler may stop any group of nodes at once, together with the jobs on their hosts, and erase
+// their disks. The jobs then save a last checkpoint. A node cannot tell that from its own restart,
+// so it always stops as if it would not return. It goes through two stages, and in both asks the
+// leader of each writable namespace, several times a second, what still depends on it (see
+// pieces.Directory.Dependence).
 //
-//  1. While the node still serves, Flush asks each queue's leader for its backlog, and waits until
-//     the changes that were queued at that moment have been uploaded. Later writes do not extend
-//     the wait. Flush gives up early on an error that needs an operator, unless repair may still
-//     want this node's copies.
-//  2. A cache node need not wait for the origin. It announces that it is departing, repair moves
-//     its copies to other nodes, and Flush returns once it has none that the origin lacks.
-//  3. The node lingers briefly, so that other stopping nodes still have a quorum.
-//  4. The node stops serving, and Service.Drain fails the parts that it is sending for others.
-//  5. RemainingBacklogs returns the queued changes in the node's own replicas for which no leader
-//     answers.
+//  1. The node is departing. New copies go to the nodes that stay, and repair moves the dirty and
+//     open pieces there. If too few stay, the departing nodes still take copies. They then wait for
+//     Config.FlushTimeout while a writer is connected to any node, since it may be about to save.
+//     The stage ends once no save needs the node (departure.servesWriters).
+//  2. The node is stopping. It refuses copies, and if the quorum depends on stopping servers, the
+//     leader refuses writes. What depends on the node can therefore only shrink. The node waits
+//     until its dirty pieces have been moved or uploaded. If the quorum departs, it waits until the
+//     origin has everything, and servers also wait for the nodes that still need an answer.
+//  3. The node stops serving, and Service.Drain fails the parts that it is sending for others.
 //
-// For example, three nodes stop together while a job is still writing. A write that is acknowledged
-// after their flushes began is not covered by any of them. The first node to reach step 5 may still
-// find a leader, and reports nothing. The last one finds none, and reports the write. Waiting for
-// an empty queue instead would never end while a job keeps writing.
+// Waiting lasts for as long as there is progress. Flush reports the backlog if there has been none
+// for Config.FlushTimeout.
+//
+// For example, three servers and their job get SIGTERM together. Nothing is dirty yet, but the
+// quorum departs and the job is connected, so the servers go on serving. The job saves and exits.
+// The servers then refuse writes, upload the checkpoint, and stop. Had only one server been
+// signaled, it would have stopped as soon as its dirty pieces were on the other two.
+//
+// # Invariants
+//
+//  1. A node's last question is asked after it has begun to refuse copies, and is answered from a
+//     linearizable read. A copy is recorded before it is created, so the answer covers all of them.
+//  2. Copies and votes of departing nodes never count, and an answer is final only if the leader has
+//     polled all members since the stage began. Two nodes thus cannot rely on each other, even if
+//     the leader has changed, and none relies on a node that has failed unnoticed.
+//  3. A write is acknowledged only if, after its commit, the quorum does not depend on stopping
+//     servers. Those announce their stage to all voters. In case a new leader has missed that,
+//     RemainingBacklogs reports what is left in a server's own replicas when no leader answers.
 
-// linger is how long a stopping node keeps running after it has waited for the uploads to the
-// origins (its flush). Other nodes that were told to stop at about the same time need a quorum to
-// learn that their flushes are complete too.
-const linger = time.Second
+const (
+	// signalSkew is how far apart the nodes of a group may get their signals. A node does not trust
+	// that the others stay until that long after its own. A server that the quorum needs also waits
+	// that long at the end, so that the other servers get their last answers.
+	signalSkew = time.Second
+	// savePause is how long a job may pause between the files of a checkpoint, or take to connect
+	// after its signal, without losing the nodes that it needs.
+	savePause = 2 * time.Second
+	// maxServeTimeouts limits the first stage, in units of Config.FlushTimeout. A job that has not
+	// been told to stop may never pause.
+	maxServeTimeouts = 4
+)
 
-// Flush waits until the origins have all writes that were acknowledged before the call. If
-// Config.MovesCopies is set, it is enough that other nodes have taken over the data that this node
-// stores for those writes. While it waits, Flush reports each namespace's backlog (its writes that
-// await upload) by calling progress, never concurrently.
+// Depart implements kvdv1.WriteBackServer. It records that a node is about to stop, and tells it
+// what a namespace still needs it for.
+func (s *Service) Depart(ctx context.Context, req *kvdv1.DepartRequest) (*kvdv1.DepartResponse, error) {
+	s.cfg.Pieces.Depart(req.GetNodeId(), req.GetStopping())
+	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	b, err := s.backlog(ctx, ns, &kvdv1.BacklogRequest{})
+	if err != nil {
+		return nil, err
+	}
+	dep, err := s.cfg.Pieces.Dependence(s.shardOf(ns), req)
+	if err != nil {
+		return nil, err
+	}
+	if l := s.leaderOf(ns.GetId()); l != nil && (dep.GetQuorumDeparts() || dep.GetDirtyPieces() > 0) {
+		l.uploader.expedite(b.GetThrough())
+	}
+	return &kvdv1.DepartResponse{Backlog: b, Dependence: dep}, nil
+}
+
+// Flush prepares this node to stop for good, as described above. It returns once no acknowledged
+// write depends on the node, when there has been no progress for Config.FlushTimeout, or soon after
+// ctx is done. While it waits for a namespace's backlog (its writes that await upload), it calls
+// progress, never concurrently. The node must be stopped afterwards.
 //
-// Flush returns the backlogs that remain because ctx is done or because they need an operator. If a
-// backlog's size is unknown, only its error is set. For any other namespace that may have lost
-// acknowledged writes, as in a recovery from quorum loss, Flush returns a backlog with only Loss
-// set.
+// Flush returns the backlogs that still depend on the node. If a backlog's size is unknown, only
+// its error is set. For any other namespace that may have lost acknowledged writes, as in a
+// recovery from quorum loss, Flush returns a backlog with only Loss set.
 func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
-	var reporting sync.Mutex
+	began := time.Now()
+	var mu sync.Mutex
+	departures := map[uint32]*departure{}
+	departureOf := func(ns *kvdv1.NamespaceInfo) *departure {
+		mu.Lock()
+		defer mu.Unlock()
+		if departures[ns.GetId()] == nil {
+			departures[ns.GetId()] = newDeparture(ns.GetName(), s.cfg.FlushTimeout, began)
+		}
+		return departures[ns.GetId()]
+	}
 	report := func(b *kvdv1.Backlog) {
-		reporting.Lock()
-		defer reporting.Unlock()
+		mu.Lock()
+		defer mu.Unlock()
 		progress(b)
 	}
+
+	s.cfg.Holder.Depart()
+	s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
+		d := departureOf(ns)
+		s.awaitStage(ctx, ns, d, d.servesWriters, report)
+		return nil
+	})
+	s.cfg.Holder.StopAccepting()
 	return s.collectBacklogs(func(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
-		b := s.flush(ctx, ns, report)
-		if loss := lossOf(ns); loss != nil && b == nil {
-			b = &kvdv1.Backlog{Namespace: ns.GetName(), Loss: loss}
+		d := departureOf(ns)
+		d.stop()
+		s.awaitStage(ctx, ns, d, func() bool { return d.isNeeded(s.cfg.IsServer) }, report)
+		if s.cfg.IsServer && d.dependence.GetQuorumDeparts() && len(s.connectedNodes()) > 1 {
+			syncutil.Sleep(ctx, signalSkew)
 		}
-		if len(s.connectedNodes()) > 1 {
-			syncutil.Sleep(ctx, linger)
+		switch loss := lossOf(ns); {
+		case s.cfg.Namespaces.Dropped(ns.GetId()):
+		case d.leavesWrites():
+			return d.backlog
+		case loss != nil:
+			return &kvdv1.Backlog{Namespace: ns.GetName(), Loss: loss}
 		}
-		return b
+		return nil
 	})
 }
 
-// flush waits for one namespace as described for Flush. It returns the backlog that remains, or nil
-// if none does.
-func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress func(*kvdv1.Backlog)) *kvdv1.Backlog {
-	req := &kvdv1.BacklogRequest{NamespaceId: ns.GetId()}
-	left := &kvdv1.Backlog{Namespace: ns.GetName()}
-	for !s.cfg.Namespaces.Dropped(ns.GetId()) {
-		b, err := s.askLeader(ctx, ns, req)
-		if err == nil {
-			if b.GetChanges() == 0 || s.hasMovedCopies(b) {
-				return nil
-			}
-			left = b
-			req.Through = b.GetThrough()
-			req.Wait = true
-		} else {
-			// The queue's leader does not answer, perhaps because the other nodes have already
-			// stopped, so this node's replica is consulted for writes that await upload. If the
-			// replica lags and misses some, they do not go unreported: the node that acknowledged
-			// them has them in its own replica, and reports them when it stops.
-			local := s.localBacklog(ns)
-			if local != nil && local.GetThrough() >= req.GetThrough() {
-				if local.GetChanges() == 0 {
-					return nil
-				}
-				left.Changes = local.GetChanges()
-				left.Bytes = local.GetBytes()
-			}
-			// If ctx has ended, err only says that time ran out. It then does not replace the
-			// explanation of the delay that the queue's leader gave earlier, which is more useful.
-			// req.Wait is set if the leader has given such an answer.
-			if ctx.Err() == nil || !req.GetWait() {
-				left.Error = rpcerr.Item(err)
-			}
-			syncutil.Sleep(ctx, maxWait)
+// awaitStage announces the stage of d to the voters of a namespace's shard, and updates d with the
+// leader's answers for as long as waits returns true. It gets one answer even if ctx is done, since
+// an earlier one may be outdated.
+func (s *Service) awaitStage(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, d *departure, waits func() bool, progress func(*kvdv1.Backlog),
+) {
+	req := &kvdv1.DepartRequest{NamespaceId: ns.GetId(), NodeId: s.cfg.NodeID, Stopping: d.isStopping()}
+	var announcing sync.WaitGroup
+	defer announcing.Wait()
+	for _, voter := range s.cfg.Router.Shards.Voters(s.shardOf(ns)) {
+		if voter != s.cfg.NodeID {
+			announcing.Go(func() { s.announce(ctx, voter, req) })
 		}
-		if ctx.Err() != nil || (needsOperator(left.GetError()) && !s.awaitsRepair(left)) {
-			return left
-		}
-		progress(left)
 	}
-	return nil
+	route := router.Route{Shard: s.shardOf(ns), Timeout: leaderTimeout}
+	for !s.cfg.Namespaces.Dropped(ns.GetId()) {
+		asked := time.Now()
+		resp, err := router.Call(context.WithoutCancel(ctx), s.cfg.Router, route,
+			kvdv1.WriteBack_Depart_FullMethodName, req, s.Depart)
+		if err == nil {
+			d.update(resp, asked)
+		} else {
+			s.updateLocally(ns, d, err)
+		}
+		if !waits() {
+			return
+		}
+		if d.needsOrigin() {
+			progress(d.backlog)
+		}
+		if !syncutil.Sleep(ctx, maxWait) {
+			return
+		}
+	}
 }
 
-// hasMovedCopies reports whether this node can stop before the writes in b are uploaded, because
-// the data that it stored for them has been moved to other nodes.
-func (s *Service) hasMovedCopies(b *kvdv1.Backlog) bool {
-	return s.cfg.MovesCopies && b.GetPieces().GetThrough() >= b.GetThrough() && !s.holdsDirty(b)
+// announce sends req to a voter that may become the leader later. The answer does not matter.
+func (s *Service) announce(ctx context.Context, voter uint64, req *kvdv1.DepartRequest) {
+	conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(voter))
+	if err != nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, signalSkew)
+	defer cancel()
+	_, _ = kvdv1.NewWriteBackClient(conn).Depart(ctx, req)
 }
 
-// awaitsRepair reports whether other nodes may be about to copy data from this node that has not
-// been uploaded yet, in which case it should keep running. That is so if its data is being moved
-// off it, or if it stores such data while some has too few copies, since it may have the last one.
-func (s *Service) awaitsRepair(b *kvdv1.Backlog) bool {
-	return s.cfg.MovesCopies || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Members.Alone() && s.holdsDirty(b))
-}
-
-// holdsDirty reports whether this node stores data of a large value that the origin lacks.
-func (s *Service) holdsDirty(b *kvdv1.Backlog) bool {
-	return slices.ContainsFunc(b.GetPieces().GetGroups(), func(g *kvdv1.DirtyPieces_Group) bool {
-		return slices.Contains(g.GetHolders(), s.cfg.NodeID)
-	})
+// updateLocally updates d from what this node knows, after the leader has failed to answer with
+// err, perhaps because the other nodes have already stopped.
+func (s *Service) updateLocally(ns *kvdv1.NamespaceInfo, d *departure, err error) {
+	b := proto.CloneOf(d.backlog)
+	b.Error = rpcerr.Item(err)
+	known := false
+	switch local := s.localBacklog(ns); {
+	case local == nil && s.cfg.Drives.Bytes() == 0:
+		// The node has neither a replica nor a copy.
+		b.Changes = 0
+		known = true
+	case local != nil && local.GetThrough() >= d.lastQueued:
+		// If the replica lags and misses some writes, they do not go unreported: the node that
+		// acknowledged them has them in its own replica, and reports them when it stops.
+		b.Changes = local.GetChanges()
+		b.Bytes = local.GetBytes()
+		known = true
+	}
+	d.updateWithoutLeader(b, known, s.cfg.Holder.HasWriters(ns.GetId()))
 }
 
 // RemainingBacklogs returns the writes that await upload according to this node's replicas, for the

@@ -300,9 +300,7 @@ func (u *uploader) currentTasks() []*task {
 // describe adds to b which nodes store the queued data, and the progress and first failure of the
 // uploads to the origin.
 func (u *uploader) describe(b *kvdv1.Backlog) {
-	if report := u.monitor.Report(); report != nil {
-		b.Pieces = report.Dirty
-	}
+	b.Pieces = u.dirtyPieces()
 	lost := u.lostChanges()
 	b.LostChanges = int64(len(lost))
 	// A queued write that has lost its data is reported as an error, which makes a waiting flush
@@ -323,6 +321,15 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 			b.ErrorAgeMs = time.Since(f.began).Milliseconds()
 		}
 	}
+}
+
+// dirtyPieces describes the copies of the dirty and open pieces. It returns nil before the first
+// scan.
+func (u *uploader) dirtyPieces() *kvdv1.DirtyPieces {
+	if report := u.monitor.Report(); report != nil {
+		return report.Dirty
+	}
+	return nil
 }
 
 // expedite starts the deferred uploads of files that grow by appends, for writes up to the given

@@ -44,8 +44,11 @@ const (
 	// Penalized means that the node has recently failed to store or confirm a copy of write-back
 	// data. It gets new copies only if no healthy node can take them.
 	Penalized
-	// Departing means that the node answers, but is about to stop.
+	// Departing means that the node is about to stop. It still takes the copies that no other node
+	// can take.
 	Departing
+	// Stopping means that the node is about to stop, and takes no more copies.
+	Stopping
 	// Down means that the node did not answer the latest poll.
 	Down
 	// Dead means that the node has answered no poll for DeadAfter.
@@ -63,9 +66,10 @@ type Table struct {
 }
 
 type holder struct {
-	departing bool
-	failedAt  time.Time // when the node last failed to store or confirm a copy of write-back data
-	downSince time.Time // zero if the node answered the latest poll
+	departure HolderState // Healthy, Departing or Stopping, as the node has last said
+	announced time.Time   // when Announce last set departure, on the monotonic clock
+	failedAt  time.Time   // when the node last failed to store or confirm a copy of write-back data
+	downSince time.Time   // zero if the node answered the latest poll
 }
 
 // Of returns the circuit breaker for this node's requests to another node.
@@ -104,8 +108,8 @@ func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {
 			states[node] = Dead
 		case !h.downSince.IsZero():
 			states[node] = Down
-		case h.departing:
-			states[node] = Departing
+		case h.departure != Healthy:
+			states[node] = h.departure
 		case now.Sub(h.failedAt).Abs() < penalty:
 			states[node] = Penalized
 		}
@@ -113,16 +117,41 @@ func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {
 	return states
 }
 
-// PollAnswered records that a node has answered a poll, and whether it said that it is about to
-// stop.
-func (t *Table) PollAnswered(node uint64, departing bool) {
+// Departure returns the state that a node describes by saying whether it is departing and stopping.
+func Departure(departing, stopping bool) HolderState {
+	switch {
+	case stopping:
+		return Stopping
+	case departing:
+		return Departing
+	}
+	return Healthy
+}
+
+// Announce records that a node has said that it is Departing or Stopping, and reports whether that
+// is news. Only a later poll takes it back.
+func (t *Table) Announce(node uint64, departure HolderState) (changed bool) {
+	t.update(node, func(h *holder) {
+		changed = departure > h.departure
+		h.departure = max(h.departure, departure)
+		h.announced = time.Now()
+	})
+	return changed
+}
+
+// PollAnswered records that a node has answered a poll with a result of Departure. sent is the
+// value of time.Now before the poll, whose answer a later announcement may have overtaken.
+func (t *Table) PollAnswered(node uint64, departure HolderState, sent time.Time) {
 	t.update(node, func(h *holder) {
 		if !h.downSince.IsZero() {
 			// The node is back after an outage, which explains any recent failure to store data on
 			// it. Forget those failures, so that the node is no longer avoided.
-			*h = holder{}
+			h.downSince = time.Time{}
+			h.failedAt = time.Time{}
 		}
-		h.departing = departing
+		if sent.After(h.announced) || departure > h.departure {
+			h.departure = departure
+		}
 	})
 }
 

@@ -58,8 +58,9 @@ import (
 //  3. An upload commits only if sealed pieces with the required synced copies cover its own bytes,
 //     so an acknowledged write is durable. It has no other pieces from then on, so abandoned
 //     attempts use no space.
-//  4. A synced copy is dropped only if the required number of others are synced. The leader decides
-//     from a state that may be outdated, so only the state machine can check this.
+//  4. A synced copy is dropped only if the required number of others are synced, or if the piece is
+//     only cache (see Use). The leader decides from a state that may be outdated, so only the state
+//     machine can check this.
 //  5. An entry changes pieces only in the term whose leader decided on it. In between, another
 //     leader may have moved the copies that the decision was based on.
 //
@@ -400,6 +401,12 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 	p.Copies = append(p.Copies, u.Add...)
 	before := SyncedCopies(p)
 	p.Copies = slices.DeleteFunc(p.Copies, func(c *kvdv1.PieceCopy) bool { return slices.Contains(u.Drop, c.Id) })
+	if u.OnlyIfCached {
+		if use, err := s.useOf(b, p.UploadId); err != nil || use != Cached {
+			return outcomeConflict, err
+		}
+		return outcomeApplied, s.savePiece(b, p)
+	}
 	// Refuse the update if it leaves the piece (a file of chunks) on too few disks. The leader
 	// cannot check this reliably before it proposes the update, because an earlier proposal to drop
 	// another node's copy may have timed out and still commit.
@@ -414,6 +421,57 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 // already had fewer than RequiredCopies passes if that number has not fallen.
 func keepsEnoughCopies(p *kvdv1.Piece, before int) bool {
 	return SyncedCopies(p) >= min(before, int(p.RequiredCopies)) || chaos.Broken(chaos.DropBeforeConfirm)
+}
+
+// Use says what would be lost with the pieces of an upload. A lower value matters more. Appends,
+// copies and renames share pieces, so it depends on all uploads that refer to them.
+type Use int
+
+const (
+	// Dirty pieces have data of an acknowledged write that the origin lacks.
+	Dirty Use = iota
+	// Open pieces have data of a write that the client has not committed yet.
+	Open
+	// Held pieces have data of a replaced value that a client is still reading.
+	Held
+	// Cached pieces only save a read of the origin, or await garbage collection.
+	Cached
+)
+
+// UseOf returns the Use of the pieces of an upload.
+func (s *Shard) UseOf(id []byte) (Use, error) { return s.useOf(s.Store, id) }
+
+func (s *Shard) useOf(r interface {
+	stateReader
+	auxScanner
+}, id []byte) (Use, error) {
+	users := [][]byte{id}
+	err := r.ScanAux(auxReference, id, nil, func(key, _ []byte) (bool, error) {
+		users = append(users, bytes.Clone(key[idLen:]))
+		return true, nil
+	})
+	if err != nil {
+		return Dirty, err
+	}
+	use := Cached
+	for _, user := range users {
+		rec, err := loadUpload(r, auxUpload, user)
+		switch {
+		case err != nil:
+			return Dirty, err
+		case rec == nil:
+		case rec.State == stateOpen:
+			use = Open
+		case rec.State == stateReplaced && rec.Held:
+			use = min(use, Held)
+		}
+	}
+	// A commit turns open pieces into dirty ones. The queue is read last, so that a concurrent
+	// commit cannot make them appear to be neither.
+	if s.usage.isQueued(id) {
+		return Dirty, nil
+	}
+	return use, nil
 }
 
 // Coverage says whether a client's upload has all its bytes on enough disks to commit.

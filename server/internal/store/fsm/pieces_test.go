@@ -111,6 +111,24 @@ func TestPieceChanges(t *testing.T) {
 	require.Equal(t, outcomeClosed, u.openPiece(2, 5))
 }
 
+func TestOnlyCachedPiecesGiveUpTheirCopies(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	u := r.beginPieces(1)
+	requireKept := func(want Use) {
+		use, err := r.shard.UseOf(u.id[:])
+		require.NoError(t, err)
+		require.Equal(t, want, use)
+		require.Equal(t, outcomeConflict, u.update(0, &kvdv1.PieceOp_Update{Drop: []uint64{1}, OnlyIfCached: true}))
+	}
+	u.openPiece(0, 1)
+	u.seal(0, 1, 5)
+	u.confirm(0, 1)
+	u.confirm(0, 2)
+	requireKept(Open)
+	require.Equal(t, applied, u.commitSize(5))
+	requireKept(Dirty)
+}
+
 // Whatever a writer and a leader do, a value commits exactly when its bytes are in confirmed
 // pieces.
 func TestCommitNeedsCoverage(t *testing.T) {

@@ -231,12 +231,7 @@ func ignoreValueLost(pieces []*kvdv1.Piece, err error) ([]*kvdv1.Piece, error) {
 
 // Needs reports whether a write that has yet to reach the origin uses chunks of the given client
 // upload.
-func (q Queue) Needs(uploadID []byte) bool {
-	usage := &q.shard.usage
-	usage.mu.Lock()
-	defer usage.mu.Unlock()
-	return usage.queuedChunks[string(uploadID)] > 0
-}
+func (q Queue) Needs(uploadID []byte) bool { return q.shard.usage.isQueued(uploadID) }
 
 // Change returns the queued put or delete with the given Raft log index, or nil.
 func (q Queue) Change(index uint64) (*kvdv1.Change, error) {

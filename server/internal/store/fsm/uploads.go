@@ -317,6 +317,7 @@ func (s *Shard) holdValue(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, err
 		return uploadApplied, nil
 	}
 	rec.DeadlineUnixMs = max(rec.DeadlineUnixMs, op.GetDeadlineUnixMs())
+	rec.Held = true
 	return uploadApplied, s.saveUpload(b, op.GetId(), rec)
 }
 

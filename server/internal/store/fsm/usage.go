@@ -153,6 +153,13 @@ func (t *usageTable) countChunks(id string, sign int64) (only bool) {
 	return before == 0 || after == 0
 }
 
+// isQueued reports whether a queued write uses chunks of the client upload with the given ID.
+func (t *usageTable) isQueued(id []byte) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.queuedChunks[string(id)] > 0
+}
+
 func (t *usageTable) addChanges(store *engine.Group) error {
 	for _, kind := range []byte{auxChange, auxClean} {
 		err := store.ScanAux(kind, nil, nil, func(key, value []byte) (bool, error) {

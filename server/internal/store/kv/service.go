@@ -83,9 +83,11 @@ type WriteBack interface {
 // Pieces knows which nodes have the large values of writable namespaces. pieces.Directory
 // implements it.
 type Pieces interface {
-	// Unavailable reports whether no reachable node stores the piece, a file with part of a large
-	// value. This node must lead the shard that has the piece's record.
-	Unavailable(*kvdv1.Piece) bool
+	// CheckCopies returns a status error unless a write that needs the given pieces, the files with
+	// the parts of a large value, may be committed to a shard that this node leads.
+	CheckCopies(shard uint32, needed []*kvdv1.Piece) error
+	// CheckQuorum returns a status error if a shard's writes depend on servers that are stopping.
+	CheckQuorum(shard uint32) error
 }
 
 // Config configures a Service. All fields except Metrics are required.
@@ -166,7 +168,7 @@ func (s *Service) checkKey(
 		if err := checkWriteBackKey(ns, req.GetKey()); err != nil {
 			return nil, err
 		}
-		return ns, s.cfg.Permits.AwaitWritable(ctx, ns.GetId())
+		return ns, s.awaitWritable(ctx, ns)
 	}
 	_, isIndex := layout.ParseIndexKey(ns.GetId(), req.GetKey())
 	restoresIndex := isIndex && p.IsOperator()

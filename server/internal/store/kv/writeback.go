@@ -4,9 +4,8 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"slices"
+	"errors"
 	"strings"
-	"time"
 
 	"github.com/dustin/go-humanize"
 
@@ -15,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -39,7 +39,7 @@ func (s *Service) acknowledge(
 	if err != nil || !ns.GetWritable() {
 		return resp, err
 	}
-	if err := s.cfg.Permits.AwaitWritable(ctx, ns.GetId()); err != nil {
+	if err := s.awaitWritable(ctx, ns); err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
 			"the write may never reach origin %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
 	}
@@ -47,6 +47,15 @@ func (s *Service) acknowledge(
 		resp.UploadsBlocked = s.cfg.WriteBack.BlockedReason(ns.GetId())
 	}
 	return resp, nil
+}
+
+// awaitWritable returns a status error unless this cluster will upload a write to a namespace that
+// has been committed by now.
+func (s *Service) awaitWritable(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	if err := s.cfg.Pieces.CheckQuorum(s.ShardOf(layout.WatermarkKey(ns.GetId()))); err != nil {
+		return err
+	}
+	return s.cfg.Permits.AwaitWritable(ctx, ns.GetId())
 }
 
 // checkWriteBackKey validates a key that a client wants to put or delete, and that has the prefix
@@ -157,18 +166,15 @@ func checkInPieces(m layout.Manifest) error {
 	return nil
 }
 
-// checkCopies returns a retryable error if the large value m should not be committed yet. The
-// value's chunks are in files, called pieces, each of which is replicated on several nodes. The
-// commit must wait in two cases:
+// checkCopies returns an error if the large value m must not be committed now. The value's chunks
+// are in files, called pieces, each of which is replicated on several nodes. The state machine
+// checks only the records of the value's own pieces. It knows nothing of those that the value
+// shares, or of which nodes answer, and it would reject for good a value whose missing copies are
+// about to be replaced.
 //
-//   - A piece has too few replicas. The state machine would reject the commit permanently, although
-//     the missing replicas are about to be recreated.
-//   - No node that stores a piece is reachable. The commit would queue a write that cannot be
-//     uploaded to the origin, which blocks all uploads of the namespace.
-//
-// The second check is skipped if isCopy says that the value is copied from another key. Either the
-// origin has that key's value and can copy it itself, or the upload queue is already waiting for
-// the same pieces.
+// If isCopy says that the value is copied from another key, its pieces need not be available.
+// Either the origin has that key's value and can copy it itself, or the upload queue is already
+// waiting for the same pieces.
 func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error {
 	if !m.ID.InPieces() {
 		return nil
@@ -178,26 +184,51 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 		return nil // this node is not the leader, so proposing the write will redirect the client
 	}
 	rec, err := r.Upload(m.ID[:])
-	if rec == nil || rec.GetState() != kvdv1.UploadRecord_STATE_OPEN || err != nil {
-		// The client's upload of the value's chunks is not known to be in progress, so there is
-		// nothing to wait for. The state machine decides the put's outcome when it applies it.
+	if err != nil {
+		return readError(r, err)
+	}
+	if rec == nil || rec.GetState() != kvdv1.UploadRecord_STATE_OPEN {
+		// The client's upload of the value's chunks is not in progress, so there is nothing to wait
+		// for. The state machine decides the put's outcome when it applies it.
 		return nil
 	}
-	switch coverage, _ := r.Coverage(m); {
-	case coverage == fsm.LacksCopies:
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
-			"a piece of the value has lost a copy, which has not been replaced yet; run kvctl cluster health")
-	case coverage == fsm.LacksBytes, isCopy:
+	coverage, err := r.Coverage(m)
+	if err != nil {
+		return readError(r, err)
+	}
+	if coverage == fsm.LacksBytes {
+		return nil // the state machine rejects the put
+	}
+	pieces, err := r.PiecesOf(m)
+	switch {
+	case errors.Is(err, fsm.ErrValueLost):
+		return checkRejected(r, m)
+	case err != nil:
+		return readError(r, err)
+	}
+	// The check also starts the repair of pieces that were only cache, so a copy needs it too.
+	err = s.cfg.Pieces.CheckCopies(r.Number, pieces)
+	if isCopy && coverage == fsm.Covered {
 		return nil
 	}
-	// PiecesOf fails if one of the client uploads that hold the value's chunks no longer exists.
-	// The state machine will then reject the put, so the error need not be reported now.
-	pieces, _ := r.PiecesOf(m)
-	if slices.ContainsFunc(pieces, s.cfg.Pieces.Unavailable) {
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
-			"a piece of the value is on no node that answers; start the nodes that are down, or write the value again")
+	return err
+}
+
+// checkRejected handles a value m that shares chunks for which r has no piece. It returns nil if
+// the state machine will reject the put, because an upload that m shares is gone, and otherwise an
+// error.
+func checkRejected(r *replica.Replica, m layout.Manifest) error {
+	for _, id := range m.Shared() {
+		rec, err := r.Upload(id[:])
+		if err != nil {
+			return readError(r, err)
+		}
+		if rec == nil && id.Shard() == r.Number {
+			return nil
+		}
 	}
-	return nil
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
+		"the value reuses chunks that the cluster does not have; write it again in full")
 }
 
 // checkSource authorizes and validates a put that takes its value from another key or an origin

@@ -1,0 +1,161 @@
+package pieces
+
+import (
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+)
+
+// This file has the leader's side of stopping a node. The overview is in writeback/stop.go.
+
+// maxSurveyAge is the age at which a departing node's question makes the leader poll again.
+const maxSurveyAge = 300 * time.Millisecond
+
+// A survey is the result of polling all members, which a leader does for a departing node. It
+// is immutable.
+type survey struct {
+	began   time.Time                               // on the monotonic clock
+	answers map[uint64]*kvdv1.ConfirmCopiesResponse // by node; nil for one that did not answer
+}
+
+// Depart records that a node is about to stop. Placement and repair take that into account at once.
+// stopping means that the node takes no more copies.
+func (d *Directory) Depart(node uint64, stopping bool) {
+	if d.cfg.Health.Announce(node, health.Departure(true, stopping)) {
+		d.repairDue.Notify()
+	}
+}
+
+// Departing returns the sorted IDs of the nodes that answer, but are about to stop.
+func (d *Directory) Departing() []uint64 { return d.view().departing() }
+
+func (v view) departing() []uint64 {
+	return slices.DeleteFunc(sortedKeys(v.health), func(node uint64) bool { return !v.departs(node) })
+}
+
+// Dependence describes what a namespace still needs a departing node for. It covers the entries
+// that this node, which must lead the namespace's shard, had applied before the call. An error is a
+// status error.
+func (d *Directory) Dependence(shard uint32, req *kvdv1.DepartRequest) (*kvdv1.Dependence, error) {
+	namespace := req.GetNamespaceId()
+	node := req.GetNodeId()
+	l, err := d.leaderOf(shard)
+	if err != nil {
+		return nil, err
+	}
+	// The survey is read before the view, so that the view includes what the survey has found.
+	polled := l.survey.Load()
+	if polled == nil || time.Since(polled.began) >= maxSurveyAge {
+		l.surveyRequested.Store(true)
+		d.pollDue.Notify()
+	}
+	all, err := l.pieces()
+	if err != nil {
+		return nil, err
+	}
+	v := d.view()
+	v.health[node] = health.Departure(true, req.GetStopping()) // even if this node's polls do not reach it
+	staying := v.countNodes(v.stays)
+	dep := &kvdv1.Dependence{QuorumDeparts: d.losesQuorum(v, l.replica, health.Departing)}
+	// If most nodes depart, those that stay are probably a few small servers without room for a
+	// save.
+	dep.TooFewStay = dep.QuorumDeparts || staying < v.required || staying < v.countNodes(v.departs)
+	dep.OtherNodes = int64(v.countNodes(func(other uint64) bool {
+		isCache := v.byID[other].GetRole() == kvdv1.Role_ROLE_CACHE
+		return other != node && v.departs(other) && (isCache || v.health[other] == health.Departing)
+	}))
+
+	// While too few nodes stay, the next piece of any write may need this one.
+	servesAll := dep.TooFewStay && !req.GetStopping()
+	isNode := func(other uint64) bool { return other == node }
+	for _, p := range all {
+		switch {
+		case p.GetNamespaceId() != namespace:
+		case p.use == fsm.Open && servesAll:
+			dep.OpenPieces++
+		case !hasCopyOn(p.Piece, isNode), v.stayingCopies(p.Piece) >= v.required:
+		case p.use == fsm.Dirty:
+			dep.DirtyPieces++
+		case p.use == fsm.Open:
+			dep.OpenPieces++
+		case p.use == fsm.Cached && len(v.obsolete(p.Piece)) > 0:
+			dep.CachedPieces++
+		}
+	}
+	if polled == nil {
+		return dep, nil
+	}
+	dep.PollAgeMs = proto.Int64(time.Since(polled.began).Milliseconds())
+	for other, answer := range polled.answers {
+		dep.WritersConnected = dep.WritersConnected || slices.Contains(answer.GetOpenNamespaces(), namespace)
+		dep.Receiving = dep.Receiving || (answer.GetReceiving() && (servesAll || other == node))
+	}
+	return dep, nil
+}
+
+// losesQuorum reports whether the shard of r or the meta group depends on a voter whose departure
+// has reached the given stage. Uploads need both groups.
+func (d *Directory) losesQuorum(v view, r *replica.Replica, stage health.HolderState) bool {
+	goes := func(node uint64) bool { return v.departs(node) && v.health[node] >= stage }
+	if !slices.ContainsFunc(v.departing(), goes) {
+		return false
+	}
+	for _, voters := range [][]uint64{r.Raft.Status().Conf.GetVoters(), d.cfg.MetaVoters()} {
+		remaining := 0
+		for _, node := range voters {
+			if v.inService(node) && v.health[node] < stage {
+				remaining++
+			}
+		}
+		if slices.ContainsFunc(voters, goes) && remaining <= len(voters)/2 {
+			return true
+		}
+	}
+	return false
+}
+
+// CheckQuorum returns a status error if the writes to a shard depend on voters that are stopping.
+// Those wait only for the writes that are queued already, so no further one may be acknowledged.
+func (d *Directory) CheckQuorum(shard uint32) error {
+	r := d.cfg.Replicas.Get(shard)
+	if r == nil || !d.losesQuorum(d.view(), r, health.Stopping) {
+		return nil
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, time.Second,
+		"the cluster's servers are stopping, and accept no more writes; start them again")
+}
+
+// CheckCopies returns a retryable status error unless a write that needs the given pieces may be
+// committed. Each needs its required copies, which a cached piece may have given up, and one of
+// them on a node that answers and is not stopping. Otherwise the write might never be uploaded, and
+// would block all later ones. This node must lead the shard. CheckCopies does not block.
+func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
+	l, err := d.leaderOf(shard)
+	if err != nil {
+		return err
+	}
+	v := d.view()
+	usable := func(m *member) bool { return v.health[m.GetNodeId()] < health.Stopping }
+	for _, p := range needed {
+		var problem string
+		switch {
+		case !slices.ContainsFunc(v.syncedMembers(p), usable):
+			problem = "is on no node that answers; start the nodes that are down, or write the value again"
+		case fsm.SyncedCopies(p) < int(p.GetRequiredCopies()):
+			problem = "has lost a copy, which has not been replaced yet; run kvctl cluster health"
+		default:
+			continue
+		}
+		l.repairRequested.Store(true)
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+			"a piece of the value %s", problem)
+	}
+	return nil
+}
