@@ -86,6 +86,10 @@ type Config struct {
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
 	// Nodes of any other cluster reject requests with ErrWrongCluster. See [Dial] for successors.
 	ClusterID string
+	// Timeline, if set, makes the Client stand in for the one that returned it from [Client.Timeline], so
+	// that it is fenced whenever that one would be. It is for programs that dial again on behalf of a
+	// job that keeps running.
+	Timeline Timeline
 	// ClientName identifies the client in server logs. The default is program@host:pid.
 	ClientName string
 
@@ -194,6 +198,9 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("%w: endpoint %q must be host:port (%v)", ErrInvalid, e, err))
 		}
 	}
+	if _, err := conn.ParseTimeline(c.Timeline); err != nil {
+		errs = append(errs, err)
+	}
 	if c.Consistency > Stale {
 		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable or Stale",
 			ErrInvalid, c.Consistency))
@@ -248,10 +255,12 @@ func (c Config) connConfig() conn.Config {
 
 func (c Config) sessionConfig() session.Config {
 	params := tuning.Of(&c)
+	timeline, _ := conn.ParseTimeline(c.Timeline) // checked by Validate
 	return session.Config{
 		Config:              c.connConfig(),
 		Namespace:           c.Namespace,
 		Writable:            c.Writable,
+		Timeline:            timeline,
 		ClientName:          c.ClientName,
 		Transport:           c.Transport,
 		Providers:           c.Providers,

@@ -27,7 +27,8 @@ import (
 //
 // Unless Config.ClusterID is set, a Client of a cache namespace moves on to a successor: a cluster that
 // has started at the same addresses from the lost one's state. Views keep their revision, and reads wait
-// for it until their deadline. Writes in progress fail, and locks are lost.
+// for it until their deadline. Writes in progress fail, and locks are lost. Later writes fail
+// with [ErrFenced], unless the cluster had stopped cleanly with everything uploaded.
 //
 // Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
 // [ErrDenied] and [ErrNoRDMA].

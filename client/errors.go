@@ -88,6 +88,10 @@ var (
 	// ErrPossibleLoss means that writes may have been lost before they reached the origin, as in a
 	// recovery from quorum loss. It lasts until an operator runs kvctl namespace acknowledge-loss.
 	ErrPossibleLoss = conn.ErrPossibleLoss
+	// ErrFenced means that the Client was opened before writes may have been lost, and so can no longer
+	// change or flush anything. Its reads go on. Restart the job from its last complete checkpoint, with
+	// a new Client. See [Timeline].
+	ErrFenced = conn.ErrFenced
 	// ErrValueLost means that a written value has not reached the origin, and that no node which answers
 	// has all of it. Reads of that value, flushes and all writes to the namespace fail with it until a
 	// holder returns or an operator calls [Client.RollBack]. It wraps ErrCorrupt.

@@ -19,6 +19,23 @@ import (
 // The Client logs a warning once a minute while its writes wait, or while uploads are blocked.
 func (c *Client) WritesBack() bool { return c.objects.WritesBack() }
 
+// A Timeline identifies the history of a namespace that [Client.WritesBack], as of when a Client was
+// opened. It is an opaque ASCII string of at most [MaxTimelineSize] bytes.
+//
+// A job must not go on after acknowledged writes were lost, because it would mark a checkpoint as complete
+// that lacks files. The cluster therefore fences every Client that was opened before a rollback of its
+// namespace, or before its cluster was replaced, whether or not it has written anything: its changes and
+// flushes fail with [ErrFenced] from then on. A replacement fences nobody if every cluster since the Client
+// was opened has stopped cleanly, with everything uploaded and without a rollback of the namespace.
+type Timeline = conn.Timeline
+
+// MaxTimelineSize is the length in bytes of the longest [Timeline].
+const MaxTimelineSize = 128
+
+// Timeline returns the Client's timeline, which never changes. It is Config.Timeline if that is set, and
+// otherwise empty unless [Client.WritesBack].
+func (c *Client) Timeline() Timeline { return conn.FormatTimeline(c.cluster.Namespace().Timeline) }
+
 // Backlog describes writes and deletes that the origin does not have yet. Its fields are:
 //
 //	Changes    int64         // the number of writes and deletes
@@ -55,7 +72,7 @@ func (c *Client) HasUnlistedWrites(ctx context.Context) (bool, error) {
 // Flush waits through an outage of the origin until ctx is done. It fails as soon as a change meets an
 // obstacle that needs an operator: [ErrOriginConflict], [ErrOriginDenied], [ErrOriginFull], another
 // [ErrOrigin] or [ErrValueLost]. The changes stay queued in any case. If writes may have been lost, Flush
-// waits for the others and then returns [ErrPossibleLoss].
+// waits for the others and then returns [ErrPossibleLoss]. A fenced Client gets [ErrFenced] at once.
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
 	return c.objects.Flush(ctx, c.fullPrefix(prefix), progress)
 }
@@ -120,7 +137,7 @@ func (c *Client) PlanRollback(ctx context.Context) (Rollback, error) {
 }
 
 // RollBack waits until the origin has the changes before a plan's, and then discards the plan's at once, so
-// that each of their keys has what the origin has. Stop the writers first, or it can discard half of their work.
+// that each of their keys has what the origin has. It fences all Clients of the namespace, including this one.
 //
 // If the plan is outdated, as it is once a holder has returned, it discards nothing and returns [ErrConflict].
 func (c *Client) RollBack(ctx context.Context, plan Rollback) error {

@@ -297,6 +297,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		RoutesChanged:  n.store.RoutesChanged,
 		Cache:          n.cache.ReadThrough,
 		Creator:        n.api,
+		Timelines:      n.state,
 	})
 	n.checkpoint = n.openCheckpoint()
 	n.store.OpenKV(store.KVConfig{

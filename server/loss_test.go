@@ -81,6 +81,11 @@ func TestRollBackALostCheckpoint(t *testing.T) {
 
 		require.Equal(t, []string{"old/data"}, w.names(""))
 		w.requireValue("old/data", old)
+		requireFenced(t, w.runs, "old/data")
+		w.awaitReason(health.FencedClients)
+
+		w.cfg.Endpoints = []string{w.cfgs[0].ListenAddr}
+		w.runs = w.dial("runs")
 		w.store("next", old)
 		w.flush()
 		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})

@@ -89,6 +89,7 @@ const (
 	ValueLost           Code = "value_lost"
 	LackingCopies       Code = "lacking_copies"
 	PossibleLoss        Code = "possible_loss"
+	FencedClients       Code = "fenced_clients"
 	StateFailing        Code = "state_failing"
 	AwaitingLease       Code = "awaiting_lease"
 	Replaced            Code = "replaced"
@@ -189,6 +190,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkOrigins()
 		c.checkListings()
 		c.checkBacklogs()
+		c.checkFencedClients()
 		c.checkState()
 	}
 	c.finish()

@@ -21,6 +21,30 @@ func (c *checker) checkBacklogs() {
 	}
 }
 
+// namedClients is the number of fenced clients that a reason names.
+const namedClients = 10
+
+// checkFencedClients reports the connected clients whose saves fail until they are replaced.
+func (c *checker) checkFencedClients() {
+	var names []string
+	for _, n := range c.cluster.Nodes {
+		names = append(names, n.FencedClients...)
+	}
+	if len(names) == 0 {
+		return
+	}
+	slices.Sort(names)
+	names = slices.Compact(names)
+	// Clients choose their names, so those are quoted.
+	listed := fmt.Sprintf("%q", names[:min(len(names), namedClients)])
+	if len(names) > namedClients {
+		listed += " and others"
+	}
+	text := "these clients were opened before writes may have been lost, and can no longer write or flush: " + listed +
+		"; restart their jobs from the last complete checkpoint, with new clients, mounts or kvd-s3"
+	c.report.Reasons = append(c.report.Reasons, Reason{Level: Degraded, Code: FencedClients, Text: text})
+}
+
 // Backlogs returns the backlog of each writable namespace whose queue has a reachable leader.
 func Backlogs(cluster admin.ClusterReport) (backlogs []*kvdv1.Backlog) {
 	seen := map[string]bool{} // two nodes report a namespace while its leader changes

@@ -52,6 +52,8 @@ type NodeReport struct {
 	Listings []*kvdv1.ListingStatus
 	// Backlogs covers the writable namespaces whose upload queues this node leads.
 	Backlogs []*kvdv1.Backlog
+	// FencedClients names some of the node's clients that get [client.ErrFenced].
+	FencedClients []string
 }
 
 // Report collects each node's status, replicas and gossip view, along with the member list. Nodes
@@ -176,7 +178,7 @@ func (a *Client) fillReport(ctx context.Context, n *NodeReport) {
 	}
 	var wg sync.WaitGroup
 	wg.Go(func() { n.Replicas, n.ReplicasErr = fetchReplicas(ctx, r) })
-	wg.Go(func() { n.Listings, n.Backlogs = fetchOrigins(ctx, r) })
+	wg.Go(func() { fillOrigins(ctx, r, n) })
 	wg.Go(func() {
 		if l := fetchLiveness(ctx, r); l.GetEnabled() {
 			n.Gossip = l
@@ -192,18 +194,19 @@ func fetchReplicas(ctx context.Context, r *conn.Remote) ([]*kvdv1.ShardReplica, 
 	return resp.GetReplicas(), conn.FromRPC(r.Addr, err)
 }
 
-// fetchOrigins returns nothing on error, because the request for the node's replicas reports that.
-func fetchOrigins(ctx context.Context, r *conn.Remote) (listings []*kvdv1.ListingStatus, backlogs []*kvdv1.Backlog) {
+// fillOrigins adds what a node knows of the namespaces with origins. It adds nothing on error, because
+// the request for the node's replicas reports that.
+func fillOrigins(ctx context.Context, r *conn.Remote, n *NodeReport) {
 	resp, _ := r.Cluster.Usage(ctx, &kvdv1.UsageRequest{})
 	for _, u := range resp.GetNamespaces() {
 		if u.GetListings() != nil {
-			listings = append(listings, u.GetListings())
+			n.Listings = append(n.Listings, u.GetListings())
 		}
 		if u.GetBacklog() != nil {
-			backlogs = append(backlogs, u.GetBacklog())
+			n.Backlogs = append(n.Backlogs, u.GetBacklog())
 		}
+		n.FencedClients = append(n.FencedClients, u.GetFencedClients()...)
 	}
-	return listings, backlogs
 }
 
 // fetchLiveness returns a node's gossip view, or nil on error, since gossip is only advisory.

@@ -92,14 +92,19 @@ func (a *Client) Backlogs(ctx context.Context) (map[string]client.Backlog, error
 		if !ns.Writable {
 			continue
 		}
-		err := a.callMeta(ctx, "get the backlog of namespace "+ns.Name, func(ctx context.Context, r *conn.Remote) error {
-			b, err := r.WriteBack.GetBacklog(ctx, &kvdv1.BacklogRequest{NamespaceId: ns.ID})
-			backlogs[ns.Name] = conn.BacklogOf(b)
-			return conn.FromRPC(r.Addr, err)
-		})
+		b, err := a.backlog(ctx, ns)
 		if err != nil {
 			return nil, err
 		}
+		backlogs[ns.Name] = conn.BacklogOf(b)
 	}
 	return backlogs, nil
+}
+
+func (a *Client) backlog(ctx context.Context, ns Namespace) (b *kvdv1.Backlog, err error) {
+	err = a.callMeta(ctx, "get the backlog of namespace "+ns.Name, func(ctx context.Context, r *conn.Remote) (err error) {
+		b, err = r.WriteBack.GetBacklog(ctx, &kvdv1.BacklogRequest{NamespaceId: ns.ID})
+		return conn.FromRPC(r.Addr, err)
+	})
+	return b, err
 }

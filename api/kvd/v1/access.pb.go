@@ -79,7 +79,8 @@ type OpenSessionRequest struct {
 	Url      string `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
 	Writable bool   `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"` // With a URL, the namespace must accept writes.
 	// In the later sessions of a client that was given a URL, the prefix that the first one reported.
-	UrlPrefix     *string `protobuf:"bytes,8,opt,name=url_prefix,json=urlPrefix,proto3,oneof" json:"url_prefix,omitempty"`
+	UrlPrefix     *string   `protobuf:"bytes,8,opt,name=url_prefix,json=urlPrefix,proto3,oneof" json:"url_prefix,omitempty"`
+	Timeline      *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // The client's, unless it is new.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -168,6 +169,13 @@ func (x *OpenSessionRequest) GetUrlPrefix() string {
 		return *x.UrlPrefix
 	}
 	return ""
+}
+
+func (x *OpenSessionRequest) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
+	}
+	return nil
 }
 
 type SessionEvent struct {
@@ -312,8 +320,9 @@ type SessionOpened struct {
 	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`          // See FetchResponse.table.
 	// Clusters with the same hash_seed descend from one another, in the order of these two fields of
 	// their ClusterSpec.
-	Generation           uint64 `protobuf:"varint,51,opt,name=generation,proto3" json:"generation,omitempty"`
-	ClusterCreatedUnixMs int64  `protobuf:"varint,52,opt,name=cluster_created_unix_ms,json=clusterCreatedUnixMs,proto3" json:"cluster_created_unix_ms,omitempty"`
+	Generation           uint64    `protobuf:"varint,51,opt,name=generation,proto3" json:"generation,omitempty"`
+	ClusterCreatedUnixMs int64     `protobuf:"varint,52,opt,name=cluster_created_unix_ms,json=clusterCreatedUnixMs,proto3" json:"cluster_created_unix_ms,omitempty"`
+	Timeline             *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // That of the request. If it has none and writable is set, the current one.
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -528,6 +537,13 @@ func (x *SessionOpened) GetClusterCreatedUnixMs() int64 {
 		return x.ClusterCreatedUnixMs
 	}
 	return 0
+}
+
+func (x *SessionOpened) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
+	}
+	return nil
 }
 
 // Topology carries the changes since the session opened or since the previous Topology event. The
@@ -1659,6 +1675,9 @@ type NamespaceInfo struct {
 	// When a namespace with an origin was created. Only a node that joined later owns chunks that
 	// another node may have cached before.
 	CreatedUnixMs int64 `protobuf:"varint,40,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
+	// One more than the generation of the cluster that last began a rollback of the namespace, or zero.
+	// A successor fences the clients of lower generations.
+	MinGeneration uint64 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1805,11 +1824,18 @@ func (x *NamespaceInfo) GetCreatedUnixMs() int64 {
 	return 0
 }
 
+func (x *NamespaceInfo) GetMinGeneration() uint64 {
+	if x != nil {
+		return x.MinGeneration
+	}
+	return 0
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/access.proto\x12\x06kvd.v1\"\x96\x02\n" +
+	"\x13kvd/v1/access.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xc4\x02\n" +
 	"\x12OpenSessionRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
@@ -1821,14 +1847,15 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x03url\x18\x06 \x01(\tR\x03url\x12\x1a\n" +
 	"\bwritable\x18\a \x01(\bR\bwritable\x12\"\n" +
 	"\n" +
-	"url_prefix\x18\b \x01(\tH\x00R\turlPrefix\x88\x01\x01B\r\n" +
+	"url_prefix\x18\b \x01(\tH\x00R\turlPrefix\x88\x01\x01\x12,\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimelineB\r\n" +
 	"\v_url_prefix\"\xc8\x01\n" +
 	"\fSessionEvent\x12/\n" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopology\x12\x1a\n" +
 	"\awarning\x18\x04 \x01(\tH\x00R\awarningB\a\n" +
-	"\x05event\"\xf9\x06\n" +
+	"\x05event\"\xa7\a\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1863,7 +1890,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"generation\x183 \x01(\x04R\n" +
 	"generation\x125\n" +
-	"\x17cluster_created_unix_ms\x184 \x01(\x03R\x14clusterCreatedUnixMs\"\x84\x01\n" +
+	"\x17cluster_created_unix_ms\x184 \x01(\x03R\x14clusterCreatedUnixMs\x12,\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\x84\x01\n" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +
@@ -1950,7 +1978,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xa9\x04\n" +
+	"intervalMs\"\xd0\x04\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -1969,7 +1997,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12#\n" +
 	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss\x12&\n" +
-	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs*'\n" +
+	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs\x12%\n" +
+	"\x0emin_generation\x18< \x01(\x04R\rminGeneration*'\n" +
 	"\x04Role\x12\x0f\n" +
 	"\vROLE_SERVER\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -2018,38 +2047,41 @@ var file_kvd_v1_access_proto_goTypes = []any{
 	(*ClientUsage)(nil),         // 19: kvd.v1.ClientUsage
 	(*ReportReadsResponse)(nil), // 20: kvd.v1.ReportReadsResponse
 	(*NamespaceInfo)(nil),       // 21: kvd.v1.NamespaceInfo
+	(*Timeline)(nil),            // 22: kvd.v1.Timeline
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
-	3,  // 0: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
-	6,  // 1: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
-	4,  // 2: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
-	5,  // 3: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
-	16, // 4: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
-	5,  // 5: kvd.v1.Topology.members:type_name -> kvd.v1.Member
-	14, // 6: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
-	0,  // 7: kvd.v1.Member.role:type_name -> kvd.v1.Role
-	11, // 8: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
-	14, // 9: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
-	5,  // 10: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
-	15, // 11: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
-	16, // 12: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	19, // 13: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
-	18, // 14: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	1,  // 15: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	7,  // 16: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	9,  // 17: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	12, // 18: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	17, // 19: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	2,  // 20: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	8,  // 21: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	10, // 22: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	13, // 23: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	20, // 24: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	20, // [20:25] is the sub-list for method output_type
-	15, // [15:20] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	22, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
+	3,  // 1: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
+	6,  // 2: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
+	4,  // 3: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
+	5,  // 4: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
+	16, // 5: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
+	22, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
+	5,  // 7: kvd.v1.Topology.members:type_name -> kvd.v1.Member
+	14, // 8: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
+	0,  // 9: kvd.v1.Member.role:type_name -> kvd.v1.Role
+	11, // 10: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
+	14, // 11: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
+	5,  // 12: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
+	15, // 13: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
+	16, // 14: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
+	19, // 15: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	18, // 16: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
+	1,  // 17: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	7,  // 18: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	9,  // 19: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	12, // 20: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	17, // 21: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	2,  // 22: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	8,  // 23: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	10, // 24: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	13, // 25: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	20, // 26: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	22, // [22:27] is the sub-list for method output_type
+	17, // [17:22] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -2057,6 +2089,7 @@ func file_kvd_v1_access_proto_init() {
 	if File_kvd_v1_access_proto != nil {
 		return
 	}
+	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_access_proto_msgTypes[0].OneofWrappers = []any{}
 	file_kvd_v1_access_proto_msgTypes[1].OneofWrappers = []any{
 		(*SessionEvent_Opened)(nil),

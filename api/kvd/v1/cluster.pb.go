@@ -895,7 +895,8 @@ type StatusResponse struct {
 	TokensTrustedUntilUnixMs int64 `protobuf:"varint,43,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
 	// Why the node cannot fetch the keys with which Kubernetes signs the tokens of service accounts.
 	IssuerFault   string       `protobuf:"bytes,44,opt,name=issuer_fault,json=issuerFault,proto3" json:"issuer_fault,omitempty"`
-	State         *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"` // Unset if the cluster keeps no state.
+	State         *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`       // Unset if the cluster keeps no state.
+	Timeline      *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // That of a namespace which has not been rolled back.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1150,6 +1151,13 @@ func (x *StatusResponse) GetIssuerFault() string {
 func (x *StatusResponse) GetState() *StateStatus {
 	if x != nil {
 		return x.State
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
 	}
 	return nil
 }
@@ -1664,6 +1672,7 @@ type UpdateNamespaceRequest struct {
 	RefreshEveryMs    *uint64                `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3,oneof" json:"refresh_every_ms,omitempty"`
 	DirtyLimitBytes   *uint64                `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3,oneof" json:"dirty_limit_bytes,omitempty"`
 	PossibleLoss      *string                `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3,oneof" json:"possible_loss,omitempty"` // Empty to acknowledge the loss.
+	MinGeneration     uint64                 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`   // Ignored unless it is higher than the namespace's.
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1745,6 +1754,13 @@ func (x *UpdateNamespaceRequest) GetPossibleLoss() string {
 		return *x.PossibleLoss
 	}
 	return ""
+}
+
+func (x *UpdateNamespaceRequest) GetMinGeneration() uint64 {
+	if x != nil {
+		return x.MinGeneration
+	}
+	return 0
 }
 
 type UpdateNamespaceResponse struct {
@@ -1975,6 +1991,9 @@ type NamespaceUsage struct {
 	LogicalBytes  uint64         `protobuf:"varint,40,opt,name=logical_bytes,json=logicalBytes,proto3" json:"logical_bytes,omitempty"`     // Like stored_bytes, but counts shared bytes once for each value.
 	Listings      *ListingStatus `protobuf:"bytes,25,opt,name=listings,proto3" json:"listings,omitempty"`                                  // Set by one node, if a cache namespace has listed a prefix.
 	Backlog       *Backlog       `protobuf:"bytes,26,opt,name=backlog,proto3" json:"backlog,omitempty"`                                    // Set by one node, if the namespace is writable and has an origin.
+	// The sorted names of some of the fenced clients that have a session with the node and may write.
+	// Only an admin of the namespace gets them.
+	FencedClients []string `protobuf:"bytes,60,rep,name=fenced_clients,json=fencedClients,proto3" json:"fenced_clients,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2082,6 +2101,13 @@ func (x *NamespaceUsage) GetListings() *ListingStatus {
 func (x *NamespaceUsage) GetBacklog() *Backlog {
 	if x != nil {
 		return x.Backlog
+	}
+	return nil
+}
+
+func (x *NamespaceUsage) GetFencedClients() []string {
+	if x != nil {
+		return x.FencedClients
 	}
 	return nil
 }
@@ -3017,7 +3043,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xfd\x03\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\x1a\x15kvd/v1/operator.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xfd\x03\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -3077,8 +3103,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xe1\n" +
-	"\n" +
+	"\rStatusRequest\"\x8f\v\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3116,7 +3141,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x13read_without_quorum\x18* \x03(\tR\x11readWithoutQuorum\x12>\n" +
 	"\x1ctokens_trusted_until_unix_ms\x18+ \x01(\x03R\x18tokensTrustedUntilUnixMs\x12!\n" +
 	"\fissuer_fault\x18, \x01(\tR\vissuerFault\x12)\n" +
-	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x1aA\n" +
+	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x12,\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"z\n" +
@@ -3174,7 +3200,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xd7\x03\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xfe\x03\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
 	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
@@ -3182,7 +3208,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01\x12-\n" +
 	"\x10refresh_every_ms\x18\x14 \x01(\x04H\x03R\x0erefreshEveryMs\x88\x01\x01\x12/\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x04R\x0fdirtyLimitBytes\x88\x01\x01\x12(\n" +
-	"\rpossible_loss\x18\x1e \x01(\tH\x05R\fpossibleLoss\x88\x01\x01B\x11\n" +
+	"\rpossible_loss\x18\x1e \x01(\tH\x05R\fpossibleLoss\x88\x01\x01\x12%\n" +
+	"\x0emin_generation\x18< \x01(\x04R\rminGenerationB\x11\n" +
 	"\x0f_default_ttl_msB\x15\n" +
 	"\x13_memory_quota_bytesB\x16\n" +
 	"\x14_storage_quota_bytesB\x13\n" +
@@ -3199,7 +3226,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +
-	"namespaces\"\x97\x03\n" +
+	"namespaces\"\xbe\x03\n" +
 	"\x0eNamespaceUsage\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12!\n" +
@@ -3212,7 +3239,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\forigin_bytes\x18\b \x01(\x04R\voriginBytes\x12#\n" +
 	"\rlogical_bytes\x18( \x01(\x04R\flogicalBytes\x121\n" +
 	"\blistings\x18\x19 \x01(\v2\x15.kvd.v1.ListingStatusR\blistings\x12)\n" +
-	"\abacklog\x18\x1a \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\"\xb8\x01\n" +
+	"\abacklog\x18\x1a \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\x12%\n" +
+	"\x0efenced_clients\x18< \x03(\tR\rfencedClients\"\xb8\x01\n" +
 	"\rListingStatus\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x15\n" +
 	"\x06age_ms\x18\x02 \x01(\x03R\x05ageMs\x12(\n" +
@@ -3355,8 +3383,9 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*Member)(nil),                  // 47: kvd.v1.Member
 	(*ShardReplica)(nil),            // 48: kvd.v1.ShardReplica
 	(*StateStatus)(nil),             // 49: kvd.v1.StateStatus
-	(*NamespaceInfo)(nil),           // 50: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 51: kvd.v1.Backlog
+	(*Timeline)(nil),                // 50: kvd.v1.Timeline
+	(*NamespaceInfo)(nil),           // 51: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 52: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
@@ -3373,56 +3402,57 @@ var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	14, // 11: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
 	46, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
 	49, // 13: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
-	45, // 14: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	50, // 15: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	50, // 16: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	26, // 17: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	27, // 18: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	51, // 19: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	50, // 20: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	32, // 21: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	32, // 22: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	33, // 23: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	32, // 24: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	33, // 25: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 26: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 27: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	18, // 28: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	28, // 29: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	20, // 30: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	22, // 31: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	24, // 32: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	30, // 33: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	34, // 34: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	36, // 35: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	38, // 36: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	40, // 37: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	42, // 38: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 39: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 40: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 41: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 42: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 43: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	19, // 44: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	29, // 45: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	21, // 46: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	23, // 47: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	25, // 48: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	31, // 49: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	35, // 50: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	37, // 51: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	39, // 52: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	41, // 53: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	43, // 54: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 55: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 56: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 57: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 58: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	43, // [43:59] is the sub-list for method output_type
-	27, // [27:43] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	50, // 14: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
+	45, // 15: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	51, // 16: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	51, // 17: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	26, // 18: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	27, // 19: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	52, // 20: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	51, // 21: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	32, // 22: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	32, // 23: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	33, // 24: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	32, // 25: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	33, // 26: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 27: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 28: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	18, // 29: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	28, // 30: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	20, // 31: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	22, // 32: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	24, // 33: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	30, // 34: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	34, // 35: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	36, // 36: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	38, // 37: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	40, // 38: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	42, // 39: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 40: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 41: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 42: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 43: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 44: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	19, // 45: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	29, // 46: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	21, // 47: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	23, // 48: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	25, // 49: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	31, // 50: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	35, // 51: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	37, // 52: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	39, // 53: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	41, // 54: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	43, // 55: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 56: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 57: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 58: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 59: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	44, // [44:60] is the sub-list for method output_type
+	28, // [28:44] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3431,6 +3461,7 @@ func file_kvd_v1_cluster_proto_init() {
 		return
 	}
 	file_kvd_v1_access_proto_init()
+	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_operator_proto_init()
 	file_kvd_v1_state_proto_init()
 	file_kvd_v1_writeback_proto_init()

@@ -85,6 +85,8 @@ const (
 	WriteOutcome_WRITE_OUTCOME_FENCED WriteOutcome = 41
 	// The upload's sealed pieces do not cover its chunks, or lack copies.
 	WriteOutcome_WRITE_OUTCOME_INCOMPLETE WriteOutcome = 42
+	// The namespace was rolled back after the client was opened. The client gets REASON_CLIENT_FENCED.
+	WriteOutcome_WRITE_OUTCOME_ROLLED_BACK WriteOutcome = 60
 )
 
 // Enum value maps for WriteOutcome.
@@ -99,6 +101,7 @@ var (
 		40: "WRITE_OUTCOME_NOT_SHARED",
 		41: "WRITE_OUTCOME_FENCED",
 		42: "WRITE_OUTCOME_INCOMPLETE",
+		60: "WRITE_OUTCOME_ROLLED_BACK",
 	}
 	WriteOutcome_value = map[string]int32{
 		"WRITE_OUTCOME_UNSPECIFIED":    0,
@@ -110,6 +113,7 @@ var (
 		"WRITE_OUTCOME_NOT_SHARED":     40,
 		"WRITE_OUTCOME_FENCED":         41,
 		"WRITE_OUTCOME_INCOMPLETE":     42,
+		"WRITE_OUTCOME_ROLLED_BACK":    60,
 	}
 )
 
@@ -184,6 +188,7 @@ const (
 	ErrorDetail_REASON_NOT_SAVED            ErrorDetail_Reason = 81 // The cluster has made the change, but its state does not have it.
 	ErrorDetail_REASON_AWAITING_LEASE       ErrorDetail_Reason = 82 // The cluster does not hold its state's lease yet; back off and retry.
 	ErrorDetail_REASON_REPLACED             ErrorDetail_Reason = 83 // A successor has taken the cluster's state over, so it refuses changes.
+	ErrorDetail_REASON_CLIENT_FENCED        ErrorDetail_Reason = 90 // Writes may have been lost since the client was opened. See Timeline.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -230,6 +235,7 @@ var (
 		81: "REASON_NOT_SAVED",
 		82: "REASON_AWAITING_LEASE",
 		83: "REASON_REPLACED",
+		90: "REASON_CLIENT_FENCED",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -273,6 +279,7 @@ var (
 		"REASON_NOT_SAVED":            81,
 		"REASON_AWAITING_LEASE":       82,
 		"REASON_REPLACED":             83,
+		"REASON_CLIENT_FENCED":        90,
 	}
 )
 
@@ -300,7 +307,7 @@ func (x ErrorDetail_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorDetail_Reason.Descriptor instead.
 func (ErrorDetail_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20, 0}
 }
 
 type GetRequest struct {
@@ -790,6 +797,77 @@ func (x *WriterStamp) GetAckedBelow() uint64 {
 	return 0
 }
 
+// Timeline identifies the history of a writable namespace with an origin, as of when a client was
+// opened. The client sends it with every change and flush, which fail with REASON_CLIENT_FENCED if
+// acknowledged writes may have been lost since. See server/internal/state/timeline.go.
+type Timeline struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	HashSeed      uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`             // Equal in the clusters that descend from one another.
+	Generation    uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`                         // The cluster's position among those.
+	LastRollback  uint64                 `protobuf:"varint,4,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // The log index of the namespace's latest rollback, or zero.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Timeline) Reset() {
+	*x = Timeline{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Timeline) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Timeline) ProtoMessage() {}
+
+func (x *Timeline) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
+func (*Timeline) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Timeline) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *Timeline) GetHashSeed() uint64 {
+	if x != nil {
+		return x.HashSeed
+	}
+	return 0
+}
+
+func (x *Timeline) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *Timeline) GetLastRollback() uint64 {
+	if x != nil {
+		return x.LastRollback
+	}
+	return 0
+}
+
 type PutRequest struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId    uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -811,13 +889,14 @@ type PutRequest struct {
 	// If set, the put has no value, and stores that of source_key. If that is the key itself, only the
 	// modification time changes. Otherwise the source must be an origin object or a stub.
 	Source        *CopySource `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
+	Timeline      *Timeline   `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a layout.WriteBackKey. Unset means this cluster, before any rollback.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[6]
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +908,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[6]
+	mi := &file_kvd_v1_kv_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +921,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PutRequest) GetNamespaceId() uint32 {
@@ -943,6 +1022,13 @@ func (x *PutRequest) GetSource() *CopySource {
 	return nil
 }
 
+func (x *PutRequest) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
+	}
+	return nil
+}
+
 // CopySource is the version of a write-back key that a put takes its value from. If the key has another,
 // the outcome is WRITE_OUTCOME_NOT_SHARED.
 type CopySource struct {
@@ -957,7 +1043,7 @@ type CopySource struct {
 
 func (x *CopySource) Reset() {
 	*x = CopySource{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -969,7 +1055,7 @@ func (x *CopySource) String() string {
 func (*CopySource) ProtoMessage() {}
 
 func (x *CopySource) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[7]
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -982,7 +1068,7 @@ func (x *CopySource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopySource.ProtoReflect.Descriptor instead.
 func (*CopySource) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CopySource) GetVersion() uint64 {
@@ -1013,13 +1099,14 @@ type DeleteRequest struct {
 	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"` // if_absent is not allowed.
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
+	Timeline      *Timeline              `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                  // See PutRequest.timeline.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1031,7 +1118,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1044,7 +1131,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DeleteRequest) GetNamespaceId() uint32 {
@@ -1082,6 +1169,13 @@ func (x *DeleteRequest) GetLockedAt() uint64 {
 	return 0
 }
 
+func (x *DeleteRequest) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
+	}
+	return nil
+}
+
 // WriteFrames carries 1 to 1,024 writes, which succeed or fail independently.
 type WriteFrames struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1092,7 +1186,7 @@ type WriteFrames struct {
 
 func (x *WriteFrames) Reset() {
 	*x = WriteFrames{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1104,7 +1198,7 @@ func (x *WriteFrames) String() string {
 func (*WriteFrames) ProtoMessage() {}
 
 func (x *WriteFrames) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1117,7 +1211,7 @@ func (x *WriteFrames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrames.ProtoReflect.Descriptor instead.
 func (*WriteFrames) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WriteFrames) GetFrames() []*WriteFrame {
@@ -1137,7 +1231,7 @@ type WriteResults struct {
 
 func (x *WriteResults) Reset() {
 	*x = WriteResults{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1149,7 +1243,7 @@ func (x *WriteResults) String() string {
 func (*WriteResults) ProtoMessage() {}
 
 func (x *WriteResults) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1162,7 +1256,7 @@ func (x *WriteResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResults.ProtoReflect.Descriptor instead.
 func (*WriteResults) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WriteResults) GetResults() []*WriteResult {
@@ -1188,7 +1282,7 @@ type WriteFrame struct {
 
 func (x *WriteFrame) Reset() {
 	*x = WriteFrame{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1200,7 +1294,7 @@ func (x *WriteFrame) String() string {
 func (*WriteFrame) ProtoMessage() {}
 
 func (x *WriteFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1213,7 +1307,7 @@ func (x *WriteFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrame.ProtoReflect.Descriptor instead.
 func (*WriteFrame) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WriteFrame) GetId() uint64 {
@@ -1286,7 +1380,7 @@ type WriteResult struct {
 
 func (x *WriteResult) Reset() {
 	*x = WriteResult{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1298,7 +1392,7 @@ func (x *WriteResult) String() string {
 func (*WriteResult) ProtoMessage() {}
 
 func (x *WriteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1311,7 +1405,7 @@ func (x *WriteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResult.ProtoReflect.Descriptor instead.
 func (*WriteResult) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WriteResult) GetId() uint64 {
@@ -1361,7 +1455,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1373,7 +1467,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1386,7 +1480,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WriteResponse) GetOutcome() WriteOutcome {
@@ -1433,7 +1527,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1539,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1552,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListRequest) GetNamespaceId() uint32 {
@@ -1524,7 +1618,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1536,7 +1630,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1549,7 +1643,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListResponse) GetItems() []*ListResponse_Item {
@@ -1591,7 +1685,7 @@ type ItemError struct {
 
 func (x *ItemError) Reset() {
 	*x = ItemError{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1603,7 +1697,7 @@ func (x *ItemError) String() string {
 func (*ItemError) ProtoMessage() {}
 
 func (x *ItemError) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1616,7 +1710,7 @@ func (x *ItemError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ItemError.ProtoReflect.Descriptor instead.
 func (*ItemError) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ItemError) GetDetail() *ErrorDetail {
@@ -1642,7 +1736,7 @@ type OpenWriterRequest struct {
 
 func (x *OpenWriterRequest) Reset() {
 	*x = OpenWriterRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1748,7 @@ func (x *OpenWriterRequest) String() string {
 func (*OpenWriterRequest) ProtoMessage() {}
 
 func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1761,7 @@ func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterRequest.ProtoReflect.Descriptor instead.
 func (*OpenWriterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *OpenWriterRequest) GetShard() uint32 {
@@ -1686,7 +1780,7 @@ type OpenWriterResponse struct {
 
 func (x *OpenWriterResponse) Reset() {
 	*x = OpenWriterResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1698,7 +1792,7 @@ func (x *OpenWriterResponse) String() string {
 func (*OpenWriterResponse) ProtoMessage() {}
 
 func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1711,7 +1805,7 @@ func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterResponse.ProtoReflect.Descriptor instead.
 func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *OpenWriterResponse) GetWriterId() uint64 {
@@ -1734,7 +1828,7 @@ type ErrorDetail struct {
 
 func (x *ErrorDetail) Reset() {
 	*x = ErrorDetail{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1746,7 +1840,7 @@ func (x *ErrorDetail) String() string {
 func (*ErrorDetail) ProtoMessage() {}
 
 func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1759,7 +1853,7 @@ func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorDetail.ProtoReflect.Descriptor instead.
 func (*ErrorDetail) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ErrorDetail) GetReason() ErrorDetail_Reason {
@@ -1800,7 +1894,7 @@ type ListResponse_Item struct {
 
 func (x *ListResponse_Item) Reset() {
 	*x = ListResponse_Item{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[20]
+	mi := &file_kvd_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1906,7 @@ func (x *ListResponse_Item) String() string {
 func (*ListResponse_Item) ProtoMessage() {}
 
 func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[20]
+	mi := &file_kvd_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1919,7 @@ func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse_Item.ProtoReflect.Descriptor instead.
 func (*ListResponse_Item) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16, 0}
 }
 
 func (x *ListResponse_Item) GetKey() []byte {
@@ -1941,7 +2035,15 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\xdd\x03\n" +
+	"ackedBelow\"\x8b\x01\n" +
+	"\bTimeline\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
+	"\thash_seed\x18\x02 \x01(\x04R\bhashSeed\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\x04R\n" +
+	"generation\x12#\n" +
+	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\"\x8b\x04\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1960,18 +2062,20 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
 	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
 	"\tlocked_at\x18) \x01(\x04R\blockedAt\x12*\n" +
-	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\"a\n" +
+	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\x12,\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"a\n" +
 	"\n" +
 	"CopySource\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12%\n" +
 	"\x0eorigin_version\x18\x02 \x01(\fR\roriginVersion\x12\x12\n" +
-	"\x04size\x18\x03 \x01(\x03R\x04size\"\xc8\x01\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\"\xf6\x01\n" +
 	"\rDeleteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12+\n" +
 	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1b\n" +
-	"\tlocked_at\x18( \x01(\x04R\blockedAt\"9\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12,\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"9\n" +
 	"\vWriteFrames\x12*\n" +
 	"\x06frames\x18\x01 \x03(\v2\x12.kvd.v1.WriteFrameR\x06frames\"=\n" +
 	"\fWriteResults\x12-\n" +
@@ -2029,12 +2133,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"1\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
-	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xa0\t\n" +
+	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xba\t\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x95\b\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xaf\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -2077,11 +2181,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x11REASON_VALUE_LOST\x10P\x12\x14\n" +
 	"\x10REASON_NOT_SAVED\x10Q\x12\x19\n" +
 	"\x15REASON_AWAITING_LEASE\x10R\x12\x13\n" +
-	"\x0fREASON_REPLACED\x10S*_\n" +
+	"\x0fREASON_REPLACED\x10S\x12\x18\n" +
+	"\x14REASON_CLIENT_FENCED\x10Z*_\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x03*\x9a\x02\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\xb9\x02\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
@@ -2091,7 +2196,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_NOT_SHARED\x10(\x12\x18\n" +
 	"\x14WRITE_OUTCOME_FENCED\x10)\x12\x1c\n" +
-	"\x18WRITE_OUTCOME_INCOMPLETE\x10*2\x81\x03\n" +
+	"\x18WRITE_OUTCOME_INCOMPLETE\x10*\x12\x1d\n" +
+	"\x19WRITE_OUTCOME_ROLLED_BACK\x10<2\x81\x03\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x120\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +
@@ -2115,7 +2221,7 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_kvd_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),           // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
@@ -2126,24 +2232,25 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*Location)(nil),           // 6: kvd.v1.Location
 	(*Precondition)(nil),       // 7: kvd.v1.Precondition
 	(*WriterStamp)(nil),        // 8: kvd.v1.WriterStamp
-	(*PutRequest)(nil),         // 9: kvd.v1.PutRequest
-	(*CopySource)(nil),         // 10: kvd.v1.CopySource
-	(*DeleteRequest)(nil),      // 11: kvd.v1.DeleteRequest
-	(*WriteFrames)(nil),        // 12: kvd.v1.WriteFrames
-	(*WriteResults)(nil),       // 13: kvd.v1.WriteResults
-	(*WriteFrame)(nil),         // 14: kvd.v1.WriteFrame
-	(*WriteResult)(nil),        // 15: kvd.v1.WriteResult
-	(*WriteResponse)(nil),      // 16: kvd.v1.WriteResponse
-	(*ListRequest)(nil),        // 17: kvd.v1.ListRequest
-	(*ListResponse)(nil),       // 18: kvd.v1.ListResponse
-	(*ItemError)(nil),          // 19: kvd.v1.ItemError
-	(*OpenWriterRequest)(nil),  // 20: kvd.v1.OpenWriterRequest
-	(*OpenWriterResponse)(nil), // 21: kvd.v1.OpenWriterResponse
-	(*ErrorDetail)(nil),        // 22: kvd.v1.ErrorDetail
-	(*ListResponse_Item)(nil),  // 23: kvd.v1.ListResponse.Item
-	nil,                        // 24: kvd.v1.ListResponse.ErrorsEntry
-	(*LockRequest)(nil),        // 25: kvd.v1.LockRequest
-	(*LockResponse)(nil),       // 26: kvd.v1.LockResponse
+	(*Timeline)(nil),           // 9: kvd.v1.Timeline
+	(*PutRequest)(nil),         // 10: kvd.v1.PutRequest
+	(*CopySource)(nil),         // 11: kvd.v1.CopySource
+	(*DeleteRequest)(nil),      // 12: kvd.v1.DeleteRequest
+	(*WriteFrames)(nil),        // 13: kvd.v1.WriteFrames
+	(*WriteResults)(nil),       // 14: kvd.v1.WriteResults
+	(*WriteFrame)(nil),         // 15: kvd.v1.WriteFrame
+	(*WriteResult)(nil),        // 16: kvd.v1.WriteResult
+	(*WriteResponse)(nil),      // 17: kvd.v1.WriteResponse
+	(*ListRequest)(nil),        // 18: kvd.v1.ListRequest
+	(*ListResponse)(nil),       // 19: kvd.v1.ListResponse
+	(*ItemError)(nil),          // 20: kvd.v1.ItemError
+	(*OpenWriterRequest)(nil),  // 21: kvd.v1.OpenWriterRequest
+	(*OpenWriterResponse)(nil), // 22: kvd.v1.OpenWriterResponse
+	(*ErrorDetail)(nil),        // 23: kvd.v1.ErrorDetail
+	(*ListResponse_Item)(nil),  // 24: kvd.v1.ListResponse.Item
+	nil,                        // 25: kvd.v1.ListResponse.ErrorsEntry
+	(*LockRequest)(nil),        // 26: kvd.v1.LockRequest
+	(*LockResponse)(nil),       // 27: kvd.v1.LockResponse
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
@@ -2151,42 +2258,44 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	6,  // 2: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
 	7,  // 3: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
 	8,  // 4: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
-	10, // 5: kvd.v1.PutRequest.source:type_name -> kvd.v1.CopySource
-	7,  // 6: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
-	8,  // 7: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
-	14, // 8: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
-	15, // 9: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
-	9,  // 10: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
-	11, // 11: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
-	16, // 12: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
-	22, // 13: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
-	1,  // 14: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	6,  // 15: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
-	0,  // 16: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
-	23, // 17: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	24, // 18: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
-	22, // 19: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
-	2,  // 20: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	19, // 21: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	3,  // 22: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	9,  // 23: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	11, // 24: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	12, // 25: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
-	17, // 26: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	20, // 27: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	25, // 28: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
-	5,  // 29: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	16, // 30: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	16, // 31: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	13, // 32: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	18, // 33: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	21, // 34: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	26, // 35: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
-	29, // [29:36] is the sub-list for method output_type
-	22, // [22:29] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	11, // 5: kvd.v1.PutRequest.source:type_name -> kvd.v1.CopySource
+	9,  // 6: kvd.v1.PutRequest.timeline:type_name -> kvd.v1.Timeline
+	7,  // 7: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
+	8,  // 8: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
+	9,  // 9: kvd.v1.DeleteRequest.timeline:type_name -> kvd.v1.Timeline
+	15, // 10: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
+	16, // 11: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
+	10, // 12: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
+	12, // 13: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
+	17, // 14: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
+	23, // 15: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
+	1,  // 16: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	6,  // 17: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
+	0,  // 18: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
+	24, // 19: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
+	25, // 20: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
+	23, // 21: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
+	2,  // 22: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	20, // 23: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	3,  // 24: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	10, // 25: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	12, // 26: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	13, // 27: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	18, // 28: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	21, // 29: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	26, // 30: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
+	5,  // 31: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	17, // 32: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	17, // 33: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	14, // 34: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	19, // 35: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	22, // 36: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	27, // 37: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
+	31, // [31:38] is the sub-list for method output_type
+	24, // [24:31] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -2195,7 +2304,7 @@ func file_kvd_v1_kv_proto_init() {
 		return
 	}
 	file_kvd_v1_lock_proto_init()
-	file_kvd_v1_kv_proto_msgTypes[11].OneofWrappers = []any{
+	file_kvd_v1_kv_proto_msgTypes[12].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),
 	}
@@ -2205,7 +2314,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -381,8 +381,11 @@ type PutOp struct {
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
 	LockedAt       uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`                     // See PutRequest.locked_at.
 	Source         *CopySource            `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                                          // See PutRequest.source.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// For a layout.WriteBackKey. The put has no effect unless this is the namespace's latest rollback.
+	LastRollback  uint64 `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`
+	Generation    uint64 `protobuf:"varint,61,opt,name=generation,proto3" json:"generation,omitempty"` // See Change.generation.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PutOp) Reset() {
@@ -527,6 +530,20 @@ func (x *PutOp) GetSource() *CopySource {
 	return nil
 }
 
+func (x *PutOp) GetLastRollback() uint64 {
+	if x != nil {
+		return x.LastRollback
+	}
+	return 0
+}
+
+func (x *PutOp) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
 type DeleteOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -534,9 +551,11 @@ type DeleteOp struct {
 	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"`
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	Immutable     bool                   `protobuf:"varint,5,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"`                         // See PutOp.owner.
-	Arrival       *Arrival               `protobuf:"bytes,7,opt,name=arrival,proto3" json:"arrival,omitempty"`                     // Set for a layout.WriteBackKey.
-	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
+	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"`                                     // See PutOp.owner.
+	Arrival       *Arrival               `protobuf:"bytes,7,opt,name=arrival,proto3" json:"arrival,omitempty"`                                 // Set for a layout.WriteBackKey.
+	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`             // See PutRequest.locked_at.
+	LastRollback  uint64                 `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // See PutOp.last_rollback.
+	Generation    uint64                 `protobuf:"varint,61,opt,name=generation,proto3" json:"generation,omitempty"`                         // See Change.generation.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -623,6 +642,20 @@ func (x *DeleteOp) GetArrival() *Arrival {
 func (x *DeleteOp) GetLockedAt() uint64 {
 	if x != nil {
 		return x.LockedAt
+	}
+	return 0
+}
+
+func (x *DeleteOp) GetLastRollback() uint64 {
+	if x != nil {
+		return x.LastRollback
+	}
+	return 0
+}
+
+func (x *DeleteOp) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
 	}
 	return 0
 }
@@ -1707,7 +1740,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
 	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
-	"\x02op\"\xa0\x04\n" +
+	"\x02op\"\xe5\x04\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1728,7 +1761,11 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12\x1b\n" +
 	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12*\n" +
-	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\"\xa2\x02\n" +
+	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\x12#\n" +
+	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12\x1e\n" +
+	"\n" +
+	"generation\x18= \x01(\x04R\n" +
+	"generation\"\xe7\x02\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1737,7 +1774,11 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\timmutable\x18\x05 \x01(\bR\timmutable\x12\x14\n" +
 	"\x05owner\x18\x06 \x01(\tR\x05owner\x12)\n" +
 	"\aarrival\x18\a \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\x12\x1b\n" +
-	"\tlocked_at\x18( \x01(\x04R\blockedAt\"\x0f\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12#\n" +
+	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12\x1e\n" +
+	"\n" +
+	"generation\x18= \x01(\x04R\n" +
+	"generation\"\x0f\n" +
 	"\rPrepareHashOp\"$\n" +
 	"\fOpenWriterOp\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xf6\x01\n" +

@@ -586,9 +586,12 @@ type StateRecord struct {
 	// leader.
 	TermId string `protobuf:"bytes,6,opt,name=term_id,json=termId,proto3" json:"term_id,omitempty"`
 	// The address of the node that wrote the record, for operators.
-	Address        string     `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`
-	LeaseMs        int64      `protobuf:"varint,8,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`                       // How long another cluster must see this record before it takes over.
-	Released       bool       `protobuf:"varint,9,opt,name=released,proto3" json:"released,omitempty"`                                    // Another cluster need not wait.
+	Address  string `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`
+	LeaseMs  int64  `protobuf:"varint,8,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"` // How long another cluster must see this record before it takes over.
+	Released bool   `protobuf:"varint,9,opt,name=released,proto3" json:"released,omitempty"`              // Another cluster need not wait.
+	// Every cluster from this generation on has released the lease to the next. The clients of lower
+	// generations are fenced.
+	MinGeneration  uint64     `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
 	Dirty          []uint32   `protobuf:"varint,10,rep,packed,name=dirty,proto3" json:"dirty,omitempty"`                                  // The namespaces whose origins may lack acknowledged writes, sorted.
 	Snapshot       *StateBlob `protobuf:"bytes,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`                                    // A StateSnapshot. Unset until the first one is saved.
 	SnapshotNumber uint64     `protobuf:"varint,12,opt,name=snapshot_number,json=snapshotNumber,proto3" json:"snapshot_number,omitempty"` // The number of the first record that named it.
@@ -689,6 +692,13 @@ func (x *StateRecord) GetReleased() bool {
 	return false
 }
 
+func (x *StateRecord) GetMinGeneration() uint64 {
+	if x != nil {
+		return x.MinGeneration
+	}
+	return 0
+}
+
 func (x *StateRecord) GetDirty() []uint32 {
 	if x != nil {
 		return x.Dirty
@@ -778,8 +788,12 @@ type StateLease struct {
 	ClusterId string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // After "kvd recover", this is not the present cluster.
 	Status    StateLease_Status      `protobuf:"varint,3,opt,name=status,proto3,enum=kvd.v1.StateLease_Status" json:"status,omitempty"`
 	// The number of a record that the state has had. A state without one so high has lost records.
-	Number        uint64 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
-	LeaseHolder   string `protobuf:"bytes,5,opt,name=lease_holder,json=leaseHolder,proto3" json:"lease_holder,omitempty"` // Describes the cluster that holds the lease, unless this one does.
+	Number      uint64 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
+	LeaseHolder string `protobuf:"bytes,5,opt,name=lease_holder,json=leaseHolder,proto3" json:"lease_holder,omitempty"` // Describes the cluster that holds the lease, unless this one does.
+	// These two are those of the record with which the cluster took the lease, while it holds that.
+	Generation    uint64 `protobuf:"varint,60,opt,name=generation,proto3" json:"generation,omitempty"`
+	MinGeneration uint64 `protobuf:"varint,61,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
+	Released      bool   `protobuf:"varint,62,opt,name=released,proto3" json:"released,omitempty"` // The newest record may be released.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -847,6 +861,27 @@ func (x *StateLease) GetLeaseHolder() string {
 		return x.LeaseHolder
 	}
 	return ""
+}
+
+func (x *StateLease) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *StateLease) GetMinGeneration() uint64 {
+	if x != nil {
+		return x.MinGeneration
+	}
+	return 0
+}
+
+func (x *StateLease) GetReleased() bool {
+	if x != nil {
+		return x.Released
+	}
+	return false
 }
 
 // StateStatus is a node's view of the cluster's state.
@@ -945,7 +980,7 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x0e\n" +
 	"\fStopResponse\"\x13\n" +
 	"\x11ProbeStateRequest\"\x14\n" +
-	"\x12ProbeStateResponse\"\xf1\x02\n" +
+	"\x12ProbeStateResponse\"\x98\x03\n" +
 	"\vStateRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x1b\n" +
 	"\thash_seed\x18\x02 \x01(\x04R\bhashSeed\x12\x16\n" +
@@ -958,7 +993,8 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\aterm_id\x18\x06 \x01(\tR\x06termId\x12\x18\n" +
 	"\aaddress\x18\a \x01(\tR\aaddress\x12\x19\n" +
 	"\blease_ms\x18\b \x01(\x03R\aleaseMs\x12\x1a\n" +
-	"\breleased\x18\t \x01(\bR\breleased\x12\x14\n" +
+	"\breleased\x18\t \x01(\bR\breleased\x12%\n" +
+	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12\x14\n" +
 	"\x05dirty\x18\n" +
 	" \x03(\rR\x05dirty\x12-\n" +
 	"\bsnapshot\x18\v \x01(\v2\x11.kvd.v1.StateBlobR\bsnapshot\x12'\n" +
@@ -966,7 +1002,7 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\tStateBlob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x1c\n" +
-	"\tchecksums\x18\x03 \x03(\x06R\tchecksums\"\x89\x02\n" +
+	"\tchecksums\x18\x03 \x03(\x06R\tchecksums\"\xec\x02\n" +
 	"\n" +
 	"StateLease\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
@@ -974,7 +1010,12 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x121\n" +
 	"\x06status\x18\x03 \x01(\x0e2\x19.kvd.v1.StateLease.StatusR\x06status\x12\x16\n" +
 	"\x06number\x18\x04 \x01(\x04R\x06number\x12!\n" +
-	"\flease_holder\x18\x05 \x01(\tR\vleaseHolder\"Z\n" +
+	"\flease_holder\x18\x05 \x01(\tR\vleaseHolder\x12\x1e\n" +
+	"\n" +
+	"generation\x18< \x01(\x04R\n" +
+	"generation\x12%\n" +
+	"\x0emin_generation\x18= \x01(\x04R\rminGeneration\x12\x1a\n" +
+	"\breleased\x18> \x01(\bR\breleased\"Z\n" +
 	"\x06Status\x12\x16\n" +
 	"\x12STATUS_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eSTATUS_WAITING\x10\x01\x12\x0f\n" +

@@ -150,6 +150,7 @@ type BeginUploadRequest struct {
 	Precondition  *Precondition `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"`
 	Multipart     *Multipart    `protobuf:"bytes,4,opt,name=multipart,proto3" json:"multipart,omitempty"`         // Set to begin a multipart upload.
 	PartOf        []byte        `protobuf:"bytes,5,opt,name=part_of,json=partOf,proto3" json:"part_of,omitempty"` // Set to begin a part. Checked here only to fail early.
+	Timeline      *Timeline     `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`          // Checked here only to fail early.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -215,6 +216,13 @@ func (x *BeginUploadRequest) GetMultipart() *Multipart {
 func (x *BeginUploadRequest) GetPartOf() []byte {
 	if x != nil {
 		return x.PartOf
+	}
+	return nil
+}
+
+func (x *BeginUploadRequest) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
 	}
 	return nil
 }
@@ -1552,13 +1560,14 @@ var File_kvd_v1_upload_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/upload.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xcd\x01\n" +
+	"\x13kvd/v1/upload.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xfb\x01\n" +
 	"\x12BeginUploadRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12/\n" +
 	"\tmultipart\x18\x04 \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12\x17\n" +
-	"\apart_of\x18\x05 \x01(\fR\x06partOf\"S\n" +
+	"\apart_of\x18\x05 \x01(\fR\x06partOf\x12,\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"S\n" +
 	"\tMultipart\x12\x1e\n" +
 	"\n" +
 	"attributes\x18\x01 \x01(\fR\n" +
@@ -1730,51 +1739,53 @@ var file_kvd_v1_upload_proto_goTypes = []any{
 	(*SweepOp)(nil),                       // 20: kvd.v1.SweepOp
 	(*ListMultipartsResponse_Upload)(nil), // 21: kvd.v1.ListMultipartsResponse.Upload
 	(*Precondition)(nil),                  // 22: kvd.v1.Precondition
-	(WriteOutcome)(0),                     // 23: kvd.v1.WriteOutcome
-	(*WriteResponse)(nil),                 // 24: kvd.v1.WriteResponse
+	(*Timeline)(nil),                      // 23: kvd.v1.Timeline
+	(WriteOutcome)(0),                     // 24: kvd.v1.WriteOutcome
+	(*WriteResponse)(nil),                 // 25: kvd.v1.WriteResponse
 }
 var file_kvd_v1_upload_proto_depIdxs = []int32{
 	22, // 0: kvd.v1.BeginUploadRequest.precondition:type_name -> kvd.v1.Precondition
 	3,  // 1: kvd.v1.BeginUploadRequest.multipart:type_name -> kvd.v1.Multipart
-	23, // 2: kvd.v1.UploadResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	8,  // 3: kvd.v1.CommitPartRequest.part:type_name -> kvd.v1.Part
-	3,  // 4: kvd.v1.ListPartsResponse.multipart:type_name -> kvd.v1.Multipart
-	8,  // 5: kvd.v1.ListPartsResponse.parts:type_name -> kvd.v1.Part
-	21, // 6: kvd.v1.ListMultipartsResponse.uploads:type_name -> kvd.v1.ListMultipartsResponse.Upload
-	0,  // 7: kvd.v1.UploadRecord.state:type_name -> kvd.v1.UploadRecord.State
-	3,  // 8: kvd.v1.UploadRecord.multipart:type_name -> kvd.v1.Multipart
-	1,  // 9: kvd.v1.UploadOp.action:type_name -> kvd.v1.UploadOp.Action
-	22, // 10: kvd.v1.UploadOp.precondition:type_name -> kvd.v1.Precondition
-	3,  // 11: kvd.v1.UploadOp.multipart:type_name -> kvd.v1.Multipart
-	8,  // 12: kvd.v1.UploadOp.part:type_name -> kvd.v1.Part
-	18, // 13: kvd.v1.SweepOp.ended:type_name -> kvd.v1.Reference
-	2,  // 14: kvd.v1.Uploads.Begin:input_type -> kvd.v1.BeginUploadRequest
-	4,  // 15: kvd.v1.Uploads.PutChunk:input_type -> kvd.v1.PutChunkRequest
-	5,  // 16: kvd.v1.Uploads.Share:input_type -> kvd.v1.ShareRequest
-	6,  // 17: kvd.v1.Uploads.Renew:input_type -> kvd.v1.UploadRequest
-	6,  // 18: kvd.v1.Uploads.Abort:input_type -> kvd.v1.UploadRequest
-	9,  // 19: kvd.v1.Uploads.CommitPart:input_type -> kvd.v1.CommitPartRequest
-	10, // 20: kvd.v1.Uploads.ListParts:input_type -> kvd.v1.ListPartsRequest
-	12, // 21: kvd.v1.Uploads.ListMultiparts:input_type -> kvd.v1.ListMultipartsRequest
-	6,  // 22: kvd.v1.Uploads.HoldValue:input_type -> kvd.v1.UploadRequest
-	14, // 23: kvd.v1.Uploads.Hold:input_type -> kvd.v1.HoldUploadsRequest
-	15, // 24: kvd.v1.Uploads.FindReleased:input_type -> kvd.v1.UploadSet
-	7,  // 25: kvd.v1.Uploads.Begin:output_type -> kvd.v1.UploadResponse
-	24, // 26: kvd.v1.Uploads.PutChunk:output_type -> kvd.v1.WriteResponse
-	7,  // 27: kvd.v1.Uploads.Share:output_type -> kvd.v1.UploadResponse
-	7,  // 28: kvd.v1.Uploads.Renew:output_type -> kvd.v1.UploadResponse
-	7,  // 29: kvd.v1.Uploads.Abort:output_type -> kvd.v1.UploadResponse
-	7,  // 30: kvd.v1.Uploads.CommitPart:output_type -> kvd.v1.UploadResponse
-	11, // 31: kvd.v1.Uploads.ListParts:output_type -> kvd.v1.ListPartsResponse
-	13, // 32: kvd.v1.Uploads.ListMultiparts:output_type -> kvd.v1.ListMultipartsResponse
-	7,  // 33: kvd.v1.Uploads.HoldValue:output_type -> kvd.v1.UploadResponse
-	7,  // 34: kvd.v1.Uploads.Hold:output_type -> kvd.v1.UploadResponse
-	16, // 35: kvd.v1.Uploads.FindReleased:output_type -> kvd.v1.ReleasedUploads
-	25, // [25:36] is the sub-list for method output_type
-	14, // [14:25] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	23, // 2: kvd.v1.BeginUploadRequest.timeline:type_name -> kvd.v1.Timeline
+	24, // 3: kvd.v1.UploadResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	8,  // 4: kvd.v1.CommitPartRequest.part:type_name -> kvd.v1.Part
+	3,  // 5: kvd.v1.ListPartsResponse.multipart:type_name -> kvd.v1.Multipart
+	8,  // 6: kvd.v1.ListPartsResponse.parts:type_name -> kvd.v1.Part
+	21, // 7: kvd.v1.ListMultipartsResponse.uploads:type_name -> kvd.v1.ListMultipartsResponse.Upload
+	0,  // 8: kvd.v1.UploadRecord.state:type_name -> kvd.v1.UploadRecord.State
+	3,  // 9: kvd.v1.UploadRecord.multipart:type_name -> kvd.v1.Multipart
+	1,  // 10: kvd.v1.UploadOp.action:type_name -> kvd.v1.UploadOp.Action
+	22, // 11: kvd.v1.UploadOp.precondition:type_name -> kvd.v1.Precondition
+	3,  // 12: kvd.v1.UploadOp.multipart:type_name -> kvd.v1.Multipart
+	8,  // 13: kvd.v1.UploadOp.part:type_name -> kvd.v1.Part
+	18, // 14: kvd.v1.SweepOp.ended:type_name -> kvd.v1.Reference
+	2,  // 15: kvd.v1.Uploads.Begin:input_type -> kvd.v1.BeginUploadRequest
+	4,  // 16: kvd.v1.Uploads.PutChunk:input_type -> kvd.v1.PutChunkRequest
+	5,  // 17: kvd.v1.Uploads.Share:input_type -> kvd.v1.ShareRequest
+	6,  // 18: kvd.v1.Uploads.Renew:input_type -> kvd.v1.UploadRequest
+	6,  // 19: kvd.v1.Uploads.Abort:input_type -> kvd.v1.UploadRequest
+	9,  // 20: kvd.v1.Uploads.CommitPart:input_type -> kvd.v1.CommitPartRequest
+	10, // 21: kvd.v1.Uploads.ListParts:input_type -> kvd.v1.ListPartsRequest
+	12, // 22: kvd.v1.Uploads.ListMultiparts:input_type -> kvd.v1.ListMultipartsRequest
+	6,  // 23: kvd.v1.Uploads.HoldValue:input_type -> kvd.v1.UploadRequest
+	14, // 24: kvd.v1.Uploads.Hold:input_type -> kvd.v1.HoldUploadsRequest
+	15, // 25: kvd.v1.Uploads.FindReleased:input_type -> kvd.v1.UploadSet
+	7,  // 26: kvd.v1.Uploads.Begin:output_type -> kvd.v1.UploadResponse
+	25, // 27: kvd.v1.Uploads.PutChunk:output_type -> kvd.v1.WriteResponse
+	7,  // 28: kvd.v1.Uploads.Share:output_type -> kvd.v1.UploadResponse
+	7,  // 29: kvd.v1.Uploads.Renew:output_type -> kvd.v1.UploadResponse
+	7,  // 30: kvd.v1.Uploads.Abort:output_type -> kvd.v1.UploadResponse
+	7,  // 31: kvd.v1.Uploads.CommitPart:output_type -> kvd.v1.UploadResponse
+	11, // 32: kvd.v1.Uploads.ListParts:output_type -> kvd.v1.ListPartsResponse
+	13, // 33: kvd.v1.Uploads.ListMultiparts:output_type -> kvd.v1.ListMultipartsResponse
+	7,  // 34: kvd.v1.Uploads.HoldValue:output_type -> kvd.v1.UploadResponse
+	7,  // 35: kvd.v1.Uploads.Hold:output_type -> kvd.v1.UploadResponse
+	16, // 36: kvd.v1.Uploads.FindReleased:output_type -> kvd.v1.ReleasedUploads
+	26, // [26:37] is the sub-list for method output_type
+	15, // [15:26] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_upload_proto_init() }

@@ -137,8 +137,10 @@ const (
 	WriteBackOp_ACTION_EVICT         WriteBackOp_Action = 8  // Replace a clean value by a stub.
 	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
 	WriteBackOp_ACTION_FREEZE        WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
-	WriteBackOp_ACTION_ROLLBACK      WriteBackOp_Action = 11 // Discard all queued changes, if none is older than the index.
-	WriteBackOp_ACTION_SET_PARTS     WriteBackOp_Action = 30 // The origin has these parts of the multipart upload with the given ID.
+	// Discard all queued changes and fence the namespace's clients, if no change is older than the index.
+	WriteBackOp_ACTION_ROLLBACK    WriteBackOp_Action = 11
+	WriteBackOp_ACTION_DISCARD_ALL WriteBackOp_Action = 20 // Discard all queued changes, none of which was reported as durable.
+	WriteBackOp_ACTION_SET_PARTS   WriteBackOp_Action = 30 // The origin has these parts of the multipart upload with the given ID.
 )
 
 // Enum value maps for WriteBackOp_Action.
@@ -156,6 +158,7 @@ var (
 		9:  "ACTION_FORGET",
 		10: "ACTION_FREEZE",
 		11: "ACTION_ROLLBACK",
+		20: "ACTION_DISCARD_ALL",
 		30: "ACTION_SET_PARTS",
 	}
 	WriteBackOp_Action_value = map[string]int32{
@@ -171,6 +174,7 @@ var (
 		"ACTION_FORGET":        9,
 		"ACTION_FREEZE":        10,
 		"ACTION_ROLLBACK":      11,
+		"ACTION_DISCARD_ALL":   20,
 		"ACTION_SET_PARTS":     30,
 	}
 )
@@ -214,7 +218,8 @@ type BacklogRequest struct {
 	Wait bool `protobuf:"varint,4,opt,name=wait,proto3" json:"wait,omitempty"`
 	// The caller is flushing. If the whole queue is empty, the cluster's state is told so before the
 	// response.
-	Flush         bool `protobuf:"varint,5,opt,name=flush,proto3" json:"flush,omitempty"`
+	Flush         bool      `protobuf:"varint,5,opt,name=flush,proto3" json:"flush,omitempty"`
+	Timeline      *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a flush, which fails if its client is fenced.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -284,6 +289,13 @@ func (x *BacklogRequest) GetFlush() bool {
 	return false
 }
 
+func (x *BacklogRequest) GetTimeline() *Timeline {
+	if x != nil {
+		return x.Timeline
+	}
+	return nil
+}
+
 // Backlog describes the oldest changes of a queue.
 type Backlog struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -310,6 +322,7 @@ type Backlog struct {
 	// leader has scanned them.
 	Pieces         *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
 	DepartingNodes []uint64     `protobuf:"varint,26,rep,packed,name=departing_nodes,json=departingNodes,proto3" json:"departing_nodes,omitempty"` // They answer, but are about to stop.
+	LastRollback   uint64       `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`              // See Timeline.last_rollback.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -468,6 +481,13 @@ func (x *Backlog) GetDepartingNodes() []uint64 {
 		return x.DepartingNodes
 	}
 	return nil
+}
+
+func (x *Backlog) GetLastRollback() uint64 {
+	if x != nil {
+		return x.LastRollback
+	}
+	return 0
 }
 
 // DirtyPieces describes the copies of the pieces that an origin does not have yet.
@@ -1528,7 +1548,9 @@ type Change struct {
 	Log       bool             `protobuf:"varint,15,opt,name=log,proto3" json:"log,omitempty"` // Its upload is deferred, and puts of other keys do not wait for it.
 	Condition Change_Condition `protobuf:"varint,16,opt,name=condition,proto3,enum=kvd.v1.Change_Condition" json:"condition,omitempty"`
 	// These belong to the last write, which differs if others were merged into the change.
-	Version    uint64           `protobuf:"varint,17,opt,name=version,proto3" json:"version,omitempty"` // The index of its log entry.
+	Version uint64 `protobuf:"varint,17,opt,name=version,proto3" json:"version,omitempty"` // The index of its log entry.
+	// That of the cluster which accepted it. Versions can repeat in another generation.
+	Generation uint64           `protobuf:"varint,60,opt,name=generation,proto3" json:"generation,omitempty"`
 	Size       int64            `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"`
 	Attributes []byte           `protobuf:"bytes,6,opt,name=attributes,proto3" json:"attributes,omitempty"`
 	ValueId    []byte           `protobuf:"bytes,7,opt,name=value_id,json=valueId,proto3" json:"value_id,omitempty"` // The upload that committed the value. Empty if the value is inline.
@@ -1629,6 +1651,13 @@ func (x *Change) GetCondition() Change_Condition {
 func (x *Change) GetVersion() uint64 {
 	if x != nil {
 		return x.Version
+	}
+	return 0
+}
+
+func (x *Change) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
 	}
 	return 0
 }
@@ -2442,13 +2471,14 @@ var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x8f\x01\n" +
+	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xbd\x01\n" +
 	"\x0eBacklogRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x12\n" +
 	"\x04wait\x18\x04 \x01(\bR\x04wait\x12\x14\n" +
-	"\x05flush\x18\x05 \x01(\bR\x05flush\"\xf0\x04\n" +
+	"\x05flush\x18\x05 \x01(\bR\x05flush\x12,\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\x95\x05\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -2473,7 +2503,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\x12!\n" +
 	"\flost_changes\x18\x18 \x01(\x03R\vlostChanges\x12+\n" +
 	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\x12'\n" +
-	"\x0fdeparting_nodes\x18\x1a \x03(\x04R\x0edepartingNodes\"\xbc\x01\n" +
+	"\x0fdeparting_nodes\x18\x1a \x03(\x04R\x0edepartingNodes\x12#\n" +
+	"\rlast_rollback\x18< \x01(\x04R\flastRollback\"\xbc\x01\n" +
 	"\vDirtyPieces\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.kvd.v1.DirtyPieces.GroupR\x06groups\x12%\n" +
 	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x12\x18\n" +
@@ -2568,7 +2599,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
 	"\tmark_only\x18\x02 \x01(\bR\bmarkOnly\"\x15\n" +
-	"\x13ProbeOriginResponse\"\xbc\x06\n" +
+	"\x13ProbeOriginResponse\"\xdc\x06\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
@@ -2576,7 +2607,10 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06delete\x18\x04 \x01(\bR\x06delete\x12\x10\n" +
 	"\x03log\x18\x0f \x01(\bR\x03log\x126\n" +
 	"\tcondition\x18\x10 \x01(\x0e2\x18.kvd.v1.Change.ConditionR\tcondition\x12\x18\n" +
-	"\aversion\x18\x11 \x01(\x04R\aversion\x12\x12\n" +
+	"\aversion\x18\x11 \x01(\x04R\aversion\x12\x1e\n" +
+	"\n" +
+	"generation\x18< \x01(\x04R\n" +
+	"generation\x12\x12\n" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x1e\n" +
 	"\n" +
 	"attributes\x18\x06 \x01(\fR\n" +
@@ -2618,7 +2652,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
 	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf0\x05\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\x88\x06\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
@@ -2634,7 +2668,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06origin\x18\x04 \x01(\v2\x13.kvd.v1.OriginStateR\x06origin\x12\x1b\n" +
 	"\tupload_id\x18\x05 \x01(\tR\buploadId\x12)\n" +
 	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\x12.\n" +
-	"\x05parts\x18\x14 \x03(\v2\x18.kvd.v1.WriteBackOp.PartR\x05parts\"\x95\x02\n" +
+	"\x05parts\x18\x14 \x03(\v2\x18.kvd.v1.WriteBackOp.PartR\x05parts\"\xad\x02\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
@@ -2648,7 +2682,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FORGET\x10\t\x12\x11\n" +
 	"\rACTION_FREEZE\x10\n" +
 	"\x12\x13\n" +
-	"\x0fACTION_ROLLBACK\x10\v\x12\x14\n" +
+	"\x0fACTION_ROLLBACK\x10\v\x12\x16\n" +
+	"\x12ACTION_DISCARD_ALL\x10\x14\x12\x14\n" +
 	"\x10ACTION_SET_PARTS\x10\x1e\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
@@ -2715,48 +2750,50 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*Change_Chunks)(nil),          // 32: kvd.v1.Change.Chunks
 	(*WriteBackOp_Part)(nil),       // 33: kvd.v1.WriteBackOp.Part
 	(*WriteBackOp_Step)(nil),       // 34: kvd.v1.WriteBackOp.Step
-	(*ItemError)(nil),              // 35: kvd.v1.ItemError
+	(*Timeline)(nil),               // 35: kvd.v1.Timeline
+	(*ItemError)(nil),              // 36: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	35, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	25, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	35, // 2: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
-	5,  // 3: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
-	29, // 4: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
-	4,  // 5: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
-	8,  // 6: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
-	0,  // 7: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	30, // 8: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
-	31, // 9: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
-	1,  // 10: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	32, // 11: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	34, // 12: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 13: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	26, // 14: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	33, // 15: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
-	3,  // 16: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	9,  // 17: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	11, // 18: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
-	13, // 19: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	15, // 20: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
-	17, // 21: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	6,  // 22: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
-	19, // 23: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	21, // 24: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 25: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	10, // 26: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	12, // 27: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	14, // 28: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	16, // 29: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
-	18, // 30: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	7,  // 31: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
-	20, // 32: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	22, // 33: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	25, // [25:34] is the sub-list for method output_type
-	16, // [16:25] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	35, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
+	36, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	25, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	36, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	5,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
+	29, // 5: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
+	4,  // 6: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
+	8,  // 7: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
+	0,  // 8: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
+	30, // 9: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
+	31, // 10: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
+	1,  // 11: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	32, // 12: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	34, // 13: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 14: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	26, // 15: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	33, // 16: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	3,  // 17: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	9,  // 18: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	11, // 19: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	13, // 20: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	15, // 21: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
+	17, // 22: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	6,  // 23: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
+	19, // 24: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	21, // 25: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 26: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	10, // 27: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	12, // 28: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	14, // 29: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	16, // 30: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
+	18, // 31: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	7,  // 32: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
+	20, // 33: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	22, // 34: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	26, // [26:35] is the sub-list for method output_type
+	17, // [17:26] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }

@@ -42,8 +42,8 @@ type WriteBackClient interface {
 	GetBacklog(ctx context.Context, in *BacklogRequest, opts ...grpc.CallOption) (*Backlog, error)
 	// Resolve unblocks the changes of one key. It requires admin rights in the namespace.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*ResolveResponse, error)
-	// Rollback discards the oldest lost change and all later ones, or only describes them. It requires
-	// admin rights in the namespace.
+	// Rollback discards the oldest lost change and all later ones and fences the namespace's clients,
+	// or only describes those changes. It requires admin rights in the namespace.
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*RollbackPlan, error)
 	// Prune removes the write-back keys that the current revision has made obsolete.
 	Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error)
@@ -171,8 +171,8 @@ type WriteBackServer interface {
 	GetBacklog(context.Context, *BacklogRequest) (*Backlog, error)
 	// Resolve unblocks the changes of one key. It requires admin rights in the namespace.
 	Resolve(context.Context, *ResolveRequest) (*ResolveResponse, error)
-	// Rollback discards the oldest lost change and all later ones, or only describes them. It requires
-	// admin rights in the namespace.
+	// Rollback discards the oldest lost change and all later ones and fences the namespace's clients,
+	// or only describes those changes. It requires admin rights in the namespace.
 	Rollback(context.Context, *RollbackRequest) (*RollbackPlan, error)
 	// Prune removes the write-back keys that the current revision has made obsolete.
 	Prune(context.Context, *PruneRequest) (*PruneResponse, error)

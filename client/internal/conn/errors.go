@@ -44,6 +44,7 @@ var (
 	ErrAwaitingLease     = fmt.Errorf("%w: awaiting the lease", ErrExhausted)
 	ErrReplaced          = fmt.Errorf("cluster replaced: %w", ErrReadOnly)
 	ErrPossibleLoss      = errors.New("writes may have been lost")
+	ErrFenced            = errors.New("client fenced")
 	ErrValueLost         = fmt.Errorf("%w: the value was lost", ErrCorrupt)
 	ErrInvalidKey        = fmt.Errorf("%w key", ErrInvalid)
 	ErrKeyTooLong        = fmt.Errorf("%w", ErrInvalidKey)
@@ -136,7 +137,7 @@ func MayHaveApplied(err error) bool {
 func Permanent(err error) bool {
 	for _, class := range []error{
 		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
-		ErrQuotaExceeded, ErrDirty, ErrWriterLost, ErrNotSaved,
+		ErrQuotaExceeded, ErrDirty, ErrWriterLost, ErrNotSaved, ErrFenced,
 	} {
 		if errors.Is(err, class) {
 			return true

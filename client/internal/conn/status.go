@@ -30,6 +30,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_NOT_SAVED:            ErrNotSaved,
 	kvdv1.ErrorDetail_REASON_AWAITING_LEASE:       ErrAwaitingLease,
 	kvdv1.ErrorDetail_REASON_REPLACED:             ErrReplaced,
+	kvdv1.ErrorDetail_REASON_CLIENT_FENCED:        ErrFenced,
 
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: ErrUnknownRevision,
 	kvdv1.ErrorDetail_REASON_INVALID_TAG:      ErrInvalidTag,

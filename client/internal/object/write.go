@@ -182,6 +182,7 @@ func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRe
 		ModifiedUnixMs: unixMillis(o.ModTime),
 		ExpiresUnixMs:  unixMillis(o.expires),
 		Log:            o.Log != nil && *o.Log,
+		Timeline:       ns.layers.Cluster.Namespace().Timeline,
 	}
 }
 
@@ -211,7 +212,9 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 		return 0, fmt.Errorf("delete: %w", err)
 	}
 	req := &kvdv1.DeleteRequest{
-		NamespaceId: ns.layers.Cluster.Namespace().ID, Key: ns.layers.Cluster.Namespace().StoredKey(key),
+		NamespaceId: ns.layers.Cluster.Namespace().ID,
+		Key:         ns.layers.Cluster.Namespace().StoredKey(key),
+		Timeline:    ns.layers.Cluster.Namespace().Timeline,
 	}
 	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, opts.precondition())
 	if err != nil {

@@ -32,10 +32,15 @@ func (ns *Namespace) Backlog(ctx context.Context) (conn.Backlog, error) {
 
 // Flush waits until the origin has the earlier changes under prefix, or one of them needs an operator.
 func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(conn.Backlog)) error {
+	namespace := ns.layers.Cluster.Namespace()
+	if namespace.Timeline != nil && !namespace.WritesBack {
+		return fmt.Errorf("flush: %w: namespace %s is not the writable one that the client first opened, and writes "+
+			"may have been lost; restart the job from its last complete checkpoint", conn.ErrFenced, namespace.Name)
+	}
 	if !ns.WritesBack() {
 		return nil
 	}
-	req := &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Prefix: prefix, Flush: true}
+	req := &kvdv1.BacklogRequest{NamespaceId: namespace.ID, Prefix: prefix, Flush: true, Timeline: namespace.Timeline}
 	return ns.flush(ctx, req, progress)
 }
 

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/rdma"
@@ -22,6 +23,7 @@ type Config struct {
 	conn.Config
 	Namespace  string
 	Writable   bool
+	Timeline   *kvdv1.Timeline
 	ClientName string
 
 	Transport           string

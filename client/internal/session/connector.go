@@ -109,7 +109,12 @@ func (c *connector) newSession(r *conn.Remote, st *stream) *Session {
 // narrower one is created.
 func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 	req := &kvdv1.OpenSessionRequest{LayoutVersion: layout.Version, ClientName: c.cfg.ClientName, Topology: true}
-	switch ns := c.Namespace(); {
+	ns := c.Namespace()
+	req.Timeline = c.cfg.Timeline
+	if ns != nil {
+		req.Timeline = ns.Timeline
+	}
+	switch {
 	case !IsURL(c.cfg.Namespace):
 		req.Namespace = c.cfg.Namespace
 	case ns != nil:
@@ -189,6 +194,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		Shards:     o.GetShards(),
 		Origin:     o.GetOrigin(),
 		WritesBack: o.GetWritable(),
+		Timeline:   o.GetTimeline(),
 		maxKey:     int(o.GetMaxKeyBytes()),
 		maxName:    int(o.GetMaxNameBytes()),
 		MaxValue:   int(o.GetMaxInlineBytes()),

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -15,9 +16,10 @@ import (
 type Namespace struct {
 	ID         uint32
 	Name       string
-	Prefix     string // of the keys under the URL that the client has asked for, if any
-	Origin     string // empty for a replicated namespace
-	WritesBack bool   // has an origin and is writable
+	Prefix     string          // of the keys under the URL that the client has asked for, if any
+	Origin     string          // empty for a replicated namespace
+	WritesBack bool            // has an origin and is writable
+	Timeline   *kvdv1.Timeline // of the client's first session; sent with every change and flush
 	Immutable  bool
 	OneSided   bool
 	Seed       uint64

@@ -260,6 +260,12 @@ func TestRollbackAfterHoldersAreLost(t *testing.T) {
 	}
 	require.Empty(t, c.bucket.Uploads())
 
+	_, err := c.runs.Put(t.Context(), []byte("step-2/done"), nil)
+	require.ErrorIs(t, err, client.ErrFenced)
+	c.awaitReport(health.FencedClients, true)
+	require.NoError(t, c.runs.Close())
+	c.runs = c.dial(t, func(cfg *client.Config) { cfg.Namespace = "runs" })
+
 	c.joinCache(1)
 	c.save("step-3")
 	c.run("-n", "runs", "flush")

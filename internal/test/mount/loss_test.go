@@ -213,6 +213,15 @@ func (s *lossScenario) loseEverything() {
 	require.NoError(s.t, s.cluster.admin(s.t).AcknowledgeLoss(s.t.Context(), s.runs.name))
 	require.Equal(s.t, absent, s.runs.stored("lost"))
 	requireSame(s.t, checkpointOf("with-the-servers-back"), s.runs.stored("with-the-servers-back"))
+	require.ErrorIs(s.t, s.runs.Flush(s.t.Context(), nil, nil), client.ErrFenced)
+	s.awaitHealth(s.cluster, health.Degraded, health.FencedClients)
+
+	require.NoError(s.t, s.runs.Close())
+	cfg := s.cluster.config()
+	cfg.Namespace = s.runs.name
+	var err error
+	s.runs.Client, err = client.Dial(s.t.Context(), cfg)
+	require.NoError(s.t, err)
 	s.save(s.runs.Client, "in-the-successor")
 	require.Equal(s.t, len(all), s.awaitHealth(s.cluster, health.Healthy).Reachable)
 }

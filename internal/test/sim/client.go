@@ -36,6 +36,7 @@ type actor struct {
 	clock  *clock.Manual
 	c      *client.Client // valid once dialed is true
 	work   chan *history.Op
+	reopen chan struct{} // makes the actor replace its client
 	quit   context.CancelFunc
 	opCtx  context.Context // context of the current operation
 
@@ -92,25 +93,29 @@ func (a *actor) run(ctx context.Context) {
 	}
 	for ctx.Err() == nil {
 		c, err := client.Dial(ctx, cfg)
-		if err == nil {
-			a.c = c
-			break
+		if err != nil {
+			wait(ctx, 5*time.Millisecond)
+			continue
 		}
-		wait(ctx, 5*time.Millisecond)
+		a.c = c
+		a.dialed.Store(true)
+		a.serve(ctx)
+		if err := c.Close(); err != nil {
+			panic(fmt.Sprintf("sim: close client: %v", err)) // bug: Close must succeed
+		}
 	}
-	if a.c == nil {
-		return
-	}
-	a.dialed.Store(true)
+}
+
+// serve executes operations until ctx is canceled or the client is to be replaced.
+func (a *actor) serve(ctx context.Context) {
 	for {
 		select {
 		case op := <-a.work:
 			a.do(ctx, op)
 			a.done.Store(op)
+		case <-a.reopen:
+			return
 		case <-ctx.Done():
-			if err := a.c.Close(); err != nil {
-				panic(fmt.Sprintf("sim: close client: %v", err)) // bug: Close must succeed
-			}
 			return
 		}
 	}

@@ -394,6 +394,11 @@ func (s *sim) holdersLost(*node) {
 		plan = s.rollBack(&kvdv1.RollbackRequest{From: plan.GetFrom(), Through: plan.GetThrough()})
 		return plan.GetDone()
 	})
+	s.await("an earlier client is not fenced", func() bool {
+		op := s.try(s.clients[0], &history.Op{Kind: history.Put, Key: marker.Key, Size: 64})
+		return strings.Contains(op.Err, "is fenced")
+	})
+	s.reopenClients()
 	s.flush()
 	checkBucket()
 	s.requireValue(previous)
@@ -401,6 +406,17 @@ func (s *sim) holdersLost(*node) {
 	s.requireValue(&history.Op{Key: marker.Key})
 	s.complete(history.Del, previous.Key)
 	s.flush()
+}
+
+// reopenClients gives each actor a new client, as the restart of a job does.
+func (s *sim) reopenClients() {
+	for _, a := range s.clients {
+		s.await("a client stays busy", a.idle)
+		a.dialed.Store(false)
+		a.reopen <- struct{}{}
+		s.settle()
+		s.await("a client cannot connect", a.idle)
+	}
 }
 
 // rollBack sends a request to the leader of the namespace's shard. It returns nil if that fails.

@@ -352,6 +352,7 @@ func (s *sim) addActor(id int) {
 		clock:    clock.NewManual(time.Now().Add(s.skew())),
 		work:     make(chan *history.Op),
 		exited:   make(chan struct{}),
+		reopen:   make(chan struct{}),
 		versions: map[string]uint64{},
 	})
 }

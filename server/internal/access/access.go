@@ -97,6 +97,7 @@ type SessionsConfig struct {
 	RoutesChanged syncutil.Signal
 	Cache         session.Cache
 	Creator       locate.Creator
+	Timelines     session.Timelines
 }
 
 // OpenSessions creates the components that serve the sessions of clients.
@@ -115,6 +116,7 @@ func (a *Access) OpenSessions(cfg SessionsConfig) {
 		Watcher:        c.Namespaces,
 		Members:        c.Members,
 		Namespaces:     c.Meta,
+		Timelines:      cfg.Timelines,
 		URLs:           &locate.Finder{Stores: cfg.Stores, Namespaces: c.Meta, Creator: cfg.Creator},
 		Exporter:       a.Exporter,
 		Topology:       a.Topology,

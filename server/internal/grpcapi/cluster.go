@@ -33,6 +33,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	}
 	if ready {
 		resp.Members, _ = s.cfg.Members.Members()
+		resp.Timeline = s.backend().State.InitialTimeline()
 	}
 	if !auth.FromContext(ctx).IsOperator() {
 		return resp, nil
@@ -111,11 +112,17 @@ func (s clusterService) ListNamespaces(
 
 // Usage returns usage statistics for the namespaces in which the caller has any permission.
 func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv1.UsageResponse, error) {
+	p := auth.FromContext(ctx)
 	resp := &kvdv1.UsageResponse{}
 	for _, ns := range s.backend().Meta.Namespaces.List() {
-		if auth.FromContext(ctx).Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
-			resp.Namespaces = append(resp.Namespaces, s.backend().usage(ns))
+		if !p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
+			continue
 		}
+		u := s.backend().usage(ns)
+		if ns.GetWritable() && p.Allows(meta.RightAdmin, ns.GetName()) {
+			u.FencedClients = s.backend().Sessions.FencedClients(ctx, ns)
+		}
+		resp.Namespaces = append(resp.Namespaces, u)
 	}
 	return resp, nil
 }

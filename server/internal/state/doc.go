@@ -6,7 +6,7 @@
 // only be paused or cut off, however. If both uploaded to a namespace's origin (its prefix in a
 // bucket), an old checkpoint could overwrite a newer one. The clusters cannot talk to each other,
 // so the state decides which one may upload. It also tells the successor which namespaces may have
-// lost writes.
+// lost writes, and which clients must not go on writing (timeline.go).
 //
 // # The log and the lease
 //

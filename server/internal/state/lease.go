@@ -394,13 +394,18 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 		return errSuperseded
 	}
 	next := t.nextRecord(last, edit)
+	if next.GetReleased() {
+		if err := t.setReleased(ctx, true); err != nil {
+			return err
+		}
+	}
 	if err := t.write(ctx, next); err != nil {
 		return err
 	}
 	if last.GetTermId() != t.id {
 		t.saves.wake.Notify()
 	}
-	return nil
+	return t.setReleased(ctx, next.GetReleased())
 }
 
 // nextRecord builds the record that renews the lease after last. It lists as dirty (possibly having

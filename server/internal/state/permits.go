@@ -198,7 +198,12 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	sent := time.Now()
 	req := &kvdv1.PermitRequest{NamespaceId: namespace, NodeId: s.cfg.NodeID}
 	resp, err := callLeader(ctx, &s.cfg, permitTimeout, kvdv1.State_Permit_FullMethodName, req, s.Permit)
-	outage := deadline{sent.Add(outageDuration)}
+	// While the newest record may be released, a successor would take the loss of this cluster for a
+	// clean stop, and would fence nobody. Writes then need a permit even in an outage.
+	var outage deadline
+	if !s.cfg.StateLease.Get().GetReleased() {
+		outage = deadline{sent.Add(outageDuration)}
+	}
 	switch {
 	case resp.GetDurationMs() > 0:
 		return permitResult{end: deadline{sent.Add(time.Duration(resp.GetDurationMs()) * time.Millisecond)}}

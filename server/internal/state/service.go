@@ -54,6 +54,8 @@ type Queues interface {
 	// CheckClean returns nil if the origin has every write to a namespace that was committed before
 	// the call.
 	CheckClean(ctx context.Context, namespace uint32) error
+	// LastRollback returns the log index of a namespace's latest rollback, or zero.
+	LastRollback(ctx context.Context, namespace uint32) (uint64, error)
 }
 
 // Config configures a Service. All fields are required.

@@ -97,7 +97,8 @@ func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) e
 	}
 	r := t.recordAfter(firstRecord(t.cfg.Spec))
 	r.Number = 1
-	r.Generation = max(t.cfg.Spec.GetGeneration(), 1)
+	r.Generation = max(t.cfg.Spec.GetGeneration(), lease.GetGeneration()+1)
+	r.MinGeneration = r.Generation
 	r.Dirty = t.writableNamespaces()
 	if err := t.write(ctx, r); err != nil {
 		return err
@@ -126,6 +127,9 @@ func (t *leaderTerm) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != 
 func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
 	r := t.recordAfter(last)
 	r.Generation = max(last.GetGeneration()+1, t.cfg.Spec.GetGeneration())
+	if !last.GetReleased() || t.recovered() {
+		r.MinGeneration = r.Generation
+	}
 	if t.recovered() {
 		r.Dirty = slices.Compact(slices.Sorted(slices.Values(append(r.Dirty, t.writableNamespaces()...))))
 	}
@@ -139,6 +143,8 @@ func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) erro
 // nodes to write and upload.
 func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r *kvdv1.StateRecord) error {
 	op := &kvdv1.StateOp{Lease: t.newStateLease(held, r)}
+	op.Lease.Generation = r.GetGeneration()
+	op.Lease.MinGeneration = r.GetMinGeneration()
 	if r.GetGeneration() > 1 {
 		op.LastNamespaceId = t.cfg.Meta.Namespaces.LastID() + skippedIDs
 	}

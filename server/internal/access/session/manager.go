@@ -36,6 +36,14 @@ type NamespaceWatcher interface {
 	Watch() ([]*kvdv1.NamespaceInfo, <-chan struct{})
 }
 
+// Timelines says which clients of writable namespaces are fenced. state.Service implements it.
+type Timelines interface {
+	// NewTimeline returns the timeline for a client that opens a namespace now, or a status error.
+	NewTimeline(context.Context, *kvdv1.NamespaceInfo) (*kvdv1.Timeline, error)
+	// FencedTimelines returns a function that reports whether a timeline's clients are fenced.
+	FencedTimelines(context.Context, *kvdv1.NamespaceInfo) func(*kvdv1.Timeline) bool
+}
+
 // Config configures a Manager.
 type Config struct {
 	// BootID, HostID, MaxInlineBytes, ChunkGrace and OriginTTL are reported to clients when they
@@ -55,6 +63,7 @@ type Config struct {
 	Watcher    NamespaceWatcher
 	Members    Membership
 	Namespaces auth.Namespaces
+	Timelines  Timelines
 	URLs       *locate.Finder
 	Exporter   *Exporter
 	Topology   *Topology
@@ -153,6 +162,9 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return rpcerr.Invalid("client name is %d bytes long; the limit is %d",
 			len(req.GetClientName()), maxClientNameBytes)
 	}
+	if len(req.GetTimeline().GetClusterId()) > maxClientNameBytes {
+		return rpcerr.Invalid("the timeline is not one that a node has issued")
+	}
 	location, err := m.locationOf(ctx, req)
 	if err != nil {
 		return err
@@ -162,12 +174,21 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if err != nil {
 		return err
 	}
+	timeline := req.GetTimeline()
+	if timeline == nil && ns.GetWritable() {
+		if timeline, err = m.cfg.Timelines.NewTimeline(ctx, ns); err != nil {
+			return err
+		}
+	}
 	s, err := m.sessions.open(req.GetClientName(), p, ns)
 	if err != nil {
 		return err
 	}
 	defer m.sessions.close(s)
 	s.writer.Store(ns.GetWritable() && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns.GetName()))
+	if p.Allows(meta.RightWrite, ns.GetName()) {
+		s.timeline.Store(timeline)
+	}
 	if req.GetUrl() != "" || req.UrlPrefix != nil {
 		s.urlPrefix = &location.Prefix
 	}
@@ -208,6 +229,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		Members:        members,
 		MembersVersion: version,
 	}
+	opened.Timeline = timeline
 	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()
 	if ns.GetWritable() {

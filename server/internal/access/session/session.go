@@ -30,6 +30,8 @@ type session struct {
 	// urlPrefix is the prefix of the keys under the URL that the client has opened, or nil if the
 	// client opened the namespace by name. Only the stream's handler uses it.
 	urlPrefix *string
+	// timeline is that of the client, if it may write to a namespace with an origin.
+	timeline atomic.Pointer[kvdv1.Timeline]
 
 	// evicted is closed when the node ends the session, after evictReason has been set.
 	evicted     chan struct{}
@@ -261,6 +263,13 @@ func (t *sessionTable) awaitOwner(ctx context.Context, owner string) error {
 			return ctx.Err()
 		}
 	}
+}
+
+// all returns the open sessions.
+func (t *sessionTable) all() []*session {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Collect(maps.Values(t.mu.byID))
 }
 
 func (t *sessionTable) count() int {

@@ -2,7 +2,7 @@ package session
 
 import (
 	"cmp"
-	"maps"
+	"context"
 	"slices"
 	"strings"
 	"time"
@@ -21,7 +21,7 @@ const (
 	// targetReportRate is the target number of usage reports per second from all of a node's
 	// clients combined.
 	targetReportRate = 200
-	// maxListedClients is the number of sessions per namespace that Clients returns.
+	// maxListedClients is the number of sessions per namespace that Clients and FencedClients return.
 	maxListedClients = 50
 	maxDetailBytes   = 512
 )
@@ -103,11 +103,8 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 
 // usages yields the sessions that have sent a usage report.
 func (t *sessionTable) usages(yield func(*session, usage) bool) {
-	t.mu.Lock()
-	all := slices.Collect(maps.Values(t.mu.byID))
-	t.mu.Unlock()
 	now := time.Now()
-	for _, s := range all {
+	for _, s := range t.all() {
 		s.mu.Lock()
 		// A client's read rates are normally recomputed when it sends a usage report, but an idle
 		// client sends none. Recompute the rates if a report is overdue, or the client would appear
@@ -157,4 +154,26 @@ func (m *Manager) Clients() []*kvdv1.ClientActivity {
 		listed[c.Namespace]++
 		return listed[c.Namespace] > maxListedClients
 	})
+}
+
+// FencedClients returns the sorted names of up to maxListedClients fenced clients that have a
+// session for a writable namespace. It omits those whose tokens do not allow writes anyway.
+func (m *Manager) FencedClients(ctx context.Context, ns *kvdv1.NamespaceInfo) []string {
+	// The sessions are listed first, so that none has a newer timeline than isFenced knows of.
+	writers := slices.DeleteFunc(m.sessions.all(), func(s *session) bool {
+		return s.namespace.GetId() != ns.GetId() || s.timeline.Load() == nil
+	})
+	if len(writers) == 0 {
+		return nil
+	}
+	isFenced := m.cfg.Timelines.FencedTimelines(ctx, ns)
+	var names []string
+	for _, s := range writers {
+		if isFenced(s.timeline.Load()) {
+			names = append(names, s.client)
+		}
+	}
+	slices.Sort(names)
+	names = slices.Compact(names)
+	return names[:min(len(names), maxListedClients)]
 }

@@ -32,6 +32,7 @@ var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
 	kvdv1.ErrorDetail_REASON_DIRTY:                codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_NOT_SAVED:            codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_AWAITING_LEASE:       codes.ResourceExhausted,
+	kvdv1.ErrorDetail_REASON_CLIENT_FENCED:        codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_REPLACED:             codes.FailedPrecondition,
 
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: codes.NotFound,
@@ -191,3 +192,14 @@ func Backoff(ctx context.Context, err error) {
 		}
 	}
 }
+
+// Fenced returns the error for a change or flush by a client that was opened before an event in
+// which a namespace may have lost writes.
+func Fenced(namespace, event string) error {
+	return New(kvdv1.ErrorDetail_REASON_CLIENT_FENCED,
+		"this client is fenced, because it was opened before %[2]s and namespace %[1]s may have lost writes; "+
+			"restart the job from its last complete checkpoint, with a new client, mount or kvd-s3", namespace, event)
+}
+
+// RolledBack is Fenced for a rollback.
+func RolledBack(namespace string) error { return Fenced(namespace, "a rollback") }

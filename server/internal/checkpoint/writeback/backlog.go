@@ -25,7 +25,7 @@ const (
 )
 
 // GetBacklog implements kvdv1.WriteBackServer. It describes a namespace's backlog, which is the
-// part of its upload queue that the request selects.
+// part of its upload queue that the request selects. It refuses the flush of a fenced client.
 func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
 	ns, err := s.authorize(ctx, meta.RightRead|meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
@@ -36,11 +36,24 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 		// succeed right after an operator has acknowledged a possible loss of writes.
 		ns = s.cfg.Meta.Latest(ctx, ns)
 	}
+	if !req.GetFlush() {
+		return s.backlog(ctx, ns, req)
+	}
+	known, err := s.cfg.Permits.ResolveTimeline(ns, req.GetTimeline())
+	if err != nil {
+		return nil, err
+	}
 	b, err := s.backlog(ctx, ns, req)
-	if err == nil && req.GetFlush() && b.GetChanges() == 0 && s.queueIsEmpty(ns) {
+	if err != nil {
+		return nil, err
+	}
+	if b.GetLastRollback() != known {
+		return nil, rpcerr.RolledBack(ns.GetName())
+	}
+	if b.GetChanges() == 0 && s.queueIsEmpty(ns) {
 		s.cfg.Permits.ReportClean(ctx, ns.GetId())
 	}
-	return b, err
+	return b, nil
 }
 
 // queueIsEmpty reports whether this node's replica of a namespace's upload queue has no changes.
@@ -143,6 +156,11 @@ func (s *Service) addUploadStatus(
 	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog,
 ) (*kvdv1.Backlog, error) {
 	var err error
+	// A rollback empties the queue too, so it must be looked for after the queue has been read.
+	b.LastRollback, err = r.Queue(ns.GetId()).LastRollback()
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
 	b.Replacements, err = r.Queue(ns.GetId()).Replacements()
 	switch {
 	case err != nil:

@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"fmt"
 	"time"
@@ -21,8 +22,8 @@ import (
 //     now has another.
 //   - The change is stale, which means older than staleAfter, and the origin has an object that the
 //     cluster does not know.
-//   - The object comes from a later change of this cluster, which a recovery from quorum loss has
-//     forgotten.
+//   - The object comes from a later change. A recovery from quorum loss can restore a queue from
+//     before that change, and even from before a successor cluster made it.
 //
 // For example, a cluster loses its connection to the bucket with "latest" still queued. The job is
 // requeued on another cluster, and writes a newer "latest". When the first cluster reconnects an
@@ -77,7 +78,7 @@ func (o observedObject) conflict(now time.Time) error {
 	case condition == kvdv1.Change_CONDITION_NONE:
 		return nil
 	case o.isFromLaterChange():
-		return fmt.Errorf("%w, or by a later change that a recovery has lost", origin.ErrConflict)
+		return fmt.Errorf("%w, or by a later change that this cluster does not know of", origin.ErrConflict)
 	case o.isKnown():
 		return nil
 	case condition == kvdv1.Change_CONDITION_KNOWN:
@@ -99,13 +100,14 @@ func (o observedObject) conflict(now time.Time) error {
 // isKnown reports whether the origin has what the cluster expected.
 func (o observedObject) isKnown() bool {
 	seen := o.known.GetSeen()
-	version, _, own := o.ownWrite()
+	write, related := o.relatedWrite()
 	switch {
-	case o.known == nil && own:
+	case o.known == nil && related:
+		// conflict has ruled out a later change, so the object is one that this change follows.
 		return true
 	case seen == 0:
 		return o.current.Version == string(o.known.GetVersion())
-	case own && version == seen:
+	case related && write.generation == o.change.Generation && write.version == seen:
 		// The client based its write on the key's value with version seen, and the metadata of the
 		// origin's object shows that this cluster uploaded exactly that value. The object is
 		// therefore the expected one, although the cluster has since removed its record of that
@@ -116,11 +118,11 @@ func (o observedObject) isKnown() bool {
 	return o.current.Version != "" && m.ID.ObjectVersion() == seen
 }
 
-// isOutside reports whether the origin's object was written by a program other than this cluster,
-// and is not the version that the client saw before it made the queued change. The uploader logs
-// and counts the replacement of such an object.
+// isOutside reports whether the origin's object was written by a program other than this cluster
+// and its predecessors, and is not the version that the client saw before it made the queued
+// change. The uploader logs and counts the replacement of such an object.
 func (o observedObject) isOutside() bool {
-	if _, _, own := o.ownWrite(); own || o.current.Version == "" {
+	if _, related := o.relatedWrite(); related || o.current.Version == "" {
 		return false
 	}
 	// The object's metadata does not name this cluster as its writer, but an origin that is a file
@@ -132,36 +134,41 @@ func (o observedObject) isOutside() bool {
 	return !writtenOrSeen || !o.isKnown()
 }
 
-// isFromLaterChange reports whether this cluster uploaded the origin's object for a write that is
-// newer than o.change. That is possible only if a recovery from quorum loss has restored an older
-// upload queue. Both the version and the time of that write must be later, because neither is
-// reliable alone: versions are Raft log indexes, which repeat after a recovery, and clocks differ
-// between nodes.
+// isFromLaterChange reports whether the origin's object was uploaded for a write that is newer than
+// o.change. Versions are Raft log indexes, which start over in a successor and repeat after a
+// recovery, so they order only the writes of one generation.
 func (o observedObject) isFromLaterChange() bool {
-	version, unixMs, own := o.ownWrite()
-	return own && version > o.change.Version && unixMs > o.change.UnixMs
+	write, related := o.relatedWrite()
+	order := cmp.Or(cmp.Compare(write.generation, o.change.Generation), cmp.Compare(write.version, o.change.Version))
+	return related && order > 0
 }
 
 // writeIDFormat is the format of a write ID, which is stored with each uploaded object and names
-// the change that wrote it. It joins the result of keyTag with the change's version and time. The
-// time distinguishes changes that get the same version before and after a recovery from quorum
-// loss.
-const writeIDFormat = "%x-%d-%d"
+// the change that wrote it. It joins the result of keyTag with the change's generation, version and
+// time. The time orders nothing. It only keeps the IDs of two clusters apart that were recovered
+// from the same one without a state, and so have the same generation.
+const writeIDFormat = "%x-%d-%d-%d"
 
 func formatWriteID(scope layout.CacheScope, c *kvdv1.Change) string {
-	return fmt.Sprintf(writeIDFormat, keyTag(scope, c.Key), c.Version, c.UnixMs)
+	return fmt.Sprintf(writeIDFormat, keyTag(scope, c.Key), c.Generation, c.Version, c.UnixMs)
 }
 
-// ownWrite reports whether this cluster uploaded the origin's object, for this key and namespace.
-// If so, it also returns the version and time of the write that was uploaded.
-func (o observedObject) ownWrite() (version uint64, unixMs int64, own bool) {
+// A writePosition orders the writes of clusters that descend from one another.
+type writePosition struct {
+	generation, version uint64
+}
+
+// relatedWrite reports whether this cluster, a predecessor or a successor uploaded the origin's
+// object, for this key and namespace. If so, it also returns the position of that write.
+func (o observedObject) relatedWrite() (write writePosition, related bool) {
 	var tag []byte
-	_, err := fmt.Sscanf(o.writeID, writeIDFormat, &tag, &version, &unixMs)
-	return version, unixMs, err == nil && bytes.Equal(tag, keyTag(o.scope, o.change.Key))
+	var unixMs int64
+	_, err := fmt.Sscanf(o.writeID, writeIDFormat, &tag, &write.generation, &write.version, &unixMs)
+	return write, err == nil && bytes.Equal(tag, keyTag(o.scope, o.change.Key))
 }
 
-// keyTag returns a tag that is unique to a key, its namespace and the cluster. It is a hash, so
-// that the origin does not learn the cluster's secret seed.
+// keyTag returns a tag that is unique to a key, its namespace and the clusters that descend from
+// one another. It is a hash, so that the origin does not learn their secret seed.
 func keyTag(scope layout.CacheScope, key []byte) []byte {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%d %d %s", scope.Seed, scope.Namespace, layout.WriteBackName(key)))
 	return sum[:16]

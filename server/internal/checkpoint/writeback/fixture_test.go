@@ -431,6 +431,8 @@ func (n *node) request(op, key string, apply func() error) error {
 	return err
 }
 
+func (n *node) RecordRollback(context.Context) error { return nil }
+
 func (n *node) Commit(_ context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
 	if dead, _ := n.point(); dead {
 		return errCrashed

@@ -54,6 +54,11 @@ func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) e
 	return l.replica.CommitWriteBack(ctx, l.cfg.Life, l.cfg.Clock.Now(), op)
 }
 
+// RecordRollback implements Cluster.
+func (l *leader) RecordRollback(ctx context.Context) error {
+	return l.cfg.Permits.RecordRollback(ctx, l.ns.GetId())
+}
+
 // Describe implements Cluster. It returns the origin's object, ignoring writes of the key.
 func (l *leader) Describe(ctx context.Context, key string) (layout.Description, error) {
 	c, err := l.cfg.Catalogs.Read(ctx, l.ns.GetId())

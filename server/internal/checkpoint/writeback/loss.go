@@ -31,11 +31,12 @@ import (
 //     stored.
 //  4. Otherwise an operator calls Service.Rollback, first to see the plan and then to confirm it.
 //     Once the earlier changes have been uploaded, uploader.rollBack stops all tasks, aborts their
-//     multipart uploads, and discards the lost change and all later ones.
+//     multipart uploads, and discards the lost change and all later ones. That also fences the
+//     namespace's clients (see state/timeline.go).
 //
 // For example, the queue has step-2/a, step-2/b, the marker of step 2, and the deletes of step 1,
 // and both holders of step-2/b fail. The origin gets step-2/a and nothing else. After the rollback,
-// the namespace shows what the origin has, and the job resumes from step 1.
+// the namespace shows what the origin has, and the job resumes from step 1 with new clients.
 //
 // The rollback is one log entry, because a crash between several could leave a marker queued
 // without its files. A change that was concurrent with the lost one, or that follows a lost log,
@@ -43,8 +44,8 @@ import (
 //
 // A possible loss is a different case: the queue itself may have been lost, as in a recovery from
 // quorum loss, so nobody knows which writes are missing. It is recorded in the namespace's record
-// (lossOf), and fails flushes until an operator acknowledges it. It does not fail writes, so that
-// jobs can continue.
+// (lossOf), and fails flushes until an operator acknowledges it. It does not fail the writes of new
+// clients, so that jobs can restart.
 
 const (
 	// namedKeys is the number of lost keys that an error names, and listedChanges the number of
@@ -176,6 +177,9 @@ func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*k
 		var begun []*kvdv1.Change
 		plan, begun, err = u.planRollback()
 		if err != nil || !isDue(plan) {
+			return err
+		}
+		if err := u.cluster.RecordRollback(ctx); err != nil {
 			return err
 		}
 		steps := append(u.cleanUp(ctx, begun),

@@ -140,7 +140,20 @@ func TestRollback(t *testing.T) {
 				require.Equal(w.t, w.contents()[name], w.originVersion(name), name)
 			}
 			require.Equal(w.t, originWorks, len(w.uploads) == 0)
-			w.put("latest", "newer")
+
+			// These changes were on their way when the rollback was committed.
+			late := []*kvdv1.Command{
+				{Op: &kvdv1.Command_Put{Put: &kvdv1.PutOp{NamespaceId: 1, Key: written("new/done")}}},
+				{Op: &kvdv1.Command_Delete{Delete: &kvdv1.DeleteOp{NamespaceId: 1, Key: written("old/data")}}},
+			}
+			for _, cmd := range late {
+				require.Equal(w.t, kvdv1.WriteOutcome_WRITE_OUTCOME_ROLLED_BACK, w.apply(cmd).Outcome)
+			}
+			require.Zero(w.t, w.backlog().Changes)
+
+			lastRollback, err := w.uploader.queue.LastRollback()
+			require.NoError(w.t, err)
+			w.put("latest", "newer", func(op *kvdv1.PutOp) { op.LastRollback = lastRollback })
 			w.settle()
 			require.Equal(w.t, "newer", w.contents()["latest"])
 		})

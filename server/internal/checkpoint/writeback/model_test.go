@@ -330,7 +330,7 @@ func (m *model) check(write origin.Write, replaced object) {
 	}
 	var tag []byte
 	var version uint64
-	_, err := fmt.Sscanf(write.ID, "%x-%d", &tag, &version)
+	_, err := fmt.Sscanf(write.ID, "%x-0-%d", &tag, &version)
 	assert.NoError(m.t, err)
 	c := m.commitWith(version)
 	assert.Equal(m.t, c.contents, m.objects[c.key].contents, "%+v has other contents", c)

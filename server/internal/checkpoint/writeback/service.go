@@ -113,7 +113,8 @@ type Holder interface {
 	StopAccepting()
 }
 
-// Permits keeps two clusters from uploading at once. state.Service implements it.
+// Permits keeps two clusters from uploading at once, and clients from going on after a loss.
+// state.Service implements it.
 type Permits interface {
 	// AwaitUploadable returns nil once this node may send a request that changes a namespace's
 	// origin.
@@ -121,6 +122,11 @@ type Permits interface {
 	// ReportClean says that a namespace's upload queue is empty, so that a successor of this
 	// cluster need not suspect a loss. It returns within a few seconds, and before ctx's deadline.
 	ReportClean(ctx context.Context, namespace uint32)
+	// ResolveTimeline returns the log index of the latest rollback of a namespace that a client with
+	// the given timeline knows of, or a status error if the client may flush nothing.
+	ResolveTimeline(*kvdv1.NamespaceInfo, *kvdv1.Timeline) (lastRollback uint64, err error)
+	// RecordRollback must succeed before a namespace is rolled back.
+	RecordRollback(ctx context.Context, namespace uint32) error
 }
 
 // Config configures a Service. All fields except MemoryBytes and Metrics are required.

@@ -58,7 +58,7 @@ func (u *uploader) discardAll(ctx context.Context) (discarded int, err error) {
 	if err != nil || discarded == 0 {
 		return 0, err
 	}
-	steps := append(u.cleanUp(ctx, begun), &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ROLLBACK})
+	steps := append(u.cleanUp(ctx, begun), &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD_ALL})
 	return discarded, u.cluster.Commit(ctx, steps...)
 }
 

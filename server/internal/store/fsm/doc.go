@@ -36,6 +36,7 @@
 //   - uploads.go: large values, which are uploaded in chunks, shared by reference and collected by
 //     package sweeper. references.go and multipart.go add details.
 //   - writeback.go: the upload queue, which holds the changes that a bucket has yet to get.
+//   - rollback.go: discarding that queue, and refusing the clients that wrote to it.
 //   - merge.go: logs (files that are appended to), and the merging of queued changes.
 //   - servercopy.go: copying and renaming a value that only the bucket has.
 //   - pieces.go: the records of the files that hold the chunks of queued values.

@@ -166,6 +166,7 @@ func (s *Shard) merge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) 
 		return err
 	}
 	c.Version = next.Version
+	c.Generation = next.Generation
 	c.Size = next.Size
 	c.Attributes = next.Attributes
 	c.ValueId = next.ValueId

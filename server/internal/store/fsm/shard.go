@@ -267,25 +267,25 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 
 // sequencedWrite is a write that may carry a writer ID and sequence number.
 type sequencedWrite interface {
-	lockedWrite
+	timelineWrite
 	GetWriter() *kvdv1.WriterStamp
 	GetOwner() string
 }
 
 // deduplicate calls write to apply op, and records the result for retries. If op is itself a retry,
-// it returns the original result instead. It does not call write if op's sender may have lost its
-// file locks (see locks.go).
+// it returns the original result instead. It does not call write if op's sender is fenced (see
+// rollback.go) or may have lost its file locks (see locks.go).
 func (s *Shard) deduplicate(
 	b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error),
 ) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
-		return unlessFenced(b, op, write)
+		return unlessRefused(b, op, write)
 	}
 	if r, done := s.writers.lookup(w, op.GetOwner()); done {
 		return r, nil
 	}
-	r, err := unlessFenced(b, op, write)
+	r, err := unlessRefused(b, op, write)
 	if err != nil {
 		return nil, err
 	}

@@ -120,6 +120,7 @@ func (s *Shard) deleteWriteBack(b *engine.Batch, index uint64, now int64, op *kv
 type queuedWrite interface {
 	conditionalWrite
 	GetArrival() *kvdv1.Arrival
+	GetGeneration() uint64
 }
 
 // enqueue adds c, the record of the put or delete op, to the queue of writes that await upload to
@@ -128,6 +129,7 @@ type queuedWrite interface {
 func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data []byte) error {
 	namespace := op.GetNamespaceId()
 	c.Version = c.Index
+	c.Generation = op.GetGeneration()
 	c.Condition = conditionOf(op.GetPrecondition(), c.Log)
 	// Queued writes with a Raft log index up to c.After must reach the origin before this write
 	// does. Only writes that were committed when this one reached the leader need to precede it,
@@ -273,7 +275,7 @@ func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error
 		}
 	}
 	return errors.Join(s.dropClean(b, namespace, v.Version), b.DeleteAux(auxOrigin, key),
-		b.DeleteAux(auxReplacements, key))
+		b.DeleteAux(auxReplacements, key), b.DeleteAux(auxRollback, key))
 }
 
 // applyWriteBack records the progress of uploads to the origin that the leader reports in op. If
@@ -311,6 +313,8 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		return s.forget(b, index, namespace, step.GetKey(), step.GetIndex())
 	case kvdv1.WriteBackOp_ACTION_ROLLBACK:
 		return s.rollBack(b, index, op, step.GetIndex())
+	case kvdv1.WriteBackOp_ACTION_DISCARD_ALL:
+		return s.discardAll(b, index, op)
 	}
 	c, err := loadChange(b, auxChange, namespace, step.GetIndex())
 	if c == nil {
@@ -393,27 +397,6 @@ func setPartTags(c *kvdv1.Change, parts []*kvdv1.WriteBackOp_Part) {
 		}
 		c.PartTags[number-1] = p.GetTag()
 	}
-}
-
-// rollBack discards all of the writes to op's namespace that are queued for upload to the origin.
-// It does nothing if any of them has a Raft log index below from. One log entry discards them all,
-// so that a crash cannot leave some of them to be uploaded.
-func (s *Shard) rollBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, from uint64) error {
-	var queued []uint64
-	err := scanChanges(b, auxChange, op.GetNamespaceId(), 0, func(c *kvdv1.Change) bool {
-		queued = append(queued, c.Index)
-		return true
-	})
-	if err != nil || len(queued) == 0 || queued[0] < from {
-		return err
-	}
-	for _, change := range queued {
-		discard := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: change}
-		if err := s.applyStep(b, index, op, discard); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // hasOutstandingRequests reports whether the origin may still apply a request that was sent to
@@ -537,6 +520,10 @@ func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []by
 	v, _, stored, err := b.Stat(namespace, key)
 	if !stored || v.Version != version || !layout.IsWriteBackKey(key) {
 		return err
+	}
+	// The namespace's latest rollback would be forgotten with its watermark.
+	if bytes.Equal(key, layout.WatermarkKey(namespace)) {
+		return nil
 	}
 	if changes, err := changesOf(b, namespace, key); len(changes) > 0 || err != nil {
 		return err

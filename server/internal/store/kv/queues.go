@@ -35,6 +35,24 @@ func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
 	if err != nil || !ns.GetWritable() {
 		return err
 	}
+	b, err := q.backlog(ctx, namespace)
+	if err != nil || b.GetChanges() == 0 {
+		return err
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
+		"origin %s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
+		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
+}
+
+// LastRollback returns the log index of a writable namespace's latest rollback, or zero. The read is
+// linearizable.
+func (q Queues) LastRollback(ctx context.Context, namespace uint32) (uint64, error) {
+	b, err := q.backlog(ctx, namespace)
+	return b.GetLastRollback(), err
+}
+
+// backlog asks the leader of a namespace's queue for its size and its latest rollback.
+func (q Queues) backlog(ctx context.Context, namespace uint32) (*kvdv1.Backlog, error) {
 	shard := q.Shards.ShardOf(layout.WatermarkKey(namespace))
 	local := func(ctx context.Context, _ *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
 		// Refuse to answer until this node has started, as the GetBacklog handler does. A node that
@@ -51,15 +69,13 @@ func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
 		if err != nil {
 			return nil, err
 		}
-		return &kvdv1.Backlog{Changes: size.Changes, Bytes: size.Bytes}, nil
+		lastRollback, err := r.Queue(namespace).LastRollback()
+		if err != nil {
+			return nil, rpcerr.FromEngine(err)
+		}
+		return &kvdv1.Backlog{Changes: size.Changes, Bytes: size.Bytes, LastRollback: lastRollback}, nil
 	}
 	route := router.Route{Shard: shard, Timeout: queueLeaderTimeout}
 	req := &kvdv1.BacklogRequest{NamespaceId: namespace}
-	b, err := router.Call(ctx, q.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
-	if err != nil || b.GetChanges() == 0 {
-		return err
-	}
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
-		"origin %s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
-		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
+	return router.Call(ctx, q.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
 }

@@ -63,6 +63,11 @@ type Quotas interface {
 type Permits interface {
 	// AwaitWritable returns a status error unless a write to the namespace may be acknowledged.
 	AwaitWritable(ctx context.Context, namespace uint32) error
+	// ResolveTimeline returns the log index of the latest rollback of a namespace that a client with
+	// the given timeline knows of, or a status error if the client may change nothing.
+	ResolveTimeline(*kvdv1.NamespaceInfo, *kvdv1.Timeline) (lastRollback uint64, err error)
+	// Generation returns the cluster's position among those that descend from one another.
+	Generation() uint64
 }
 
 // WriteBack decides whether a write may join a namespace's queue of uploads to its origin, for the

@@ -60,6 +60,10 @@ func (stub) Critical() bool         { return false }
 
 func (stub) AwaitWritable(context.Context, uint32) error { return nil }
 
+func (stub) ResolveTimeline(*kvdv1.NamespaceInfo, *kvdv1.Timeline) (uint64, error) { return 0, nil }
+
+func (stub) Generation() uint64 { return 0 }
+
 func (stub) NamespaceByID(_ context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
 	return &kvdv1.NamespaceInfo{Id: id, Name: meta.DefaultNamespace}, nil
 }

@@ -43,6 +43,9 @@ func (s *Service) BeginUpload(
 		return nil, err
 	}
 	if layout.IsWriteBackKey(req.GetKey()) {
+		if _, err := s.checkTimeline(ns, req.GetTimeline()); err != nil {
+			return nil, err
+		}
 		if err := s.checkNewObject(ns, req.GetKey(), req.GetMultipart().GetAttributes()); err != nil {
 			return nil, err
 		}

@@ -118,6 +118,10 @@ func (s *Service) checkPut(
 		}
 	}
 	if layout.IsWriteBackKey(op.GetKey()) {
+		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
+			return nil, nil, err
+		}
+		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = s.arrival(op.GetKey())
 		op.SourceKey = req.GetSourceKey()
 		op.Log = req.GetLog()
@@ -183,9 +187,13 @@ func (s *Service) Delete(
 	op.LockedAt = req.GetLockedAt()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
 	if layout.IsWriteBackKey(op.GetKey()) {
+		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
+			return nil, err
+		}
 		if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
 			return nil, err
 		}
+		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = s.arrival(op.GetKey())
 		cmd.Format = fsm.WriteBackFormat
 	}

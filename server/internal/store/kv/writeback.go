@@ -39,6 +39,9 @@ func (s *Service) acknowledge(
 	if err != nil || !ns.GetWritable() {
 		return resp, err
 	}
+	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_ROLLED_BACK {
+		return nil, rpcerr.RolledBack(ns.GetName())
+	}
 	if err := s.awaitWritable(ctx, ns); err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
 			"the write may never reach origin %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
@@ -56,6 +59,23 @@ func (s *Service) awaitWritable(ctx context.Context, ns *kvdv1.NamespaceInfo) er
 		return err
 	}
 	return s.cfg.Permits.AwaitWritable(ctx, ns.GetId())
+}
+
+// checkTimeline returns the log index of the latest rollback of a writable namespace that a client
+// knows of, or a status error if the client is known to be fenced. The state machine makes the final
+// comparison. This one keeps a fenced client from sending a large value or waiting for room first.
+func (s *Service) checkTimeline(ns *kvdv1.NamespaceInfo, timeline *kvdv1.Timeline) (uint64, error) {
+	known, err := s.cfg.Permits.ResolveTimeline(ns, timeline)
+	if err != nil {
+		return 0, err
+	}
+	if r := s.replicas.Get(s.ShardOf(layout.WatermarkKey(ns.GetId()))); r != nil {
+		// A failure to read is left to the state machine.
+		if applied, _ := r.Queue(ns.GetId()).LastRollback(); applied > known {
+			return 0, rpcerr.RolledBack(ns.GetName())
+		}
+	}
+	return known, nil
 }
 
 // checkWriteBackKey validates a key that a client wants to put or delete, and that has the prefix

@@ -1,0 +1,258 @@
+package server
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// requireFenced checks that a client can make no kind of change and cannot flush, but still reads
+// the given key, which must exist.
+func requireFenced(t *testing.T, c *client.Client, existing string) {
+	t.Helper()
+	ctx := t.Context()
+	key := []byte(existing)
+	other := []byte("fenced")
+	// A client finds a successor within the lease, which the first flush waits for.
+	within(t, 3*testLease, "the flush is decided", func() bool { return !client.Retryable(c.Flush(ctx, nil, nil)) })
+	errorOf := func(_ any, err error) error { return err }
+	for name, err := range map[string]error{
+		"flush":        c.Flush(ctx, nil, nil),
+		"put":          errorOf(c.Put(ctx, other, nil)),
+		"large put":    errorOf(c.Put(ctx, other, make([]byte, 2<<20))),
+		"delete":       errorOf(c.Delete(ctx, key)),
+		"append":       errorOf(c.Append(ctx, key, []byte("more"))),
+		"copy":         errorOf(c.Copy(ctx, key, other)),
+		"rename":       errorOf(c.Rename(ctx, key, other)),
+		"multipart":    errorOf(c.CreateMultipart(ctx, other)),
+		"many puts":    c.PutMany(ctx, []client.Entry{{Key: other}})[0].Err,
+		"many deletes": c.DeleteMany(ctx, [][]byte{key})[0].Err,
+	} {
+		require.ErrorIs(t, err, client.ErrFenced, name)
+		require.False(t, client.Retryable(err), name)
+	}
+	require.NoError(t, errorOf(c.Get(ctx, key)))
+	require.ErrorIs(t, errorOf(c.Get(ctx, other)), client.ErrNotFound)
+}
+
+// wipe starts a successor of a stopped cluster at the same addresses.
+func (c *stateCluster) wipe() {
+	for i := range c.cfgs {
+		c.cfgs[i].DataDir = c.t.TempDir()
+	}
+	c.run()
+}
+
+// redial returns a client that stands in for another, as that of a restarted mount does.
+func (c *stateCluster) redial(timeline client.Timeline) *client.Client {
+	c.cfg.Timeline = timeline
+	defer func() { c.cfg.Timeline = "" }()
+	return c.dial("runs")
+}
+
+// commit saves and flushes a key, once the cluster holds the lease and the client has found it.
+func (c *stateCluster) commit(runs *client.Client, key string) {
+	c.t.Helper()
+	within(c.t, 3*testLease, "the save is decided", func() bool { return !client.Retryable(c.save(runs, key)) })
+	require.NoError(c.t, c.save(runs, key))
+	require.NoError(c.t, c.flush(runs, time.Minute))
+}
+
+func (c *stateCluster) fencedClients() string {
+	report, err := c.admin.Report(c.ctx)
+	require.NoError(c.t, err)
+	for _, r := range health.Check(report, health.Limits{}).Reasons {
+		if r.Code == health.FencedClients {
+			return r.Text
+		}
+	}
+	return ""
+}
+
+func TestTakeoverFencesEarlierClients(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		writer := c.dial("runs")
+		c.cfg.ClientName = "idle rank"
+		idle := c.dial("runs")
+		c.cfg.ClientName = "restarted job"
+		c.commit(writer, "step-1")
+		setHook(c.files, failWith(origin.ErrUnavailable))
+		require.NoError(t, c.save(writer, "step-2/shard"))
+		c.kill()
+		setHook(c.files, nil)
+		c.wipe()
+
+		restarted := c.dial("runs")
+		require.False(t, c.holds())
+		require.ErrorContains(t, c.redial(idle.Timeline()).Flush(c.ctx, nil, nil), "until the lease")
+		c.awaitReasons(health.PossibleLoss)
+		require.NoError(t, c.admin.AcknowledgeLoss(c.ctx, "runs"))
+		requireFenced(t, writer, "step-1")
+		requireFenced(t, idle, "step-1")
+		requireFenced(t, c.redial(idle.Timeline()), "step-1")
+		require.Contains(t, c.fencedClients(), "idle rank")
+		c.commit(restarted, "step-3")
+
+		// A later clean stop changes nothing for either job.
+		c.terminate()
+		c.wipe()
+		requireFenced(t, idle, "step-1")
+		c.commit(restarted, "step-4")
+	})
+}
+
+func TestCleanStopsFenceNobody(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(3)
+		runs := c.dial("runs")
+		for _, key := range []string{"step-1", "step-2"} {
+			c.commit(runs, key)
+			c.terminate()
+			c.wipe()
+		}
+		c.commit(runs, "step-3")
+		require.Empty(t, c.fencedClients())
+	})
+}
+
+// The state does not list a namespace as dirty if it was unreachable during the save.
+func TestUnreportedLossFencesEarlierClients(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		runs := c.dial("runs")
+		c.commit(runs, "step-1")
+		time.Sleep(2 * testLease)
+		setHook(c.states, failWith(origin.ErrDenied))
+		require.NoError(t, c.save(runs, "step-2"))
+		c.kill()
+		setHook(c.states, nil)
+		c.wipe()
+		requireFenced(t, runs, "step-1")
+	})
+}
+
+// A successor would take the loss of this cluster for a clean stop.
+func TestClusterThatReleasedItsLeaseNeedsTheState(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		runs := c.dial("runs")
+		c.terminate()
+		setHook(c.states, failWith(origin.ErrDenied))
+		c.run()
+		require.Error(t, c.save(c.dial("runs"), "refused"))
+
+		setHook(c.states, nil)
+		c.commit(runs, "step-1")
+		setHook(c.states, failWith(origin.ErrDenied))
+		time.Sleep(testLease)
+		require.NoError(t, c.save(runs, "step-2"))
+	})
+}
+
+func TestUnrelatedClusterFencesEarlierClients(t *testing.T) {
+	testutil.Slow(t)
+	for _, state := range []string{"", "states/other"} {
+		withSite(t, func(t *testing.T, s *site) {
+			old := s.startFirst(1)
+			runs := old.dial("runs")
+			old.commit(runs, "step-1")
+			old.terminate()
+			next := s.startFirst(1, func(cfg *Config) { cfg.State = state })
+			requireFenced(t, next.redial(runs.Timeline()), "step-1")
+		})
+	}
+}
+
+func TestRollbackOutlastsACleanStop(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		runs := c.dial("runs")
+		c.commit(runs, "step-1")
+		setHook(c.files, failWith(origin.ErrUnavailable))
+		_, err := runs.Put(c.ctx, []byte("step-2"), make([]byte, 2<<20))
+		require.NoError(t, err)
+		c.kill()
+		require.NoError(t, os.RemoveAll(filepath.Join(c.cfgs[0].DataDir, "pieces")))
+		setHook(c.files, nil)
+		c.run()
+		var plan client.Rollback
+		within(t, 2*time.Minute, "the loss is noticed", func() bool {
+			time.Sleep(time.Second)
+			plan, _ = runs.PlanRollback(c.ctx)
+			return plan.Changes > 0
+		})
+		require.NoError(t, runs.RollBack(c.ctx, plan))
+		c.terminate()
+		c.wipe()
+		time.Sleep(time.Second)
+		require.True(t, c.holds(), "the lease was released")
+		requireFenced(t, runs, "step-1")
+	})
+}
+
+func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		put := func(runs *client.Client, value string) {
+			_, err := runs.Put(t.Context(), []byte("latest"), []byte(value))
+			require.NoError(t, err)
+		}
+		requireLatest := func(want string) {
+			have, err := os.ReadFile(filepath.Join(s.files, "runs/latest"))
+			require.NoError(t, err)
+			require.Equal(t, want, string(have))
+		}
+		old := s.startFirst(1)
+		runs := old.dial("runs")
+		for range 5 { // so that its versions are above the successor's
+			old.commit(runs, "earlier")
+		}
+		setHook(old.files, failWith(origin.ErrUnavailable))
+		put(runs, "100")
+		old.kill()
+
+		behind := &wrongClock{Clock: clock.System}
+		behind.offset.Store(int64(-2 * time.Minute))
+		next := s.start(1, func(cfg *Config) { cfg.Clock = behind })
+		next.awaitReasons(health.PossibleLoss)
+		runs = next.dial("runs")
+		put(runs, "900")
+		require.NoError(t, next.admin.AcknowledgeLoss(next.ctx, "runs"))
+		require.NoError(t, next.flush(runs, time.Minute))
+		next.terminate()
+
+		revived := s.configure(1)
+		_, err := Recover(revived.ctx, []string{old.cfgs[0].DataDir}, revived.cfgs[0].DataDir)
+		require.NoError(t, err)
+		revived.run()
+		within(t, 2*testLease, "the takeover", func() bool { return revived.holds() })
+		requireFenced(t, revived.redial(runs.Timeline()), "earlier")
+		runs = revived.dial("runs")
+		within(t, time.Minute, "a conflict", func() bool {
+			return errors.Is(revived.flush(runs, time.Minute), client.ErrOriginConflict)
+		})
+		requireLatest("900")
+
+		// Its own writes come after the successor's.
+		require.NoError(t, runs.Resolve(revived.ctx, []byte("latest"), client.Discard))
+		require.NoError(t, revived.admin.AcknowledgeLoss(revived.ctx, "runs"))
+		put(runs, "1000")
+		require.NoError(t, revived.flush(runs, time.Minute))
+		requireLatest("1000")
+	})
+}
