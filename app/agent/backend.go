@@ -18,30 +18,31 @@ import (
 // settings configures an SDK client, including its credentials. The agent reads no credentials from
 // its own environment, so one connection can never use another's.
 type settings struct {
-	Endpoints           string        `json:"endpoints"`
-	Namespace           string        `json:"namespace"`
-	Writable            bool          `json:"writable"`
-	Embedded            bool          `json:"embedded"` // Namespace is a URL, and there is no cluster
-	ClusterID           string        `json:"cluster_id"`
-	Transport           string        `json:"transport"`
-	RequireRDMA         bool          `json:"require_rdma"`
-	Timeout             time.Duration `json:"timeout"`
-	Token               string        `json:"token"`
-	TokenFile           string        `json:"token_file"`
-	AllowPlaintextToken bool          `json:"allow_plaintext_token"`
-	TLS                 bool          `json:"tls"`
-	CA                  string        `json:"ca"`
-	Cert                string        `json:"cert"`
-	Key                 string        `json:"key"`
-	ServerName          string        `json:"server_name"`
-	RequireTLS          bool          `json:"require_tls"`
-	AllowPlaintextReads bool          `json:"allow_plaintext_reads"`
+	Endpoints           string          `json:"endpoints"`
+	Namespace           string          `json:"namespace"`
+	Writable            bool            `json:"writable"`
+	Embedded            bool            `json:"embedded"` // Namespace is a URL, and there is no cluster
+	ClusterID           string          `json:"cluster_id"`
+	Timeline            client.Timeline `json:"timeline"` // empty for a new Python client
+	Transport           string          `json:"transport"`
+	RequireRDMA         bool            `json:"require_rdma"`
+	Timeout             time.Duration   `json:"timeout"`
+	Token               string          `json:"token"`
+	TokenFile           string          `json:"token_file"`
+	AllowPlaintextToken bool            `json:"allow_plaintext_token"`
+	TLS                 bool            `json:"tls"`
+	CA                  string          `json:"ca"`
+	Cert                string          `json:"cert"`
+	Key                 string          `json:"key"`
+	ServerName          string          `json:"server_name"`
+	RequireTLS          bool            `json:"require_tls"`
+	AllowPlaintextReads bool            `json:"allow_plaintext_reads"`
 }
 
 func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (_ *client.Client, err error) {
 	cfg := client.Config{
 		Endpoints: strings.Split(s.Endpoints, ","), Namespace: s.Namespace, Writable: s.Writable,
-		ClusterID: s.ClusterID,
+		ClusterID: s.ClusterID, Timeline: s.Timeline,
 		Transport: s.Transport, RequireRDMA: s.RequireRDMA,
 		DialTimeout: s.Timeout, CallTimeout: s.Timeout,
 		Token: s.Token, TokenFile: s.TokenFile, AllowPlaintextToken: s.AllowPlaintextToken,
@@ -74,7 +75,9 @@ type backend struct {
 	node   *embeddedNode // nil if the client has a cluster
 	err    error
 
-	refs int // number of connections using this backend; guarded by backendSet.mu
+	// Guarded by backendSet.mu.
+	refs int      // number of connections using this backend
+	key  settings // those of the connections that may share it
 }
 
 // backendSet holds the backends in use. The zero value is an empty set.
@@ -89,7 +92,7 @@ type backendSet struct {
 // share a backend. A new backend identifies itself to the nodes by the given name.
 func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*backend, error) {
 	set.mu.Lock()
-	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.settings == s })
+	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.key == s })
 	if i < 0 {
 		i = len(set.backends)
 		set.backends = append(set.backends, startBackend(s, name, set.embed))
@@ -109,7 +112,27 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 		set.release(b)
 		return nil, err
 	}
-	return b, nil
+	if s.Timeline == b.timeline() {
+		return b, nil
+	}
+	// A new Python client of a writable namespace must not inherit the timeline of an earlier one, which
+	// may be fenced. Its backend is therefore filed under the timeline that it got, where no new client
+	// finds it, and yields to an older backend with the same one.
+	s.Timeline = b.timeline()
+	set.mu.Lock()
+	b.key = s
+	set.mu.Unlock()
+	defer set.release(b)
+	return set.acquire(ctx, s, name)
+}
+
+// timeline returns the timeline that a Python client must present when it reconnects. An embedded node
+// needs none, because it acknowledges only what the origin has.
+func (b *backend) timeline() client.Timeline {
+	if b.node != nil {
+		return ""
+	}
+	return b.client.Timeline()
 }
 
 // startBackend connects to the cluster in the background, so that the attempt can continue if the
@@ -119,6 +142,7 @@ func startBackend(s settings, name string, embed Embed) *backend {
 	b := &backend{
 		id:       rand.Text(),
 		settings: s,
+		key:      s,
 		logs:     make(logQueue, maxQueuedLogs),
 		meters:   newMeterSet(monotonic),
 		cancel:   cancel,

@@ -193,7 +193,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	}
 	c.resp.Result = map[string]any{
 		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
-		"writes_back": c.client.WritesBack(),
+		"writes_back": c.client.WritesBack(), "timeline": c.backend.timeline(),
 	}
 	return nil
 }

@@ -194,6 +194,7 @@ var exceptions = []struct {
 	{client.ErrOutcomeUnknown, "OutcomeUnknownError"},
 	{client.ErrSourceRemains, "OutcomeUnknownError"},
 	{client.ErrDirtyLimit, "DirtyLimitError"},
+	{client.ErrFenced, "FencedError"},
 	{client.ErrPossibleLoss, "PossibleLossError"},
 	{client.ErrValueLost, "ValueLostError"},
 	{client.ErrOriginConflict, "OriginConflictError"},

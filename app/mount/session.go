@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
+	"github.com/kvd-io/kvd/client"
 )
 
 // A Session connects a serving process to its [Supervisor] and to the kernel. It lasts until the
@@ -106,6 +107,12 @@ func (s *Session) Resumed() bool { return s.resumed }
 // was created, or "" if the mount is new or does not show a fixed revision.
 func (s *Session) Revision() string { return unix.ByteSliceToString(s.state.revision[:]) }
 
+// Timeline returns the timeline of the mount's first client, or "" if the mount is new. A later
+// client must be dialed with it, or a restart would let a running job write on after a loss.
+func (s *Session) Timeline() client.Timeline {
+	return client.Timeline(unix.ByteSliceToString(s.state.timeline[:]))
+}
+
 // Point returns the mount point. If nothing is mounted yet, it checks path as [Prepare] does.
 func (s *Session) Point(path string) (Point, error) {
 	switch {
@@ -144,6 +151,7 @@ func (s *Session) attach(point Point, cfg Config) error {
 	}
 	s.state.readOnly = cfg.ReadOnly
 	copy(s.state.revision[:], cfg.Client.Revision())
+	copy(s.state.timeline[:], cfg.Client.Timeline())
 	copy(s.state.point[:], point.path)
 	return nil
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount/filesystem"
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
+	"github.com/kvd-io/kvd/client"
 )
 
 // The state file is shared memory that passes from one serving process to the next. It holds a
@@ -18,7 +19,7 @@ import (
 const (
 	// stateFormat is the version of the state file. Raise it after changing the file's layout, the
 	// meaning of its contents, or the capabilities that are negotiated with the kernel.
-	stateFormat = 5
+	stateFormat = 6
 
 	slotsOffset   = 64 << 10
 	recordsOffset = slotsOffset + fuseconn.MaxSlots*fuseconn.SlotSize
@@ -40,6 +41,7 @@ type stateHeader struct {
 
 	init     [256]byte // the kernel's INIT request, which it sends only once
 	revision [256]byte
+	timeline [client.MaxTimelineSize]byte
 	readOnly bool
 	point    [unix.PathMax]byte // the mount point; empty until the file system is mounted
 

@@ -85,7 +85,7 @@ type Gateway struct {
 	slots      chan struct{} // one element per request in progress
 }
 
-// New returns a Gateway, which the caller must shut down. It connects to the cluster on demand.
+// New returns a Gateway, which the caller must shut down. It does not wait for the cluster.
 func New(cfg Config) *Gateway {
 	cfg.StallTimeout = cmp.Or(cfg.StallTimeout, defaultStallTimeout)
 	// Outlast a restart of the cluster, but let the SDK give up first, because it can say why.
@@ -101,6 +101,9 @@ func New(cfg Config) *Gateway {
 		clients:    newPool(cfg.Client, cfg.Registry),
 		metrics:    newMetrics(cfg.Registry),
 		slots:      make(chan struct{}, cmp.Or(cfg.MaxRequests, DefaultMaxRequests)),
+	}
+	if _, ok := cfg.Keyring.Credentials(); ok {
+		g.clients.learnTimelines(cfg.Keyring.token)
 	}
 	g.app = fiber.New(fiber.Config{
 		ServerHeader:                 "kvd-s3",

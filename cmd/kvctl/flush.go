@@ -62,7 +62,8 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 		}
 		err = fmt.Errorf("%w: timed out: %v", client.ErrUnavailable, err) // whatever the origin's last error was
 	}
-	if err != nil && p.left.Changes > 0 && !errors.Is(err, client.ErrValueLost) {
+	lost := errors.Is(err, client.ErrValueLost) || errors.Is(err, client.ErrFenced)
+	if err != nil && p.left.Changes > 0 && !lost {
 		return fmt.Errorf("%w; the cluster keeps the %s that the origin lacks", err, backlogText(p.left))
 	}
 	if err != nil {
@@ -143,8 +144,9 @@ keys then go ahead, even a marker whose shard you have discarded, and the deleti
 
 --rollback is for writes that were lost with their nodes before they were uploaded. It shows the oldest
 such write and ALL later changes of the namespace, asks, and discards them. The origin still gets the
-earlier changes, and the namespace then has what the origin has. Stop the jobs that write to it first.
-If the nodes can come back, start them instead: the uploads then continue by themselves.
+earlier changes, and the namespace then has what the origin has. Its open clients, mounts and kvd-s3
+gateways can then no longer write, so restart them and their jobs. If the nodes can come back, start
+them instead: the uploads then continue by themselves.
 
 Requires admin permission on the namespace.`,
 		Example: `  kvctl -n runs resolve run-42/latest --overwrite
@@ -218,6 +220,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	if err := c.RollBack(waiting, plan); err != nil {
 		return err
 	}
+	fmt.Fprintln(out, "note: restart the jobs, mounts and kvd-s3 gateways that write to the namespace, which are now fenced")
 	return s.printResult(cmd, plan, "discarded %s; namespace %s has what origin %s has", amount, s.namespace, c.Origin())
 }
 

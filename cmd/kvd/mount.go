@@ -289,6 +289,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	cfg.Name = dial.ClientName
 	dial.CallTimeout = cfg.Timeout
 	dial.Logger = log
+	if !cfg.WriteThrough { // otherwise the origin has every acknowledged write
+		dial.Timeline = p.session.Timeline()
+	}
 	c, err := client.Dial(ctx, dial)
 	if err != nil {
 		return err

@@ -21,7 +21,7 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.ESTALE
 	case errors.Is(err, client.ErrLocked):
 		return syscall.EBUSY
-	case errors.Is(err, client.ErrReplaced):
+	case errors.Is(err, client.ErrReplaced), errors.Is(err, client.ErrFenced):
 		return syscall.EROFS
 	case errors.Is(err, client.ErrQuotaExceeded):
 		return syscall.EDQUOT

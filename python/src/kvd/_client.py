@@ -546,6 +546,7 @@ class Client:
             OriginConflictError, OriginDeniedError, OriginFullError: An operator has to act.
             ValueLostError: No node that answers has the data of a write.
             PossibleLossError: A recovery or restore may have lost writes.
+            FencedError: Writes may have been lost since this client was opened.
         """
         args = {} if timeout is None else {"wait": encode_duration("timeout", timeout)}
         for _, trailer in self._pool.stream(Op.FLUSH, [encode_key(prefix)], args, Scope()):

@@ -390,4 +390,6 @@ class Pool:
         self.cluster = trailer["result"]["cluster"]
         self.origin = trailer["result"]["origin"]
         self.writes_back = trailer["result"]["writes_back"]
+        # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
+        self._settings["timeline"] = trailer["result"]["timeline"]
         return connection

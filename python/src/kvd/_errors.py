@@ -76,6 +76,13 @@ class PossibleLossError(Error):
     """Writes may have been lost before their upload. See `kvctl namespace acknowledge-loss`."""
 
 
+class FencedError(Error):
+    """The client was opened before writes may have been lost, so it cannot write or flush.
+
+    Its reads go on. Restart the job from its last complete checkpoint, with a new client.
+    """
+
+
 class DeniedError(Error, PermissionError):
     """Authentication failed, or the token lacks permission."""
 
