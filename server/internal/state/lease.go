@@ -413,6 +413,7 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 // cluster is stopping with nothing dirty.
 func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
 	next := t.recordAfter(last)
+	next.MinGeneration = t.minGeneration(last)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if edit != nil {

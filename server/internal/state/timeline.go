@@ -44,9 +44,10 @@ import (
 //  2. A cluster whose newest record may be released acknowledges no write without a permit
 //     (leaderTerm.setReleased). It could otherwise restart while the state is unreachable, accept
 //     writes and be lost, and its successor would see a clean stop.
-//  3. A namespace's own min_generation is raised before each rollback (Service.RecordRollback), and
-//     is saved with the namespace. A successor does not have the shard that recorded the rollback,
-//     and would otherwise accept the clients that it fenced.
+//  3. A cluster that has rolled a namespace back does not count as stopping cleanly. It notes that
+//     in the meta group first (Service.RecordRollback), and its later records have a min_generation
+//     above its own (leaderTerm.minGeneration). A successor does not have the shard that recorded
+//     the rollback, and would otherwise accept the clients that it fenced.
 
 // lastRollbackTimeout is how long a node looks for the leader that knows a namespace's latest
 // rollback. It is below the time that a client gives a node to open a session.
@@ -101,11 +102,8 @@ func (s *Service) ResolveTimeline(ns *kvdv1.NamespaceInfo, t *kvdv1.Timeline) (l
 	if err := s.cfg.checkLeaseHeld(); err != nil {
 		return 0, err
 	}
-	// The caller may have looked the namespace up before the takeover loaded it for the last time.
-	loaded := s.cfg.Meta.Namespaces.ByID(ns.GetId())
 	lease := s.cfg.StateLease.Get()
-	oldest := max(lease.GetMinGeneration(), loaded.GetMinGeneration())
-	if t.GetGeneration() < oldest || t.GetGeneration() >= lease.GetGeneration() {
+	if t.GetGeneration() < lease.GetMinGeneration() || t.GetGeneration() >= lease.GetGeneration() {
 		return 0, rpcerr.Fenced(ns.GetName(), event)
 	}
 	return 0, nil
@@ -128,11 +126,20 @@ func (s *Service) FencedTimelines(ctx context.Context, ns *kvdv1.NamespaceInfo) 
 }
 
 // RecordRollback must succeed before a namespace is rolled back. It makes the cluster's successors
-// fence all clients that have opened the namespace in this cluster or an earlier one.
+// fence all clients that were opened in this cluster or an earlier one.
 func (s *Service) RecordRollback(ctx context.Context, namespace uint32) error {
 	req := &kvdv1.UpdateNamespaceRequest{NamespaceId: namespace, MinGeneration: s.Generation() + 1}
 	_, err := s.cfg.Meta.UpdateNamespace(ctx, req)
 	return err
+}
+
+// minGeneration returns the min_generation for the record that renews the lease after last.
+func (t *leaderTerm) minGeneration(last *kvdv1.StateRecord) uint64 {
+	generation := last.GetMinGeneration()
+	for _, ns := range t.cfg.Meta.Namespaces.List() {
+		generation = max(generation, ns.GetMinGeneration())
+	}
+	return generation
 }
 
 // setReleased records in the meta group whether the newest record may be released. It must be set

@@ -95,7 +95,7 @@ type Cluster interface {
 	// Commit returns nil once the steps, which update the upload queue, have been applied in the
 	// uploader's Raft term.
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
-	// RecordRollback makes the cluster's successors fence the namespace's present clients.
+	// RecordRollback makes the cluster's successors fence its present clients.
 	RecordRollback(ctx context.Context) error
 	// Describe returns the origin's object for a key, as a read would see it if the key had never
 	// been written. The version is empty if there is no object.
