@@ -175,7 +175,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return err
 	}
 	timeline := req.GetTimeline()
-	if timeline == nil && ns.GetWritable() {
+	// Another node opens a session only to read this one's memory.
+	if timeline == nil && ns.GetWritable() && !auth.ClaimsPeer(ctx) {
 		if timeline, err = m.cfg.Timelines.NewTimeline(ctx, ns); err != nil {
 			return err
 		}
@@ -186,9 +187,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	}
 	defer m.sessions.close(s)
 	s.writer.Store(ns.GetWritable() && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns.GetName()))
-	if p.Allows(meta.RightWrite, ns.GetName()) {
-		s.timeline.Store(timeline)
-	}
+	s.timeline.Store(timeline)
 	if req.GetUrl() != "" || req.UrlPrefix != nil {
 		s.urlPrefix = &location.Prefix
 	}

@@ -30,7 +30,7 @@ type session struct {
 	// urlPrefix is the prefix of the keys under the URL that the client has opened, or nil if the
 	// client opened the namespace by name. Only the stream's handler uses it.
 	urlPrefix *string
-	// timeline is that of the client, if it may write to a namespace with an origin.
+	// timeline is that of the client, if the namespace is writable and has an origin.
 	timeline atomic.Pointer[kvdv1.Timeline]
 
 	// evicted is closed when the node ends the session, after evictReason has been set.

@@ -161,7 +161,7 @@ func (m *Manager) Clients() []*kvdv1.ClientActivity {
 func (m *Manager) FencedClients(ctx context.Context, ns *kvdv1.NamespaceInfo) []string {
 	// The sessions are listed first, so that none has a newer timeline than isFenced knows of.
 	writers := slices.DeleteFunc(m.sessions.all(), func(s *session) bool {
-		return s.namespace.GetId() != ns.GetId() || s.timeline.Load() == nil
+		return s.namespace.GetId() != ns.GetId() || !s.writer.Load() || s.timeline.Load() == nil
 	})
 	if len(writers) == 0 {
 		return nil
