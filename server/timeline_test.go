@@ -256,3 +256,21 @@ func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
 		requireLatest("1000")
 	})
 }
+
+func TestReplacedClusterMovesToAnotherState(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		old.terminate()
+		next := s.start(1)
+		next.commit(next.dial("runs"), "latest")
+		next.terminate()
+		old.run()
+		old.awaitReasons(health.Replaced)
+
+		old.stop()
+		old.cfgs[0].State = "states/other"
+		old.run()
+		old.commit(old.dial("runs"), "latest")
+	})
+}

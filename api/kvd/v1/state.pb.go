@@ -790,7 +790,7 @@ type StateLease struct {
 	// The number of a record that the state has had. A state without one so high has lost records.
 	Number      uint64 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
 	LeaseHolder string `protobuf:"bytes,5,opt,name=lease_holder,json=leaseHolder,proto3" json:"lease_holder,omitempty"` // Describes the cluster that holds the lease, unless this one does.
-	// These two are those of the record with which the cluster took the lease, while it holds that.
+	// These two are those of the record that led to the status.
 	Generation    uint64 `protobuf:"varint,60,opt,name=generation,proto3" json:"generation,omitempty"`
 	MinGeneration uint64 `protobuf:"varint,61,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
 	Released      bool   `protobuf:"varint,62,opt,name=released,proto3" json:"released,omitempty"` // The newest record may be released.

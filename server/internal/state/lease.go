@@ -512,10 +512,12 @@ func (t *leaderTerm) markReplaced(ctx context.Context, r *kvdv1.StateRecord) err
 
 func (t *leaderTerm) newStateLease(status kvdv1.StateLease_Status, r *kvdv1.StateRecord) *kvdv1.StateLease {
 	lease := &kvdv1.StateLease{
-		Name:      t.cfg.name(),
-		ClusterId: t.cfg.Spec.GetClusterId(),
-		Status:    status,
-		Number:    r.GetNumber(),
+		Name:          t.cfg.name(),
+		ClusterId:     t.cfg.Spec.GetClusterId(),
+		Status:        status,
+		Number:        r.GetNumber(),
+		Generation:    r.GetGeneration(),
+		MinGeneration: r.GetMinGeneration(),
 	}
 	if status != held {
 		lease.LeaseHolder = describeLeaseHolder(r)

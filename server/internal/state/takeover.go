@@ -97,6 +97,8 @@ func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) e
 	}
 	r := t.recordAfter(firstRecord(t.cfg.Spec))
 	r.Number = 1
+	// A cluster that moves here from another state comes after all that it has seen there, so that
+	// its new writes may replace their objects.
 	r.Generation = max(t.cfg.Spec.GetGeneration(), lease.GetGeneration()+1)
 	r.MinGeneration = r.Generation
 	r.Dirty = t.writableNamespaces()
@@ -143,8 +145,6 @@ func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) erro
 // nodes to write and upload.
 func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r *kvdv1.StateRecord) error {
 	op := &kvdv1.StateOp{Lease: t.newStateLease(held, r)}
-	op.Lease.Generation = r.GetGeneration()
-	op.Lease.MinGeneration = r.GetMinGeneration()
 	if r.GetGeneration() > 1 {
 		op.LastNamespaceId = t.cfg.Meta.Namespaces.LastID() + skippedIDs
 	}

@@ -56,6 +56,9 @@ const lastRollbackTimeout = time.Second
 // Generation returns the cluster's position among those that descend from one another. While the
 // cluster holds a lease, no other has accepted writes under that state with the same generation.
 func (s *Service) Generation() uint64 {
+	if s.cfg.leaseStatus() != held {
+		return s.cfg.Spec.GetGeneration()
+	}
 	// Several clusters can be created for the same generation, and then take the lease in turn.
 	return max(s.cfg.Spec.GetGeneration(), s.cfg.StateLease.Get().GetGeneration())
 }
