@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import pickle
 import shutil
 import signal
 import socket
@@ -14,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import kvd
-from cluster import eventually, running
+from cluster import BIN, eventually, running, unused_host
 from kvd._connection import Connection, Op, Scope
 
 FORK = multiprocessing.get_context("fork")
@@ -137,6 +138,34 @@ def test_long_listing_survives_the_agent(client, key):
     assert next(client.list(key)) == first  # abandons its request
     kill(client.stats().agent_pid)
     assert [info.key for info in [first, *items]] == keys
+
+
+def test_client_stays_fenced_in_a_new_agent(tmp_path):
+    endpoints = f"{unused_host()}:27400"
+    (tmp_path / "runs").mkdir()
+
+    def start(data_dir):
+        flags = f"--listen={endpoints}", "--shards=1", f"--store=runs=file://{tmp_path}/runs"
+        return running(BIN / "kvd", "start", f"--data-dir={tmp_path / data_dir}", *flags)
+
+    def connect():
+        url = f"file://{tmp_path}/runs"
+        return eventually(lambda: kvd.Client(url, writable=True, endpoints=endpoints), kvd.Error)
+
+    with start("first"):
+        old = connect()
+    with start("second"), old, connect() as new:
+        new.put("shard", b"new")
+        kill(new.stats().agent_pid)
+        for fenced in old, pickle.loads(pickle.dumps(old)):
+            assert fenced.get("shard") == b"new"
+            with pytest.raises(kvd.FencedError):
+                fenced.put("done", b"")
+            with pytest.raises(kvd.FencedError):
+                fenced.flush()
+        with connect() as newest:
+            newest.put("done", b"")
+        new.flush()
 
 
 def test_interrupted_write_is_not_resent(client, key, during_next_call):

@@ -383,3 +383,27 @@ func (r readers) finish() {
 	}
 	require.Zero(r.mount.t, r.mount.stop(syscall.SIGTERM))
 }
+
+func TestMountStaysFenced(t *testing.T) {
+	testutil.Slow(t)
+	s := newLossScenario(t)
+	s.save(s.runs.Client, "step-1")
+	idle := s.runs.mount()
+	s.kill(s.servers...)
+	for _, n := range s.servers {
+		require.NoError(t, os.RemoveAll(n.DataDir))
+	}
+	s.start(s.servers...)
+
+	requireFenced := func() {
+		require.ErrorIs(t, os.WriteFile(idle.path("done"), []byte("x"), 0o644), syscall.EROFS)
+		require.ErrorIs(t, os.Remove(idle.path("step-1")), syscall.EROFS)
+		requireSame(t, checkpointOf("step-1"), readFile(t, idle.path("step-1")))
+	}
+	requireFenced()
+	idle.awaitLog("with a new client, mount or kvd-s3")
+	idle.crash()
+	requireFenced()
+	require.Equal(t, absent, s.runs.stored("done"))
+	writeFile(t, s.runs.mount().path("done"), "x")
+}
