@@ -220,7 +220,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	if err := c.RollBack(waiting, plan); err != nil {
 		return err
 	}
-	fmt.Fprintln(out, "note: restart the jobs, mounts and kvd-s3 gateways that write to the namespace, which are now fenced")
+	fmt.Fprintln(out, "note: the namespace's clients are now fenced; restart its jobs, mounts and kvd-s3 gateways")
 	return s.printResult(cmd, plan, "discarded %s; namespace %s has what origin %s has", amount, s.namespace, c.Origin())
 }
 
