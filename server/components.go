@@ -95,6 +95,7 @@ func (n *Node) newCluster(sim simulation) *cluster.Cluster {
 			HostID:           cfg.HostID,
 			NoZone:           cfg.NoZone,
 			NoRack:           cfg.NoRack,
+			State:            cfg.State,
 			Inherit:          cfg.inherit,
 			BootstrapTimeout: cfg.BootstrapTimeout,
 			BootstrapDelay:   cfg.BootstrapDelay,
@@ -382,19 +383,20 @@ func (n *Node) peerProviders() []rdma.Provider {
 
 func (n *Node) newState() *state.Service {
 	return state.New(state.Config{
-		Settings:      n.cfg.stateSettings(),
-		LeaseDuration: n.cfg.StateLease,
-		NodeID:        n.cluster.Members.NodeID(),
-		Spec:          n.cluster.Members.Spec(),
-		Members:       n.cluster.Members,
-		Meta:          n.cluster.Meta,
-		Leader:        n.cluster,
-		StateLease:    n.cluster.StateLease,
-		Catalogs:      n.cache.Catalogs,
-		Queues:        n.store.Queues(),
-		Dialer:        n.cluster.Peers,
-		Life:          n.life,
-		Logger:        n.log,
+		Settings:        n.cfg.stateSettings(),
+		LeaseDuration:   n.cfg.StateLease,
+		RequestLifetime: n.cfg.OriginRequestLifetime,
+		NodeID:          n.cluster.Members.NodeID(),
+		Spec:            n.cluster.Members.Spec(),
+		Members:         n.cluster.Members,
+		Meta:            n.cluster.Meta,
+		Leader:          n.cluster,
+		StateLease:      n.cluster.StateLease,
+		Catalogs:        n.cache.Catalogs,
+		Queues:          n.store.Queues(),
+		Dialer:          n.cluster.Peers,
+		Life:            n.life,
+		Logger:          n.log,
 	})
 }
 

@@ -205,6 +205,9 @@ func (n *Node) serve(ctx context.Context) error {
 	// Hosting phase on. Check for an earlier removal after entering that phase, so that none is
 	// missed.
 	n.life.Set(lifecycle.Hosting)
+	if err := n.checkStateSetting(); err != nil {
+		return err
+	}
 	if err := n.cluster.Members.CheckNotRemoved(); err != nil {
 		return err
 	}

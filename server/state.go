@@ -35,9 +35,22 @@ func refuseInvalidState(err error) error {
 	return err
 }
 
+// checkStateSetting refuses a server whose --state is not the one that its cluster has recorded. A
+// cache node never writes to the state, and simply reads the recorded one.
+func (n *Node) checkStateSetting() error {
+	if n.cfg.isCache() {
+		return nil
+	}
+	return refuseInvalidState(n.state.CheckSetting())
+}
+
 // loadState starts the task that manages the cluster's state in the bucket whenever this node leads
 // the Raft group of cluster metadata. It then waits until a new cluster has loaded that state.
 func (n *Node) loadState(ctx context.Context) error {
+	// A server that has just joined has only now received the cluster's metadata.
+	if err := n.checkStateSetting(); err != nil {
+		return err
+	}
 	if !n.cfg.isCache() {
 		n.life.Go(n.state.Run)
 	}

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
@@ -171,10 +172,20 @@ func (s *site) has(name string) bool {
 	return err == nil
 }
 
-// objects returns the paths of the files in a directory of the state "main", sorted.
+// objects returns the paths of the files under a directory of the state "main", sorted.
 func (s *site) objects(dir string) []string {
-	paths, err := filepath.Glob(filepath.Join(s.states, "main", dir, "*"))
-	require.NoError(s.t, err)
+	var paths []string
+	root := filepath.Join(s.states, "main", dir)
+	// A directory disappears with its last file, which can happen during the walk.
+	require.NoError(s.t, filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
+		if errors.Is(err, fs.ErrNotExist) {
+			return nil
+		}
+		if err == nil && !d.IsDir() {
+			paths = append(paths, path)
+		}
+		return err
+	}))
 	return paths
 }
 

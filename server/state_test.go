@@ -432,6 +432,7 @@ func TestRunningClusterGetsAState(t *testing.T) {
 		}
 		restartWith("states/main")
 		require.Contains(t, c.awaitReasons(health.AwaitingLease, health.StateFailing), "not related to this cluster")
+		require.NoError(t, c.save(c.dial("runs"), "step-1"), "a state that is not in use stops nothing")
 		c.requireSamples("own", 21)
 		require.Equal(t, before, s.contents())
 

@@ -1,7 +1,14 @@
 package server
 
 import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -58,5 +65,264 @@ func TestFlushSucceedsWithoutTheState(t *testing.T) {
 		began := time.Now()
 		require.NoError(t, c.flush(runs, time.Minute))
 		require.Less(t, time.Since(began), time.Second, "a known outage delays no flush, in virtual time")
+	})
+}
+
+// A markerCounter counts the delete markers that the listings of a versioned bucket would skip.
+type markerCounter struct {
+	mu      sync.Mutex
+	deleted []string
+	skipped int
+}
+
+type markerCountingDriver struct {
+	origin.Driver
+	*markerCounter
+}
+
+func (d markerCountingDriver) Delete(ctx context.Context, key, version string) error {
+	d.mu.Lock()
+	d.deleted = append(d.deleted, key)
+	d.mu.Unlock()
+	return d.Driver.Delete(ctx, key, version)
+}
+
+func (d markerCountingDriver) List(ctx context.Context, q origin.Query) (origin.Page, error) {
+	d.mu.Lock()
+	for _, key := range d.deleted {
+		if strings.HasPrefix(key, q.Prefix) && key > q.After {
+			d.skipped++
+		}
+	}
+	d.mu.Unlock()
+	return d.Driver.List(ctx, q)
+}
+
+func (c *markerCounter) install(cfg *Config) {
+	open := cfg.Stores[1].Open
+	cfg.Stores[1].Open = func(path string) (origin.Driver, error) {
+		d, err := open(path)
+		return markerCountingDriver{d, c}, err
+	}
+}
+
+func (c *markerCounter) during(f func()) int {
+	read := func() int {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		return c.skipped
+	}
+	before := read()
+	f()
+	return read() - before
+}
+
+// Package state measures the same for its store alone, at a much higher age.
+func TestSavingDoesNotSlowDownWithAge(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		var markers markerCounter
+		c := s.startFirst(1, markers.install)
+		data := c.dial("data")
+		tags := 0
+		work := func() {
+			for range 15 {
+				tags++
+				_, err := data.Tag(c.ctx, fmt.Sprint("tag-", tags), "")
+				require.NoError(t, err)
+				time.Sleep(4 * time.Second)
+			}
+		}
+		work()
+		young := markers.during(work)
+		for range 5 {
+			work()
+		}
+		require.Less(t, markers.during(work), 2*young)
+
+		time.Sleep(6 * testLease)
+		require.Len(t, s.objects("blobs"), 2, "a snapshot and an index")
+		require.Less(t, len(s.objects("log")), 30)
+		require.Len(t, s.objects("hints"), 1)
+	})
+}
+
+func TestStateIsAddedByARollingRestart(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(3, func(cfg *Config) { cfg.State = "" })
+		runs := c.dial("runs")
+		id := c.nodes[0].cluster.Namespaces.ByName("runs").GetId()
+		c.leadMeta(2)
+		for i := range 3 {
+			c.stopNode(i)
+			c.cfgs[i].State = "states/main"
+			c.mustStart(i)
+			if i == 0 {
+				require.Contains(t, c.awaitReasons(health.AwaitingLease), "does not use state states/main yet")
+				require.NoError(t, c.nodes[i].state.AwaitWritable(c.ctx, id))
+			}
+			require.NoError(t, c.save(runs, fmt.Sprint("step-", i)))
+			require.NoError(t, c.flush(runs, time.Minute))
+		}
+		c.awaitReasons()
+
+		c.stopNode(1)
+		c.cfgs[1].State = "states/typo"
+		require.ErrorIs(t, c.start(1), ErrRefused)
+		c.stop()
+		s.start(1).requireSamples("v1", 20)
+	})
+}
+
+func TestServerWithAnotherStateIsRefused(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		c.stop()
+		c.cfgs[0].State = "states/typo"
+		err := c.start(0)
+		require.ErrorIs(t, err, ErrRefused)
+		require.ErrorContains(t, err, "start it with --state states/main")
+		require.NoDirExists(t, filepath.Join(s.states, "typo"))
+		c.cfgs[0].State = "states/main"
+		c.run()
+		c.awaitReasons()
+	})
+}
+
+func (s *site) deleteFromState(dirs ...string) {
+	synctest.Wait() // no request is in progress
+	for _, dir := range dirs {
+		require.NoError(s.t, os.RemoveAll(filepath.Join(s.states, "main", dir)))
+	}
+}
+
+func TestDeletedStateIsWrittenAgain(t *testing.T) {
+	testutil.Slow(t)
+	tests := map[string]struct {
+		deleted []string
+		servers int
+		stopped bool
+	}{
+		"blobs while stopped":      {[]string{"blobs"}, 1, true},
+		"log while stopped":        {[]string{"log"}, 1, true},
+		"everything while running": {[]string{"log", "blobs"}, 3, false},
+		"directory":                {[]string{""}, 1, false},
+	}
+	for name, test := range tests {
+		t.Run(name, func(t *testing.T) {
+			withSite(t, func(t *testing.T, s *site) {
+				// The generation to keep is not the first.
+				s.startFirst(1).terminate()
+				c := s.start(test.servers)
+				c.awaitReasons()
+				if test.stopped {
+					c.terminate()
+				}
+				s.deleteFromState(test.deleted...)
+				if test.stopped {
+					c.run()
+				}
+				if name == "directory" {
+					time.Sleep(2 * testLease)
+					require.Contains(t, c.awaitReasons(health.StateFailing), "create its bucket or the directory states/main/log/")
+					require.NoError(t, os.MkdirAll(filepath.Join(s.states, "main", "log"), 0o700))
+				}
+				time.Sleep(testLease / 2)
+				runs := c.dial("runs")
+				require.NoError(t, c.save(runs, "step-1"))
+				if test.deleted[0] != "blobs" {
+					require.Contains(t, c.awaitReasons(health.StateFailing), "uploads resume")
+					require.False(t, s.has("runs/step-1"), "another cluster could have had the lease")
+				}
+				require.NoError(t, c.flush(runs, time.Minute))
+				c.awaitReasons()
+				c.kill()
+
+				next := s.start(1)
+				next.requireSamples("v1", 20)
+				next.awaitReasons()
+				require.EqualValues(t, 3, next.nodes[0].cluster.Members.Spec().GetGeneration())
+			})
+		})
+	}
+}
+
+func TestLeaderThatSeesAnEmptyPrefixStartsNoSecondState(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(3)
+		c.leadMeta(0)
+		elsewhere := t.TempDir()
+		require.NoError(t, os.MkdirAll(filepath.Join(elsewhere, "main", origin.UploadDir), 0o700))
+		synctest.Wait() // no append is between its read and its write
+		c.states[0].dir.Store(&elsewhere)
+		time.Sleep(2 * testLease)
+		c.awaitReasons()
+		require.NotSame(t, c.nodes[0], c.metaLeader())
+		require.NoDirExists(t, filepath.Join(elsewhere, "main", "log"))
+	})
+}
+
+func TestLateCreateBringsNothingBack(t *testing.T) {
+	testutil.Slow(t)
+	require.False(t, lateCreateReturns(t, time.Minute))
+	require.True(t, lateCreateReturns(t, time.Millisecond), "the request outlives its assumed lifetime")
+}
+
+// lateCreateReturns reports whether a request that arrives a few seconds after a takeover brings
+// back an object that the successor has deleted.
+func lateCreateReturns(t *testing.T, lifetime time.Duration) (returned bool) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		arrive := make(chan struct{})
+		setHook(old.files, func(_ context.Context, op string) error {
+			if op == "put DONE" {
+				<-arrive
+			}
+			return nil
+		})
+		require.NoError(t, old.save(old.dial("runs"), "DONE"))
+		time.Sleep(time.Second)
+		setHook(old.states, neverAnswer)
+
+		next := s.start(1, func(cfg *Config) { cfg.OriginRequestLifetime = lifetime })
+		next.awaitReasons(health.PossibleLoss)
+		require.NoError(t, next.admin.AcknowledgeLoss(next.ctx, "runs"))
+		runs := next.dial("runs")
+		require.NoError(t, next.save(runs, "DONE"))
+		require.NoError(t, next.flush(runs, testLease), "saves do not wait")
+		_, err := runs.Delete(next.ctx, []byte("DONE"))
+		require.NoError(t, err)
+		time.Sleep(5 * time.Second)
+		close(arrive)
+		require.NoError(t, next.flush(runs, 2*time.Minute))
+		time.Sleep(time.Second)
+		returned = s.has("runs/DONE")
+	})
+	return returned
+}
+
+func TestReplacedClusterIsRecoveredWithAnotherState(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		setHook(old.files, failWith(origin.ErrUnavailable))
+		require.NoError(t, old.save(old.dial("runs"), "stranded"))
+		old.kill()
+		next := s.start(1)
+		next.awaitReasons(health.PossibleLoss)
+		next.kill()
+		old.run()
+		old.awaitReasons(health.Replaced)
+		old.kill()
+
+		c := s.configure(1, func(cfg *Config) { cfg.State = "states/other" })
+		_, err := Recover(c.ctx, []string{old.cfgs[0].DataDir}, c.cfgs[0].DataDir)
+		require.NoError(t, err)
+		c.run()
+		c.awaitReasons()
+		require.NoError(t, c.flush(c.dial("runs"), time.Minute))
+		require.True(t, s.has("runs/stranded"))
 	})
 }

@@ -11,6 +11,7 @@ import (
 func (c *checker) checkState() {
 	var lease *kvdv1.StateLease
 	contested := false
+	unused := true
 	for _, n := range c.cluster.Nodes {
 		state := n.Status.GetState()
 		if state == nil {
@@ -21,6 +22,7 @@ func (c *checker) checkState() {
 		if lease == nil || state.GetLease().GetStatus() > lease.GetStatus() {
 			lease = state.GetLease()
 		}
+		unused = unused && state.GetUnused()
 		contested = contested || state.GetContested()
 		if cause := cmp.Or(state.GetFault(), state.GetSaveFault()); cause != "" {
 			c.add(Degraded, StateFailing, []uint64{n.NodeID}, describeStateFault(state, cause))
@@ -32,6 +34,10 @@ func (c *checker) checkState() {
 		c.add(Unavailable, Replaced, nil, fmt.Sprintf(
 			"this cluster was replaced by %s, which now holds state %s; it refuses writes to origins and uploads "+
 				"nothing, so copy out any writes that an origin lacks, and stop it", lease.GetLeaseHolder(), lease.GetName()))
+	case unused:
+		c.add(Degraded, AwaitingLease, nil, fmt.Sprintf(
+			"this cluster does not use state %s yet, so a successor would have nothing; start every server with "+
+				"--state %[1]s", lease.GetName()))
 	case contested:
 		c.add(Degraded, AwaitingLease, nil, fmt.Sprintf(
 			"this cluster only serves reads, because %s is running and holds state %s; stop one of them, "+
@@ -45,6 +51,9 @@ func (c *checker) checkState() {
 
 func describeStateFault(state *kvdv1.StateStatus, cause string) string {
 	name := state.GetLease().GetName()
+	if state.GetUnused() {
+		return fmt.Sprintf("state %s cannot be added to this cluster, which runs on without one: %s", name, cause)
+	}
 	if state.GetFault() == "" {
 		return fmt.Sprintf("state %s lacks recent changes, which a successor would not have: %s", name, cause)
 	}

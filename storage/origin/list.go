@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -49,6 +50,51 @@ func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Objec
 // ListDir is like List, but shallow.
 func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return o.entries(prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after, Shallow: true}))
+}
+
+// ScanAfter is like Scan, but yields only the keys that are greater than after. Unlike List, it has
+// the store start there from the first request on, so its cost does not depend on the lower keys or
+// on their delete markers. If the store rejects that or answers out of order, ScanAfter scans the
+// whole prefix. It keeps the result in memory, so it suits short listings.
+func (o *Origin) ScanAfter(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
+	return o.entries(prefix, func(yield func([]Object, error) bool) {
+		if after != "" && o.order.Load() != orderArbitrary {
+			objects, sorted, err := o.listFrom(ctx, Query{Prefix: prefix, After: after})
+			if sorted || errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
+				yield(objects, cmp.Or(err, ctx.Err()))
+				return
+			}
+		}
+		for page, err := range o.pages(ctx, Query{Prefix: prefix}) {
+			if !yield(following(page, after), err) {
+				return
+			}
+		}
+	})
+}
+
+// listFrom returns a whole listing. It stops and reports false as soon as the store turns out not
+// to list in byte order, because such a store may take q.After for a position in its own order.
+func (o *Origin) listFrom(ctx context.Context, q Query) (objects []Object, sorted bool, err error) {
+	last := q.After
+	next := func(ctx context.Context) (Page, error) { return o.driver.List(ctx, q) }
+	for next != nil {
+		page, err := o.requestPage(ctx, next)
+		if err != nil {
+			return nil, false, err
+		}
+		for _, obj := range page.Objects {
+			page.Unsorted = page.Unsorted || obj.Key <= last
+			last = obj.Key
+		}
+		if page.Unsorted {
+			o.order.Store(orderArbitrary)
+			return nil, false, nil
+		}
+		objects = append(objects, page.Objects...)
+		next = page.Next
+	}
+	return objects, true, nil
 }
 
 // A pageSeq is a listing in parts that are sorted and not empty. An error ends it.

@@ -131,7 +131,9 @@ type PermitResponse struct {
 	// lease.
 	DurationMs int64 `protobuf:"varint,1,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
 	// Why the leader cannot renew the lease, if duration_ms is zero.
-	Error         string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	Error string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	// If not zero, the permit does not cover deletes. See StateRecord.delete_wait_ms.
+	DeleteWaitMs  int64 `protobuf:"varint,3,opt,name=delete_wait_ms,json=deleteWaitMs,proto3" json:"delete_wait_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -178,6 +180,13 @@ func (x *PermitResponse) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *PermitResponse) GetDeleteWaitMs() int64 {
+	if x != nil {
+		return x.DeleteWaitMs
+	}
+	return 0
 }
 
 type RecallRequest struct {
@@ -537,9 +546,10 @@ func (*ProbeStateRequest) Descriptor() ([]byte, []int) {
 }
 
 type ProbeStateResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	RecordsMissing bool                   `protobuf:"varint,1,opt,name=records_missing,json=recordsMissing,proto3" json:"records_missing,omitempty"` // The node does not see the records that the cluster has written.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ProbeStateResponse) Reset() {
@@ -572,6 +582,13 @@ func (*ProbeStateResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_state_proto_rawDescGZIP(), []int{11}
 }
 
+func (x *ProbeStateResponse) GetRecordsMissing() bool {
+	if x != nil {
+		return x.RecordsMissing
+	}
+	return false
+}
+
 // StateRecord is an entry of the log in a state. Only the one with the highest number counts.
 type StateRecord struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -595,8 +612,20 @@ type StateRecord struct {
 	Dirty          []uint32   `protobuf:"varint,10,rep,packed,name=dirty,proto3" json:"dirty,omitempty"`                                  // The namespaces whose origins may lack acknowledged writes, sorted.
 	Snapshot       *StateBlob `protobuf:"bytes,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`                                    // A StateSnapshot. Unset until the first one is saved.
 	SnapshotNumber uint64     `protobuf:"varint,12,opt,name=snapshot_number,json=snapshotNumber,proto3" json:"snapshot_number,omitempty"` // The number of the first record that named it.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The records below this number have been deleted, and so have the blobs that were begun before
+	// it, unless they are in use or obsolete.
+	Collected uint64 `protobuf:"varint,13,opt,name=collected,proto3" json:"collected,omitempty"`
+	// The blobs that earlier snapshots have used and that may still exist. It maps the name of each to
+	// the number of the first record without it.
+	Obsolete map[string]uint64 `protobuf:"bytes,14,rep,name=obsolete,proto3" json:"obsolete,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// How long no permit is granted, because the log was written again after it had been deleted.
+	PermitWaitMs int64 `protobuf:"varint,15,opt,name=permit_wait_ms,json=permitWaitMs,proto3" json:"permit_wait_ms,omitempty"`
+	// How long nothing is deleted from the origins of the unsettled namespaces, where requests of an
+	// earlier cluster may still arrive.
+	DeleteWaitMs  int64    `protobuf:"varint,16,opt,name=delete_wait_ms,json=deleteWaitMs,proto3" json:"delete_wait_ms,omitempty"`
+	Unsettled     []uint32 `protobuf:"varint,17,rep,packed,name=unsettled,proto3" json:"unsettled,omitempty"` // Sorted.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StateRecord) Reset() {
@@ -718,6 +747,41 @@ func (x *StateRecord) GetSnapshotNumber() uint64 {
 		return x.SnapshotNumber
 	}
 	return 0
+}
+
+func (x *StateRecord) GetCollected() uint64 {
+	if x != nil {
+		return x.Collected
+	}
+	return 0
+}
+
+func (x *StateRecord) GetObsolete() map[string]uint64 {
+	if x != nil {
+		return x.Obsolete
+	}
+	return nil
+}
+
+func (x *StateRecord) GetPermitWaitMs() int64 {
+	if x != nil {
+		return x.PermitWaitMs
+	}
+	return 0
+}
+
+func (x *StateRecord) GetDeleteWaitMs() int64 {
+	if x != nil {
+		return x.DeleteWaitMs
+	}
+	return 0
+}
+
+func (x *StateRecord) GetUnsettled() []uint32 {
+	if x != nil {
+		return x.Unsettled
+	}
+	return nil
 }
 
 // StateBlob names immutable bytes in a state, which are stored in segments of one size.
@@ -890,9 +954,11 @@ type StateStatus struct {
 	Lease *StateLease            `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	// Why the lease cannot be renewed or taken over. Only the meta group's leader sets this field and
 	// the following ones.
-	Fault         string `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`
-	SaveFault     string `protobuf:"bytes,3,opt,name=save_fault,json=saveFault,proto3" json:"save_fault,omitempty"` // Why a change cannot be saved.
-	Contested     bool   `protobuf:"varint,4,opt,name=contested,proto3" json:"contested,omitempty"`                 // While this cluster waits, another one renews the lease.
+	Fault     string `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`
+	SaveFault string `protobuf:"bytes,3,opt,name=save_fault,json=saveFault,proto3" json:"save_fault,omitempty"` // Why a change cannot be saved.
+	Contested bool   `protobuf:"varint,4,opt,name=contested,proto3" json:"contested,omitempty"`                 // While this cluster waits, another one renews the lease.
+	// The node was started with --state, but the cluster does not use a state yet. Any node sets this.
+	Unused        bool `protobuf:"varint,5,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -955,6 +1021,13 @@ func (x *StateStatus) GetContested() bool {
 	return false
 }
 
+func (x *StateStatus) GetUnused() bool {
+	if x != nil {
+		return x.Unused
+	}
+	return false
+}
+
 var File_kvd_v1_state_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_state_proto_rawDesc = "" +
@@ -962,11 +1035,12 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\x12kvd/v1/state.proto\x12\x06kvd.v1\"K\n" +
 	"\rPermitRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
-	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"G\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"m\n" +
 	"\x0ePermitResponse\x12\x1f\n" +
 	"\vduration_ms\x18\x01 \x01(\x03R\n" +
 	"durationMs\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05error\"2\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\x12$\n" +
+	"\x0edelete_wait_ms\x18\x03 \x01(\x03R\fdeleteWaitMs\"2\n" +
 	"\rRecallRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x10\n" +
 	"\x0eRecallResponse\"5\n" +
@@ -979,8 +1053,9 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\vStopRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x0e\n" +
 	"\fStopResponse\"\x13\n" +
-	"\x11ProbeStateRequest\"\x14\n" +
-	"\x12ProbeStateResponse\"\x98\x03\n" +
+	"\x11ProbeStateRequest\"=\n" +
+	"\x12ProbeStateResponse\x12'\n" +
+	"\x0frecords_missing\x18\x01 \x01(\bR\x0erecordsMissing\"\x9c\x05\n" +
 	"\vStateRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x1b\n" +
 	"\thash_seed\x18\x02 \x01(\x04R\bhashSeed\x12\x16\n" +
@@ -998,7 +1073,15 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\x05dirty\x18\n" +
 	" \x03(\rR\x05dirty\x12-\n" +
 	"\bsnapshot\x18\v \x01(\v2\x11.kvd.v1.StateBlobR\bsnapshot\x12'\n" +
-	"\x0fsnapshot_number\x18\f \x01(\x04R\x0esnapshotNumber\"Q\n" +
+	"\x0fsnapshot_number\x18\f \x01(\x04R\x0esnapshotNumber\x12\x1c\n" +
+	"\tcollected\x18\r \x01(\x04R\tcollected\x12=\n" +
+	"\bobsolete\x18\x0e \x03(\v2!.kvd.v1.StateRecord.ObsoleteEntryR\bobsolete\x12$\n" +
+	"\x0epermit_wait_ms\x18\x0f \x01(\x03R\fpermitWaitMs\x12$\n" +
+	"\x0edelete_wait_ms\x18\x10 \x01(\x03R\fdeleteWaitMs\x12\x1c\n" +
+	"\tunsettled\x18\x11 \x03(\rR\tunsettled\x1a;\n" +
+	"\rObsoleteEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"Q\n" +
 	"\tStateBlob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x1c\n" +
@@ -1020,13 +1103,14 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\x12STATUS_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eSTATUS_WAITING\x10\x01\x12\x0f\n" +
 	"\vSTATUS_HELD\x10\x02\x12\x13\n" +
-	"\x0fSTATUS_REPLACED\x10\x03\"\x8a\x01\n" +
+	"\x0fSTATUS_REPLACED\x10\x03\"\xa2\x01\n" +
 	"\vStateStatus\x12(\n" +
 	"\x05lease\x18\x01 \x01(\v2\x12.kvd.v1.StateLeaseR\x05lease\x12\x14\n" +
 	"\x05fault\x18\x02 \x01(\tR\x05fault\x12\x1d\n" +
 	"\n" +
 	"save_fault\x18\x03 \x01(\tR\tsaveFault\x12\x1c\n" +
-	"\tcontested\x18\x04 \x01(\bR\tcontested2\xeb\x02\n" +
+	"\tcontested\x18\x04 \x01(\bR\tcontested\x12\x16\n" +
+	"\x06unused\x18\x05 \x01(\bR\x06unused2\xeb\x02\n" +
 	"\x05State\x127\n" +
 	"\x06Permit\x12\x15.kvd.v1.PermitRequest\x1a\x16.kvd.v1.PermitResponse\x127\n" +
 	"\x06Recall\x12\x15.kvd.v1.RecallRequest\x1a\x16.kvd.v1.RecallResponse\x12@\n" +
@@ -1048,7 +1132,7 @@ func file_kvd_v1_state_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_state_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_kvd_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_kvd_v1_state_proto_goTypes = []any{
 	(StateLease_Status)(0),     // 0: kvd.v1.StateLease.Status
 	(*PermitRequest)(nil),      // 1: kvd.v1.PermitRequest
@@ -1067,28 +1151,30 @@ var file_kvd_v1_state_proto_goTypes = []any{
 	(*StateBlob)(nil),          // 14: kvd.v1.StateBlob
 	(*StateLease)(nil),         // 15: kvd.v1.StateLease
 	(*StateStatus)(nil),        // 16: kvd.v1.StateStatus
+	nil,                        // 17: kvd.v1.StateRecord.ObsoleteEntry
 }
 var file_kvd_v1_state_proto_depIdxs = []int32{
 	14, // 0: kvd.v1.StateRecord.snapshot:type_name -> kvd.v1.StateBlob
-	0,  // 1: kvd.v1.StateLease.status:type_name -> kvd.v1.StateLease.Status
-	15, // 2: kvd.v1.StateStatus.lease:type_name -> kvd.v1.StateLease
-	1,  // 3: kvd.v1.State.Permit:input_type -> kvd.v1.PermitRequest
-	3,  // 4: kvd.v1.State.Recall:input_type -> kvd.v1.RecallRequest
-	5,  // 5: kvd.v1.State.MarkClean:input_type -> kvd.v1.MarkCleanRequest
-	7,  // 6: kvd.v1.State.Save:input_type -> kvd.v1.SaveStateRequest
-	9,  // 7: kvd.v1.State.Stop:input_type -> kvd.v1.StopRequest
-	11, // 8: kvd.v1.State.Probe:input_type -> kvd.v1.ProbeStateRequest
-	2,  // 9: kvd.v1.State.Permit:output_type -> kvd.v1.PermitResponse
-	4,  // 10: kvd.v1.State.Recall:output_type -> kvd.v1.RecallResponse
-	6,  // 11: kvd.v1.State.MarkClean:output_type -> kvd.v1.MarkCleanResponse
-	8,  // 12: kvd.v1.State.Save:output_type -> kvd.v1.SaveStateResponse
-	10, // 13: kvd.v1.State.Stop:output_type -> kvd.v1.StopResponse
-	12, // 14: kvd.v1.State.Probe:output_type -> kvd.v1.ProbeStateResponse
-	9,  // [9:15] is the sub-list for method output_type
-	3,  // [3:9] is the sub-list for method input_type
-	3,  // [3:3] is the sub-list for extension type_name
-	3,  // [3:3] is the sub-list for extension extendee
-	0,  // [0:3] is the sub-list for field type_name
+	17, // 1: kvd.v1.StateRecord.obsolete:type_name -> kvd.v1.StateRecord.ObsoleteEntry
+	0,  // 2: kvd.v1.StateLease.status:type_name -> kvd.v1.StateLease.Status
+	15, // 3: kvd.v1.StateStatus.lease:type_name -> kvd.v1.StateLease
+	1,  // 4: kvd.v1.State.Permit:input_type -> kvd.v1.PermitRequest
+	3,  // 5: kvd.v1.State.Recall:input_type -> kvd.v1.RecallRequest
+	5,  // 6: kvd.v1.State.MarkClean:input_type -> kvd.v1.MarkCleanRequest
+	7,  // 7: kvd.v1.State.Save:input_type -> kvd.v1.SaveStateRequest
+	9,  // 8: kvd.v1.State.Stop:input_type -> kvd.v1.StopRequest
+	11, // 9: kvd.v1.State.Probe:input_type -> kvd.v1.ProbeStateRequest
+	2,  // 10: kvd.v1.State.Permit:output_type -> kvd.v1.PermitResponse
+	4,  // 11: kvd.v1.State.Recall:output_type -> kvd.v1.RecallResponse
+	6,  // 12: kvd.v1.State.MarkClean:output_type -> kvd.v1.MarkCleanResponse
+	8,  // 13: kvd.v1.State.Save:output_type -> kvd.v1.SaveStateResponse
+	10, // 14: kvd.v1.State.Stop:output_type -> kvd.v1.StopResponse
+	12, // 15: kvd.v1.State.Probe:output_type -> kvd.v1.ProbeStateResponse
+	10, // [10:16] is the sub-list for method output_type
+	4,  // [4:10] is the sub-list for method input_type
+	4,  // [4:4] is the sub-list for extension type_name
+	4,  // [4:4] is the sub-list for extension extendee
+	0,  // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_state_proto_init() }
@@ -1102,7 +1188,7 @@ func file_kvd_v1_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_state_proto_rawDesc), len(file_kvd_v1_state_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

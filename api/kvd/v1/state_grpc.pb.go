@@ -45,7 +45,7 @@ type StateClient interface {
 	// Stop announces that a server is about to stop. The leader saves what it can, and releases the
 	// lease if no quorum will remain.
 	Stop(ctx context.Context, in *StopRequest, opts ...grpc.CallOption) (*StopResponse, error)
-	// Probe succeeds if the node that receives it can read and write the state.
+	// Probe succeeds if the node that receives it can read and write the state's store.
 	Probe(ctx context.Context, in *ProbeStateRequest, opts ...grpc.CallOption) (*ProbeStateResponse, error)
 }
 
@@ -135,7 +135,7 @@ type StateServer interface {
 	// Stop announces that a server is about to stop. The leader saves what it can, and releases the
 	// lease if no quorum will remain.
 	Stop(context.Context, *StopRequest) (*StopResponse, error)
-	// Probe succeeds if the node that receives it can read and write the state.
+	// Probe succeeds if the node that receives it can read and write the state's store.
 	Probe(context.Context, *ProbeStateRequest) (*ProbeStateResponse, error)
 	mustEmbedUnimplementedStateServer()
 }

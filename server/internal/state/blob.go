@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -34,7 +35,18 @@ const (
 	cachedSegments = 4
 )
 
-func newBlobName() string { return strings.ToLower(rand.Text()) }
+// newBlobName returns a name that has never been used. It begins with the number of the newest
+// record, so that a listing can start at the blobs that were written since then.
+func newBlobName(newest uint64) string {
+	return numberPath(newest) + "-" + strings.ToLower(rand.Text())
+}
+
+// blobNumber returns the record number with which a blob's name begins.
+func blobNumber(name string) uint64 {
+	path, _, _ := strings.Cut(name, "-")
+	number, _ := parseNumberPath(path)
+	return number
+}
 
 func segmentKey(b *kvdv1.StateBlob, i int) string {
 	return fmt.Sprintf("%s%s.%d", blobDir, b.GetName(), i)
@@ -103,27 +115,45 @@ func (s *store) readSegment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]b
 	return data, nil
 }
 
-// objectSizes maps the key of each object under the bucket prefix where the cluster saves its
-// metadata to that object's size.
-type objectSizes map[string]int64
+// listSegments returns the objects of each of the blobs with the given names.
+func (s *store) listSegments(ctx context.Context, names []string) ([]origin.Object, error) {
+	segments := make([][]origin.Object, len(names))
+	listings, ctx := errgroup.WithContext(ctx)
+	listings.SetLimit(parallelRequests)
+	for i, name := range names {
+		listings.Go(func() (err error) {
+			segments[i], err = s.list(ctx, blobDir+name+".", "")
+			return err
+		})
+	}
+	err := listings.Wait()
+	return slices.Concat(segments...), err
+}
 
-func newObjectSizes(objects []origin.Object) objectSizes {
-	sizes := objectSizes{}
+// findMissing returns those of the blobs that have a segment which is absent or has the wrong size.
+// The result maps the name of each to the key of such a segment.
+func (s *store) findMissing(ctx context.Context, blobs []*kvdv1.StateBlob) (map[string]string, error) {
+	var names []string
+	for _, b := range blobs {
+		names = append(names, b.GetName())
+	}
+	objects, err := s.listSegments(ctx, names)
+	if err != nil {
+		return nil, err
+	}
+	sizes := map[string]int64{}
 	for _, obj := range objects {
 		sizes[obj.Key] = obj.Size
 	}
-	return sizes
-}
-
-// missing returns the key of an object (segment) of b that is absent from the bucket or has the
-// wrong size, or "" if b is complete.
-func (sizes objectSizes) missing(b *kvdv1.StateBlob) string {
-	for i := range b.GetChecksums() {
-		if key := segmentKey(b, i); sizes[key] != segmentLength(b, i) {
-			return key
+	missing := map[string]string{}
+	for _, b := range blobs {
+		for i := range b.GetChecksums() {
+			if key := segmentKey(b, i); sizes[key] != segmentLength(b, i) {
+				missing[b.GetName()] = key
+			}
 		}
 	}
-	return ""
+	return missing, nil
 }
 
 // segmentCache reads saved snapshots and listing indexes (blobs) from the bucket, and keeps the

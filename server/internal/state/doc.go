@@ -71,20 +71,55 @@
 // A lease cannot stop a request that has passed its permit check, such as one whose process is
 // paused just before it sends. Such a request is conditional on the version of the object that the
 // uploader read before that check (see package origin), so it fails while B has left the key in any
-// other state. Two risks remain. An origin may ignore conditions. And a key can return to the state
-// that the request expects: if A's "create if absent" stalls, and B writes that key and then
-// deletes it, the late create brings the deleted object back. Within one cluster, the key's next
-// change waits for such a request to expire (see checkpoint/writeback/task.go). That wait is
-// recorded in A's Raft log and not in the state, so B does not inherit it.
+// other state. But a key can return to the state that the request expects: if A's "create if
+// absent" stalls, and B writes that key and then deletes it, the late create would bring the
+// deleted object back. So B deletes nothing in a namespace that was dirty until
+// Config.RequestLifetime after the takeover (StateRecord.delete_wait_ms). Some risks remain. An
+// origin may ignore conditions, or take longer. B may write the very bytes again that a late
+// request expects. And a request can still be in flight in a clean namespace, if its retry has
+// succeeded just before A was lost.
+//
+// # The cost of an old state
+//
+// The leader deletes old records and unused blobs (collect.go). In a versioned bucket, each leaves
+// a delete marker that a listing must skip, and the renewals alone leave 23,000 a day. So no
+// regular listing starts at the beginning:
+//
+//   - The log is listed from a few records before one that was recently the newest. The argument
+//     above only needs to know whether there is a higher number, which such a listing shows.
+//   - A process that knows no recent number starts from hints. These are empty objects that are
+//     named after every 200th record, every 40,000th and every 8,000,000th. Each level is listed
+//     from the hint of the level above, and so has at most 200 markers to skip. A missing or wrong
+//     hint only costs time (store.lastNumber).
+//   - A blob's name begins with the number of the newest record at the time. Each record says up to
+//     which number garbage has been collected, and names the older blobs that have gone out of use
+//     since. A blob that a deposed leader writes much later is never deleted.
+//
+// # If the state is deleted
+//
+// The cluster that holds the lease has everything that the state had, and writes it again. It
+// checks for missing blobs with each collection (leaderTerm.forgetMissing). It notices missing
+// records by their numbers, which the meta group learns from time to time. Since a misconfigured
+// leader would see the same, most voters must confirm it, and a directory or bucket that is missing
+// altogether is never created: a file system may just not be mounted.
+//
+// The leader then starts the log again at a higher number, with the same generation, and with all
+// writable namespaces dirty (leaderTerm.rewrite). That record does not follow one that the leader
+// has read, so its creation proves nothing about other clusters: the deleted records may have been
+// those of a successor. The cluster therefore grants no permit until L after it. Of two clusters
+// that both write, the one with the lower number finds the higher one in the listing that ends its
+// next append. It renews no more, and so its permits end within that wait.
 //
 // # Invariants
 //
-// model/takeover.pml checks the lease, the permits and the dirty list with Spin.
+// model/takeover.pml checks the lease, the permits and the dirty list with Spin. It assumes that
+// only the leader deletes records.
 //
 //  1. A blob is complete before a record names it, and its name is never used again. A reader thus
 //     never sees part of a snapshot, and a delayed write or delete cannot damage a newer blob.
 //  2. A leader appends only to a record of its own cluster, or takes over from one that is released
 //     or that it has itself seen as the newest for all of L. The old permits have ended by then.
+//     After it has rewritten the log, it waits for L instead.
 //  3. A permit ends before the lease, and is granted only while the newest record lists its
 //     namespace as dirty. The lease thereby covers every node, although only the leader writes to
 //     the state.
@@ -101,6 +136,9 @@
 //     unawares.
 //  7. A blob is deleted only if it was in a listing taken before the leader appended a record that
 //     does not name it. A deposed leader thus cannot delete the blobs that a later leader writes.
+//  8. Until it is replaced, a cluster has one state, which its spec or its meta group names. A
+//     server whose --state differs is refused (Config.checkSetting). A state that is added to a
+//     running cluster counts from when a leader with that setting has created and recorded it.
 //
 // # Rejected alternatives
 //

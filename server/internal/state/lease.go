@@ -9,6 +9,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -16,8 +17,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -45,6 +46,11 @@ type giveBackFunc func(ctx context.Context, namespace uint32) error
 
 func (m *leaseManager) run(ctx context.Context) {
 	for syncutil.Sleep(ctx, leaderPollInterval) {
+		// The cluster can record a state after this server has started.
+		if err := m.cfg.checkSetting(); err != nil {
+			m.cfg.Life.Fail(err)
+			return
+		}
 		status := m.cfg.Meta.Group.Status()
 		if !status.Leading || (m.cfg.name() == "" && m.cfg.restored()) {
 			continue
@@ -161,12 +167,18 @@ type leaderTerm struct {
 	// saver.
 	successor successor
 	saver     saver
+	// collected is the number below which this term has deleted all garbage, or zero.
+	collected atomic.Uint64
 
 	mu struct {
 		sync.Mutex
 		// record is the latest record of the cluster's lease on uploading that this leaderTerm has
 		// written to the bucket, or nil.
 		record *kvdv1.StateRecord
+		// first is the first record that this leaderTerm has written, and firstAt is when that write
+		// returned. The record's waits are counted down from then.
+		first   *kvdv1.StateRecord
+		firstAt time.Time
 		// lease is when the cluster's right to upload ends unless it is renewed.
 		lease deadline
 		// listed has the namespaces that the newest lease record in the bucket is certain to list
@@ -261,6 +273,10 @@ func (t *leaderTerm) confirmLeadership(ctx context.Context) error {
 	if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
 		t.end()
 	}
+	// An earlier leader may have recorded another state than the one that this term has opened.
+	if t.store != nil && t.store.name != t.cfg.name() {
+		t.end()
+	}
 	if t.ctx.Err() != nil {
 		return rpcerr.NotLeader(0, t.cfg.Meta.Group)
 	}
@@ -280,10 +296,26 @@ func (t *leaderTerm) renew(ctx context.Context) error {
 	case t.cfg.leaseStatus() == replaced:
 		return nil
 	case t.cfg.leaseStatus() == held:
-		return t.append(ctx, nil)
+		return t.extendLease(ctx)
 	}
 	return t.acquireLease(ctx)
 }
+
+// extendLease appends a record, or writes the log again if it has been deleted. It returns an error
+// unless that lets the leader grant permits.
+func (t *leaderTerm) extendLease(ctx context.Context) error {
+	err := t.append(ctx, nil)
+	if errors.Is(err, errRecordsMissing) {
+		return t.rewrite(ctx, err)
+	}
+	if wait := milliseconds(t.appended().GetPermitWaitMs()); err == nil && wait > 0 {
+		return fmt.Errorf("its records were deleted and have been written again; uploads resume in about %v",
+			wait.Round(time.Second))
+	}
+	return err
+}
+
+func milliseconds(ms int64) time.Duration { return time.Duration(ms) * time.Millisecond }
 
 func (t *leaderTerm) endIfRestored() {
 	if t.cfg.restored() {
@@ -339,16 +371,24 @@ func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, err
 	}
 	r, err := read(ctx)
 	switch {
+	case errors.Is(err, origin.ErrMisconfigured) && known > 0:
+		return nil, fmt.Errorf("%w; if the state was deleted, create its bucket or the directory %s/%s again",
+			err, s.name, logDir)
 	case err != nil:
 		return nil, explainTimeout(s, err)
 	case r != nil && r.GetHashSeed() != cfg.Spec.GetHashSeed():
-		return nil, s.invalid("it belongs to %s, which is not related to this cluster; "+
-			"start the servers with an empty prefix, or with empty disks to load it", describeLeaseHolder(r))
+		return nil, s.unrelated(r)
 	case r.GetNumber() < known:
-		return nil, s.invalid("node %d does not see the records that it has had; give every node the same "+
-			"directory or bucket, or, if they were deleted, start the servers with another prefix", cfg.NodeID)
+		return nil, fmt.Errorf("state %s %w: %w on node %d; give every server the same directory or bucket, and "+
+			"if they were deleted, the cluster that holds the lease writes them again",
+			s.name, ErrInvalid, errRecordsMissing, cfg.NodeID)
 	}
 	return r, nil
+}
+
+func (s *store) unrelated(r *kvdv1.StateRecord) error {
+	return s.invalid("it belongs to %s, which is not related to this cluster; "+
+		"give each cluster a prefix of its own, or start with empty disks to load it", describeLeaseHolder(r))
 }
 
 func explainTimeout(s *store, err error) error {
@@ -405,7 +445,10 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 	if last.GetTermId() != t.id {
 		t.saves.wake.Notify()
 	}
-	return t.setReleased(ctx, next.GetReleased())
+	if err := t.setReleased(ctx, next.GetReleased()); err != nil {
+		return err
+	}
+	return t.recordProgress(ctx, next)
 }
 
 // nextRecord builds the record that renews the lease after last. It lists as dirty (possibly having
@@ -419,6 +462,8 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	if edit != nil {
 		edit(next)
 	}
+	markCollected(next, t.collected.Load())
+	t.countDownLocked(next)
 	next.Dirty = slices.AppendSeq(next.Dirty, maps.Keys(t.mu.requested))
 	slices.Sort(next.Dirty)
 	next.Dirty = slices.Compact(next.Dirty)
@@ -437,8 +482,21 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	// mark for one more renewal interval. Otherwise a renewal by the remaining nodes would clear
 	// it.
 	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
-	next.Released = len(next.Dirty) == 0 && (losingQuorum || stillReleased)
+	next.Released = len(next.Dirty) == 0 && next.PermitWaitMs == 0 && (losingQuorum || stillReleased)
 	return next
+}
+
+// countDownLocked shortens r's waits by the time that has passed since this term's first record.
+func (t *leaderTerm) countDownLocked(r *kvdv1.StateRecord) {
+	if t.mu.first == nil {
+		return
+	}
+	elapsed := time.Since(t.mu.firstAt).Milliseconds()
+	r.PermitWaitMs = max(0, t.mu.first.GetPermitWaitMs()-elapsed)
+	r.DeleteWaitMs = max(0, t.mu.first.GetDeleteWaitMs()-elapsed)
+	if r.DeleteWaitMs == 0 {
+		r.Unsettled = nil
+	}
 }
 
 // recordAfter returns the lease record to write to the bucket after last. It is a copy of last with
@@ -468,6 +526,14 @@ func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.mu.record = r
+	if t.mu.first == nil {
+		t.mu.first = r
+		t.mu.firstAt = time.Now()
+	}
+	if r.GetPermitWaitMs() > 0 {
+		t.mu.listed = nil
+		return nil
+	}
 	t.mu.listed = slices.Clone(r.GetDirty())
 	// Another cluster waits for the whole LeaseDuration before it takes over, but this cluster
 	// stops uploading after four fifths of it. The margin keeps both from uploading at once if
@@ -551,7 +617,11 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32, node uint64) 
 		}
 		duration, recentFault := t.grant(namespace, node)
 		if duration > 0 {
-			return &kvdv1.PermitResponse{DurationMs: duration.Milliseconds()}, nil
+			resp := &kvdv1.PermitResponse{DurationMs: duration.Milliseconds()}
+			if r := t.appended(); slices.Contains(r.GetUnsettled(), namespace) {
+				resp.DeleteWaitMs = r.GetDeleteWaitMs()
+			}
+			return resp, nil
 		}
 		if renewed && renewErr == nil {
 			renewErr = fmt.Errorf("state %s takes longer to renew than its lease lasts", t.cfg.name())
@@ -609,56 +679,3 @@ func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 // permitsEndAfter returns the time from the request for a permit to write or upload until that
 // permit has certainly ended, even on a node with a slow clock.
 func (c *Config) permitsEndAfter() time.Duration { return c.permitDuration() * 9 / 8 }
-
-// transferIfFailing makes another voter the leader of the Raft group for cluster metadata if this
-// node cannot access the cluster's lease records in the bucket but that voter can. Only the leader
-// renews the lease on uploading, so uploads would otherwise stop on every node.
-func (t *leaderTerm) transferIfFailing(ctx context.Context) {
-	t.mu.Lock()
-	fault := t.mu.fault
-	t.mu.Unlock()
-	if fault == nil {
-		return
-	}
-	for _, voter := range t.cfg.Meta.Group.Status().Conf.GetVoters() {
-		if voter == t.cfg.NodeID || t.probeAt(ctx, voter) != nil {
-			continue
-		}
-		if probe(ctx, t.cfg) == nil {
-			// This node's access to the bucket has recovered, so there is no reason to transfer the
-			// leadership.
-			return
-		}
-		if err := t.cfg.Leader.TransferMetaLeader(ctx, raft.NodeID(voter)); err == nil {
-			t.cfg.Logger.Warn("transferred the leadership of the meta group, because this node cannot use the state",
-				"node", voter, "err", rpcerr.Item(fault).GetMessage())
-			return
-		}
-	}
-}
-
-func (t *leaderTerm) probeAt(ctx context.Context, node uint64) error {
-	conn, err := t.cfg.Dialer.ConnTo(raft.NodeID(node))
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(ctx, minStoreTimeout)
-	defer cancel()
-	_, err = kvdv1.NewStateClient(conn).Probe(ctx, &kvdv1.ProbeStateRequest{})
-	return err
-}
-
-// probe returns nil if this node can read and write the cluster's state in the bucket.
-func probe(ctx context.Context, cfg *Config) error {
-	ctx, cancel := context.WithTimeout(ctx, minStoreTimeout)
-	defer cancel()
-	s, err := openStore(cfg.Settings.Stores, cfg.name())
-	if err != nil {
-		return err
-	}
-	defer s.close()
-	if _, err := newest(ctx, cfg, s); err != nil {
-		return err
-	}
-	return s.checkAtomic(ctx)
-}

@@ -36,6 +36,9 @@ type permit struct {
 type permitResult struct {
 	// end is when the permit ends.
 	end deadline
+	// deleteWait is how much longer deletes in the origin must wait, as of when the permit was
+	// granted.
+	deleteWait time.Duration
 	// outage is set if the saved state in the bucket was found unreachable. Until this deadline,
 	// the node acknowledges writes without a permit, but does not upload them.
 	outage deadline
@@ -45,7 +48,7 @@ type permitResult struct {
 
 // mayAcknowledge reports whether this node may now acknowledge a committed write to the namespace.
 func (s *Service) mayAcknowledge(namespace uint32) bool {
-	if s.cfg.name() == "" {
+	if !s.cfg.hasState() {
 		return true
 	}
 	a := s.current(namespace)
@@ -76,10 +79,23 @@ func (s *Service) AwaitWritable(ctx context.Context, namespace uint32) error {
 // AwaitUploadable returns nil once this node may send a request that changes a namespace's origin.
 // Its errors are those of package origin.
 func (s *Service) AwaitUploadable(ctx context.Context, namespace uint32) error {
-	for s.cfg.name() != "" {
+	_, err := s.awaitPermit(ctx, namespace)
+	return err
+}
+
+// DeleteWait returns how much longer a request of an earlier cluster may arrive in a namespace's
+// origin, and so bring back an object that is deleted now. Its errors are those of AwaitUploadable.
+func (s *Service) DeleteWait(ctx context.Context, namespace uint32) (time.Duration, error) {
+	p, err := s.awaitPermit(ctx, namespace)
+	return p.deleteWait, err
+}
+
+// awaitPermit returns a valid permit, or the zero value if the cluster needs none.
+func (s *Service) awaitPermit(ctx context.Context, namespace uint32) (permitResult, error) {
+	for s.cfg.hasState() {
 		a := s.current(namespace)
 		if a.end.remaining() > 0 {
-			return nil
+			return a, nil
 		}
 		err := s.cfg.checkLeaseHeld()
 		if err == nil && a.outage.remaining() == 0 {
@@ -90,13 +106,13 @@ func (s *Service) AwaitUploadable(ctx context.Context, namespace uint32) error {
 		}
 		switch {
 		case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_REPLACED:
-			return fmt.Errorf("%w: %s", origin.ErrDenied, rpcerr.Item(err).GetMessage())
+			return permitResult{}, fmt.Errorf("%w: %s", origin.ErrDenied, rpcerr.Item(err).GetMessage())
 		case err != nil:
-			return fmt.Errorf("%w: uploads wait for the lease on state %s: %s",
+			return permitResult{}, fmt.Errorf("%w: uploads wait for the lease on state %s: %s",
 				origin.ErrUnavailable, s.cfg.name(), rpcerr.Item(err).GetMessage())
 		}
 	}
-	return nil
+	return permitResult{}, nil
 }
 
 // isLeaseError reports whether err says that this cluster does not hold the lease that lets it
@@ -206,7 +222,8 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	}
 	switch {
 	case resp.GetDurationMs() > 0:
-		return permitResult{end: deadline{sent.Add(time.Duration(resp.GetDurationMs()) * time.Millisecond)}}
+		end := deadline{sent.Add(milliseconds(resp.GetDurationMs()))}
+		return permitResult{end: end, deleteWait: milliseconds(resp.GetDeleteWaitMs())}
 	case err == nil:
 		return permitResult{outage: outage, err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", resp.GetError())}
 	case isLeaseError(err):

@@ -30,6 +30,9 @@ const (
 	parallelRequests = 16
 	// parallelUploads limits the listing indexes that are written to the bucket at once.
 	parallelUploads = 2
+	// checkedIndexes is the number of saved listing indexes whose presence is checked with each
+	// collection, as long as none is missing.
+	checkedIndexes = 16
 )
 
 // A saver holds what the leader knows to be saved in the bucket: the snapshot of the cluster's
@@ -47,6 +50,9 @@ type saver struct {
 	uploading sync.WaitGroup
 	// collected is when the latest deletion of unused objects from the bucket began.
 	collected time.Time
+	// incomplete is set from when the state is found to lack its snapshot or an index until all
+	// that can be saved has been.
+	incomplete bool
 }
 
 // An upload is a background task that copies the index of a namespace's listing to the cluster's
@@ -58,6 +64,8 @@ type upload struct {
 	// The fields blob and err are set before done is closed.
 	blob *kvdv1.StateBlob
 	err  error
+	// checked is when the index was last found in the bucket.
+	checked time.Time
 }
 
 func (u *upload) finished() bool {
@@ -127,6 +135,12 @@ func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	if fault != nil {
 		t.cfg.Logger.Warn("failed to save the state; will retry", "err", rpcerr.Item(fault).GetMessage())
 	}
+	if result.err == nil && len(result.pending) == 0 {
+		t.saver.incomplete = false
+	}
+	if fault == nil && t.saver.incomplete {
+		fault = errors.New("the listings of its namespaces are still being written there")
+	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.mu.saveFault = fault
@@ -142,11 +156,13 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 	if err := t.readSaved(ctx); err != nil {
 		return err
 	}
-	var objects []origin.Object
-	collecting := time.Since(s.collected) > 2*t.cfg.LeaseDuration
-	if collecting {
-		var err error
-		if objects, err = t.listObjects(ctx); err != nil {
+	var garbage *collection
+	if time.Since(s.collected) > 2*t.cfg.LeaseDuration {
+		err := t.forgetMissing(ctx)
+		if err == nil {
+			garbage, err = t.beginCollection(ctx)
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -160,11 +176,12 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 	if err != nil {
 		return err
 	}
-	// This cluster copied its namespaces from another cluster's saved state (--state-from), and has
-	// not saved a snapshot of its own yet. Postpone the first snapshot until it can include the
-	// revisions of every namespace. A replacement cluster skips the copying if it finds a snapshot,
-	// so it would never get the revisions that the snapshot lacks.
-	if s.saved.GetCluster() == nil && t.cfg.Spec.GetStateFrom() != "" && len(result.pending)+len(result.failed) > 0 {
+	// Postpone the first snapshot until it can include the revisions of every namespace, because a
+	// successor would take it for complete. A catalog that cannot be saved at all holds it back
+	// only if it was copied from another state (--state-from). A successor skips that copying if it
+	// finds a snapshot, so it would never get the revisions that the snapshot lacks.
+	lacksCopied := len(result.failed) > 0 && t.cfg.Spec.GetStateFrom() != ""
+	if s.saved.GetCluster() == nil && (len(result.pending) > 0 || lacksCopied) {
 		result.pending[0] = cmp.Or(slices.Collect(maps.Values(result.pending))...)
 		return cmp.Or(slices.Collect(maps.Values(result.failed))...)
 	}
@@ -177,11 +194,12 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 	// If a caller is waiting for this save (demanded), append a record to the bucket even if the
 	// metadata is unchanged. The append fails if another cluster has taken over the lease on
 	// uploading, and without it the save would wrongly report success.
-	if blob == s.blob && len(clean) == 0 && !collecting && !demanded {
+	if blob == s.blob && len(clean) == 0 && garbage == nil && !demanded {
 		return nil
 	}
 	err = t.append(ctx, func(r *kvdv1.StateRecord) {
 		if r.GetSnapshot().GetName() != blob.GetName() {
+			markObsolete(r, supersededBlobs(r.GetSnapshot(), s.saved, snapshot))
 			r.Snapshot = blob
 			r.SnapshotNumber = r.Number
 		}
@@ -199,11 +217,25 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 	}
 	s.saved = snapshot
 	s.blob = blob
-	if collecting {
+	if garbage != nil {
 		s.collected = time.Now()
-		t.collect(objects)
+		t.finishCollection(garbage)
 	}
 	return nil
+}
+
+// supersededBlobs returns the names of the blobs that go out of use when the snapshot next replaces
+// previous, which is stored in blob.
+func supersededBlobs(blob *kvdv1.StateBlob, previous, next *kvdv1.StateSnapshot) (names []string) {
+	if blob != nil {
+		names = append(names, blob.GetName())
+	}
+	for id, index := range previous.GetIndexes() {
+		if next.GetIndexes()[id].GetName() != index.GetName() {
+			names = append(names, index.GetName())
+		}
+	}
+	return names
 }
 
 // readSaved reads the current snapshot of the metadata from the bucket into t.saver, once per term.
@@ -220,11 +252,17 @@ func (t *leaderTerm) readSaved(ctx context.Context) error {
 	}
 	r := t.appended()
 	saved, err := t.store.snapshot(ctx, r)
-	if err != nil {
+	switch {
+	case errors.Is(err, ErrInvalid):
+		t.cfg.Logger.Warn("the snapshot in the state is missing or damaged; writing it again", "state", t.store.name)
+		saved = &kvdv1.StateSnapshot{}
+	case err != nil:
 		return err
+	default:
+		s.blob = r.GetSnapshot()
 	}
 	s.saved = saved
-	s.blob = r.GetSnapshot()
+	s.incomplete = s.blob == nil
 	s.uploads = map[uint64]*upload{}
 	for id, blob := range saved.GetIndexes() {
 		s.uploads[id] = &upload{name: blob.GetName(), done: make(chan struct{}), blob: blob}
@@ -233,63 +271,37 @@ func (t *leaderTerm) readSaved(ctx context.Context) error {
 	return nil
 }
 
-// listObjects returns all objects under the state's prefix in the bucket. It also forgets the saved
-// snapshots and listing indexes that have disappeared, for example through a bucket's lifecycle
-// rule, so that they are written again.
-func (t *leaderTerm) listObjects(ctx context.Context) ([]origin.Object, error) {
+// forgetMissing forgets the saved snapshot and listing indexes that have disappeared, for example
+// through a bucket's lifecycle rule, so that they are written again. Each blob costs a request, so
+// it checks the indexes in turn, and all of them only if something is missing.
+func (t *leaderTerm) forgetMissing(ctx context.Context) error {
 	s := &t.saver
-	complete := maps.Clone(s.uploads)
-	maps.DeleteFunc(complete, func(_ uint64, u *upload) bool { return !u.finished() || u.err != nil })
-	objects, err := t.store.list(ctx, "")
-	if err != nil {
-		return nil, err
-	}
-	present := newObjectSizes(objects)
-	for id, u := range complete {
-		if present.missing(u.blob) != "" {
-			delete(s.uploads, id)
-		}
-	}
-	if present.missing(s.blob) != "" {
-		s.blob = nil
-	}
-	return objects, nil
-}
-
-// collect deletes, in the background, the old lease records and the unused snapshots and listing
-// indexes among the given objects. The caller must have listed the objects first and then appended
-// a lease record, which proves that this node was still the leader after the listing. Otherwise a
-// deposed leader could delete objects that the next leader has written.
-func (t *leaderTerm) collect(objects []origin.Object) {
-	s := &t.saver
-	used := map[string]bool{s.blob.GetName(): true}
-	for _, blob := range s.saved.GetIndexes() {
-		used[blob.GetName()] = true
-	}
-	for _, u := range s.uploads {
-		used[u.name] = true
-	}
-	newest := t.appended().GetNumber()
-	garbage := slices.DeleteFunc(objects, func(obj origin.Object) bool {
-		number, isRecord := parseRecordKey(obj.Key)
-		name, isSegment := blobNameOf(obj.Key)
-		unused := (isRecord && number+keptRecords < newest) || (isSegment && !used[name])
-		return !unused
+	complete := slices.DeleteFunc(slices.Collect(maps.Values(s.uploads)), func(u *upload) bool {
+		return !u.finished() || u.err != nil
 	})
-	s.uploading.Go(func() {
-		ctx, cancel := context.WithTimeout(t.ctx, 2*t.cfg.LeaseDuration)
-		defer cancel()
-		var deletes errgroup.Group
-		deletes.SetLimit(parallelRequests)
-		for _, obj := range garbage {
-			deletes.Go(func() error {
-				return t.store.objects.Delete(ctx, origin.Write{Key: obj.Key, Replaces: obj.Version})
-			})
+	slices.SortFunc(complete, func(a, b *upload) int { return a.checked.Compare(b.checked) })
+	for due := range slices.Chunk(append([]*upload{{blob: s.blob}}, complete...), 1+checkedIndexes) {
+		var blobs []*kvdv1.StateBlob
+		for _, u := range due {
+			u.checked = time.Now()
+			if u.blob != nil {
+				blobs = append(blobs, u.blob)
+			}
 		}
-		if err := deletes.Wait(); err != nil && ctx.Err() == nil {
-			t.cfg.Logger.Warn("failed to delete unused objects of the state; will retry", "err", err)
+		missing, err := t.store.findMissing(ctx, blobs)
+		if err != nil {
+			return err
 		}
-	})
+		maps.DeleteFunc(s.uploads, func(_ uint64, u *upload) bool { return missing[u.name] != "" })
+		if missing[s.blob.GetName()] != "" {
+			s.blob = nil
+		}
+		s.incomplete = s.incomplete || len(missing) > 0
+		if !s.incomplete {
+			break
+		}
+	}
+	return nil
 }
 
 // takeSnapshot returns a snapshot of the cluster's cache namespaces, tokens and catalogs (revisions
@@ -414,7 +426,7 @@ func (s *saver) running() []*upload {
 }
 
 func (t *leaderTerm) startUpload(namespace uint32, id uint64) *upload {
-	u := &upload{name: newBlobName(), done: make(chan struct{})}
+	u := &upload{name: newBlobName(t.appended().GetNumber()), done: make(chan struct{})}
 	t.saver.uploads[id] = u
 	t.saver.uploading.Go(func() {
 		u.blob, u.err = t.store.writeBlob(t.ctx, u.name, t.cfg.Catalogs.OpenIndex(namespace, id))
@@ -438,5 +450,5 @@ func (t *leaderTerm) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSna
 		return nil, err
 	}
 	file := index.Section(io.NewSectionReader(bytes.NewReader(encoded), 0, int64(len(encoded))))
-	return t.store.writeBlob(ctx, newBlobName(), file)
+	return t.store.writeBlob(ctx, newBlobName(t.appended().GetNumber()), file)
 }

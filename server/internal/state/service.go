@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"sync"
 	"time"
@@ -60,12 +61,15 @@ type Queues interface {
 
 // Config configures a Service. All fields are required.
 type Config struct {
-	// Settings say where this node was told to save the cluster's state. If they name no place, the
-	// node uses the one that its cluster has recorded.
+	// Settings say where this node was told to save the cluster's state. Once the cluster has
+	// recorded a place, the node uses that one.
 	Settings Settings
 	// LeaseDuration is how long a new cluster must see no renewal by the old one before it takes
 	// over the right to upload.
 	LeaseDuration time.Duration
+	// RequestLifetime is how long an origin may still apply a request of a cluster that has lost
+	// the lease.
+	RequestLifetime time.Duration
 
 	NodeID uint64
 	Spec   *kvdv1.ClusterSpec
@@ -82,13 +86,42 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Name returns the STORE/PREFIX under which the cluster saves its state, or "" if it has none. This
-// node's setting takes precedence over the name that the cluster has recorded.
+// Name returns the STORE/PREFIX under which the cluster saves its state, or under which this node's
+// setting asks it to. It returns "" if there is neither.
 func Name(setting string, spec *kvdv1.ClusterSpec, lease *meta.StateLease) string {
-	return cmp.Or(setting, lease.Get().GetName(), spec.GetState())
+	return cmp.Or(recordedName(spec, lease.Get()), setting, lease.Get().GetName())
+}
+
+// recordedName returns the name of the state that the cluster is bound to, or "" if it may choose
+// one. That is so for a cluster that was replaced, whose state now belongs to another, and at first
+// for one that "kvd recover" has built.
+func recordedName(spec *kvdv1.ClusterSpec, lease *kvdv1.StateLease) string {
+	switch {
+	case lease.GetClusterId() != spec.GetClusterId():
+		return spec.GetState()
+	case lease.GetStatus() == replaced:
+		return ""
+	}
+	return cmp.Or(lease.GetName(), spec.GetState())
 }
 
 func (c *Config) name() string { return Name(c.Settings.Name, c.Spec, c.StateLease) }
+
+// hasState reports whether the cluster's writes and uploads depend on a state. One that is added to
+// a running cluster counts only once a leader has recorded it, so that all nodes agree.
+func (c *Config) hasState() bool {
+	return c.Spec.GetState() != "" || c.StateLease.Get().GetName() != ""
+}
+
+// checkSetting returns an error that wraps ErrInvalid if this node was given another state than the
+// one that its cluster has recorded.
+func (c *Config) checkSetting() error {
+	if c.Settings.Name == "" || c.Settings.Name == c.name() {
+		return nil
+	}
+	return fmt.Errorf("--state %s %w: this server's cluster keeps its state in %s; start it with --state %[3]s",
+		c.Settings.Name, ErrInvalid, c.name())
+}
 
 // leaseStatus returns whether this cluster waits for the lease on uploading, holds it or has lost
 // it to another cluster, as far as this node knows. It returns zero if the meta group has recorded
@@ -157,6 +190,10 @@ func New(cfg Config) *Service {
 // bucket, whenever this node leads the meta group. It returns when ctx is done.
 func (s *Service) Run(ctx context.Context) { s.manager.run(ctx) }
 
+// CheckSetting returns an error that wraps ErrInvalid if this node was given another state than the
+// one that its cluster has recorded, as far as the node knows.
+func (s *Service) CheckSetting() error { return s.cfg.checkSetting() }
+
 // Restored reports whether the cluster has loaded its saved state from the bucket. Until then, it
 // must not tell a client that a token, namespace or revision does not exist.
 func (s *Service) Restored() bool { return s.cfg.restored() }
@@ -187,7 +224,7 @@ func (s *Service) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
 
 // CheckChange returns an error unless the cluster may change namespaces, tokens and tags.
 func (s *Service) CheckChange() error {
-	if s.cfg.name() == "" {
+	if !s.cfg.hasState() {
 		return nil
 	}
 	return s.cfg.checkLeaseHeld()
@@ -209,7 +246,7 @@ func (s *Service) CheckRevocation() error {
 // is not zero, it also waits for that namespace's revisions and tags to be saved. It gives up
 // before ctx's deadline, so that the client gets REASON_NOT_SAVED instead of a timeout.
 func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
-	if s.cfg.name() == "" {
+	if !s.cfg.hasState() {
 		return nil
 	}
 	limit := timeLimit(ctx, saveTimeout)
@@ -237,7 +274,7 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 // and waits for up to cleanTimeout. A failure is only logged: the origin has the writes either way,
 // and the leader also takes the namespace off the list once it has been idle.
 func (s *Service) ReportClean(ctx context.Context, namespace uint32) {
-	if s.cfg.name() == "" || s.cfg.leaseStatus() != held {
+	if !s.cfg.hasState() || s.cfg.leaseStatus() != held {
 		return
 	}
 	limit := timeLimit(ctx, cleanTimeout)
@@ -267,7 +304,7 @@ func timeLimit(ctx context.Context, limit time.Duration) time.Duration {
 // Leave tells the meta group's leader that this server is about to stop, and waits briefly for the
 // leader to save the cluster's state in the bucket.
 func (s *Service) Leave(ctx context.Context) {
-	if s.cfg.name() == "" || s.cfg.leaseStatus() != held || s.cfg.Meta.Group.Status().Leader == 0 {
+	if !s.cfg.hasState() || s.cfg.leaseStatus() != held || s.cfg.Meta.Group.Status().Leader == 0 {
 		return
 	}
 	req := &kvdv1.StopRequest{NodeId: s.cfg.NodeID}
@@ -294,6 +331,7 @@ func (s *Service) Status() *kvdv1.StateStatus {
 		return nil
 	}
 	status := s.manager.status()
+	status.Unused = !s.cfg.hasState()
 	status.Lease = &kvdv1.StateLease{
 		Name:        s.cfg.name(),
 		Status:      s.cfg.leaseStatus(),
@@ -330,7 +368,8 @@ func (s *Service) Stop(ctx context.Context, req *kvdv1.StopRequest) (*kvdv1.Stop
 // Probe implements kvdv1.StateServer. It checks that this node can use the bucket location in which
 // the cluster saves its metadata (--state).
 func (s *Service) Probe(ctx context.Context, _ *kvdv1.ProbeStateRequest) (*kvdv1.ProbeStateResponse, error) {
-	return &kvdv1.ProbeStateResponse{}, toStatus(probe(ctx, &s.cfg))
+	resp, err := probe(ctx, &s.cfg)
+	return resp, toStatus(err)
 }
 
 // toStatus converts the error of a save to a status error. The caller may retry after a change of

@@ -6,9 +6,12 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -19,6 +22,7 @@ import (
 const (
 	logDir  = "log/"
 	blobDir = "blobs/"
+	hintDir = "hints/"
 
 	// A stored record consists of recordMagic, the SHA-256 hash of the encoded StateRecord, and
 	// that encoding.
@@ -28,7 +32,16 @@ const (
 	// record by listing, which is not atomic. If a record were deleted as soon as the next one
 	// existed, a concurrent listing could miss both.
 	keptRecords = 8
+	// recentFor is how long a store looks for the newest record from the one that it found last.
+	// After that, the hints lead there past fewer delete markers.
+	recentFor = 10 * time.Minute
+	// hintInterval is the number of records between two hints of the lowest level.
+	hintInterval = 200
 )
+
+// hintIntervals has the number of records between two hints, for each level from the highest. At
+// the default rate of renewals, a hint of the highest level is written once a year.
+var hintIntervals = [...]uint64{hintInterval * hintInterval * hintInterval, hintInterval * hintInterval, hintInterval}
 
 // ErrInvalid means that a saved cluster state is damaged, incomplete or not the cluster's, or that
 // its store cannot hold one. Retrying does not help.
@@ -44,6 +57,13 @@ type store struct {
 	name    string
 	objects *origin.Origin
 	checked atomic.Bool // the store is known to create objects atomically
+	recent  atomic.Pointer[sighting]
+}
+
+// A sighting says that a record was the newest at some time.
+type sighting struct {
+	number uint64
+	end    deadline // until when it counts as recent
 }
 
 func openStore(stores []origin.Store, name string) (*store, error) {
@@ -61,20 +81,46 @@ func (s *store) invalid(format string, args ...any) error {
 }
 
 func (s *store) damaged(key, how string) error {
-	return s.invalid("%s %s; put the object back, or start with an empty prefix to give the state up", key, how)
+	return s.invalid("%s %s; put the object back, or give the state up by deleting all of its objects", key, how)
 }
 
-func recordKey(number uint64) string { return fmt.Sprintf("%s%020d", logDir, number) }
+// numberPath returns the part of a key that stands for a record's number, such as 000/000/012/345.
+// Such keys sort like their numbers. The slashes keep each directory small, because stores such as
+// MinIO read a whole directory, with its delete markers, wherever in it a listing starts.
+func numberPath(n uint64) string {
+	return fmt.Sprintf("%03d/%03d/%03d/%03d", n/1e9, n/1e6%1e3, n/1e3%1e3, n%1e3)
+}
+
+func parseNumberPath(path string) (number uint64, ok bool) {
+	number, err := strconv.ParseUint(strings.ReplaceAll(path, "/", ""), 10, 64)
+	return number, err == nil && path == numberPath(number)
+}
+
+func recordKey(number uint64) string { return logDir + numberPath(number) }
 
 func parseRecordKey(key string) (number uint64, ok bool) {
-	number, err := strconv.ParseUint(strings.TrimPrefix(key, logDir), 10, 64)
-	return number, err == nil && key == recordKey(number)
+	path, inLog := strings.CutPrefix(key, logDir)
+	number, ok = parseNumberPath(path)
+	return number, inLog && ok
 }
 
-// list returns the objects with a prefix.
-func (s *store) list(ctx context.Context, prefix string) ([]origin.Object, error) {
+// oldestKept returns the number of the oldest record that is not garbage, given that of the newest.
+func oldestKept(newest uint64) uint64 { return newest - min(newest, keptRecords) }
+
+// listFrom returns the objects in dir whose keys begin with the given number or a higher one. It
+// also returns the blobs of the number just before.
+func (s *store) listFrom(ctx context.Context, dir string, from uint64) ([]origin.Object, error) {
+	after := ""
+	if from > 0 {
+		after = dir + numberPath(from-1)
+	}
+	return s.list(ctx, dir, after)
+}
+
+// list returns the objects whose keys have a prefix and are greater than after.
+func (s *store) list(ctx context.Context, prefix, after string) ([]origin.Object, error) {
 	var objects []origin.Object
-	for obj, err := range s.objects.Scan(ctx, prefix, false) {
+	for obj, err := range s.objects.ScanAfter(ctx, prefix, after) {
 		if err != nil {
 			return nil, err
 		}
@@ -83,22 +129,59 @@ func (s *store) list(ctx context.Context, prefix string) ([]origin.Object, error
 	return objects, nil
 }
 
-// lastNumber returns the number of the newest record of the cluster's lease on uploading, or zero
-// if the bucket has no such record.
-func (s *store) lastNumber(ctx context.Context) (last uint64, err error) {
-	objects, err := s.list(ctx, logDir)
+// highestNumber returns the highest number that is a key in dir, or zero if it is lower than from.
+func (s *store) highestNumber(ctx context.Context, dir string, from uint64) (highest uint64, err error) {
+	objects, err := s.listFrom(ctx, dir, from)
 	for _, obj := range objects {
-		if number, ok := parseRecordKey(obj.Key); ok {
-			last = max(last, number)
+		if number, ok := parseNumberPath(strings.TrimPrefix(obj.Key, dir)); ok {
+			highest = max(highest, number)
 		}
 	}
-	return last, err
+	return highest, err
+}
+
+func hintLevelDir(interval uint64) string { return fmt.Sprintf("%s%d/", hintDir, interval) }
+
+// guessNumber returns the number of a record that was recently the newest, or zero.
+func (s *store) guessNumber(ctx context.Context) (guess uint64, err error) {
+	if recent := s.recent.Load(); recent != nil && recent.end.remaining() > 0 {
+		return recent.number, nil
+	}
+	for _, interval := range hintIntervals {
+		hint, err := s.highestNumber(ctx, hintLevelDir(interval), guess)
+		if err != nil {
+			return 0, err
+		}
+		guess = max(guess, hint)
+	}
+	return guess, nil
+}
+
+// lastNumber returns the number of the newest record, or zero if there is none. A wrong guess of
+// that number makes it slower, but never changes the result.
+func (s *store) lastNumber(ctx context.Context, guess uint64) (uint64, error) {
+	// Listing the kept records too skips no delete marker, and shows whether the store lists in
+	// order. See origin.Origin.ScanAfter.
+	from := oldestKept(guess)
+	last, err := s.highestNumber(ctx, logDir, from)
+	if last == 0 && from > 0 && err == nil {
+		last, err = s.highestNumber(ctx, logDir, 0)
+	}
+	if err != nil {
+		return 0, err
+	}
+	s.recent.Store(&sighting{number: last, end: deadline{time.Now().Add(recentFor)}})
+	return last, nil
 }
 
 // newest returns the newest record of the cluster's lease on uploading, or nil if the bucket has
 // none.
 func (s *store) newest(ctx context.Context) (*kvdv1.StateRecord, error) {
-	number, err := s.lastNumber(ctx)
+	guess, err := s.guessNumber(ctx)
+	if err != nil {
+		return nil, err
+	}
+	number, err := s.lastNumber(ctx, guess)
 	if number == 0 || err != nil {
 		return nil, err
 	}
@@ -149,7 +232,7 @@ func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 	// Creating the object does not prove that r is the newest record. While this process was
 	// paused, another may have written a record with the same number, added later ones, and deleted
 	// the first as garbage. Check that no record has a higher number.
-	last, err := s.lastNumber(ctx)
+	last, err := s.lastNumber(ctx, r.GetNumber())
 	if err == nil && last != r.GetNumber() {
 		return errSuperseded
 	}
@@ -193,7 +276,7 @@ func (s *store) newestOrPrepare(ctx context.Context) (*kvdv1.StateRecord, error)
 		case origin.IsMarker(obj.Key):
 		case isRecord:
 			return nil, errSuperseded
-		case strings.HasPrefix(obj.Key, blobDir):
+		case strings.HasPrefix(obj.Key, blobDir), strings.HasPrefix(obj.Key, hintDir):
 			return nil, s.damaged(logDir, "has lost its records")
 		default:
 			return nil, s.invalid("the prefix has other objects, such as %q; choose an empty one", obj.Key)
@@ -245,15 +328,13 @@ func (s *store) verify(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.StateS
 	if err != nil {
 		return nil, s.supersededIfCollected(ctx, r, err)
 	}
-	objects, err := s.list(ctx, blobDir)
+	missing, err := s.findMissing(ctx, slices.Collect(maps.Values(snapshot.GetIndexes())))
 	if err != nil {
 		return nil, err
 	}
-	present := newObjectSizes(objects)
-	for _, blob := range snapshot.GetIndexes() {
-		if key := present.missing(blob); key != "" {
-			return nil, s.supersededIfCollected(ctx, r, s.damaged(key, "is missing or incomplete"))
-		}
+	if len(missing) > 0 {
+		key := slices.Min(slices.Collect(maps.Values(missing)))
+		return nil, s.supersededIfCollected(ctx, r, s.damaged(key, "is missing or incomplete"))
 	}
 	return snapshot, nil
 }

@@ -60,7 +60,7 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 			"start the servers with an empty prefix, or with empty disks to load it", describeLeaseHolder(r))
 	}
 	t.watch(r)
-	left := time.Duration(r.GetLeaseMs())*time.Millisecond - asked.Sub(t.successor.since)
+	left := milliseconds(r.GetLeaseMs()) - asked.Sub(t.successor.since)
 	if !r.GetReleased() && left > 0 {
 		// Another cluster still holds the lease on uploading, so try again as soon as that lease
 		// ends. The timer only sends a wake-up, so it is harmless if this node is no longer the
@@ -135,6 +135,10 @@ func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) erro
 	if t.recovered() {
 		r.Dirty = slices.Compact(slices.Sorted(slices.Values(append(r.Dirty, t.writableNamespaces()...))))
 	}
+	if len(last.GetDirty()) > 0 {
+		r.Unsettled = slices.Compact(slices.Sorted(slices.Values(append(r.Unsettled, last.GetDirty()...))))
+		r.DeleteWaitMs = t.cfg.RequestLifetime.Milliseconds()
+	}
 	if err := t.write(ctx, r); err != nil {
 		return err
 	}
@@ -182,7 +186,7 @@ func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1
 	if loaded == nil && !final {
 		t.cfg.Logger.Info("loaded the state; serving reads until its lease has run out",
 			"state", t.store.name, "lease_holder", describeLeaseHolder(r),
-			"lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
+			"lease", milliseconds(r.GetLeaseMs()))
 	}
 	t.successor.loaded = r
 	return nil

@@ -99,7 +99,7 @@ func (s *Service) ResolveTimeline(ns *kvdv1.NamespaceInfo, t *kvdv1.Timeline) (l
 		return t.GetLastRollback(), nil
 	}
 	const event = "its cluster was replaced"
-	if s.cfg.name() == "" || t.GetHashSeed() != s.cfg.Spec.GetHashSeed() {
+	if !s.cfg.hasState() || t.GetHashSeed() != s.cfg.Spec.GetHashSeed() {
 		return 0, rpcerr.Fenced(ns.GetName(), event)
 	}
 	if err := s.cfg.checkLeaseHeld(); err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -129,6 +130,11 @@ func (l *leader) SendPart(
 		return err
 	})
 	return p, err
+}
+
+// DeleteWait implements Cluster.
+func (l *leader) DeleteWait(ctx context.Context) (time.Duration, error) {
+	return l.cfg.Permits.DeleteWait(ctx, l.ns.GetId())
 }
 
 // Alone implements Cluster. It reports whether the cluster has no other node.

@@ -119,6 +119,9 @@ type Permits interface {
 	// AwaitUploadable returns nil once this node may send a request that changes a namespace's
 	// origin.
 	AwaitUploadable(ctx context.Context, namespace uint32) error
+	// DeleteWait returns how much longer a request of an earlier cluster may arrive in a namespace's
+	// origin.
+	DeleteWait(ctx context.Context, namespace uint32) (time.Duration, error)
 	// ReportClean says that a namespace's upload queue is empty, so that a successor of this
 	// cluster need not suspect a loss. It returns within a few seconds, and before ctx's deadline.
 	ReportClean(ctx context.Context, namespace uint32)

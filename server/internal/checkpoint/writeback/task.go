@@ -43,6 +43,9 @@ import (
 //  4. checkLateRequests makes the key's next change wait until that time. Pruning keeps the key's
 //     record for as long.
 //
+// A successor does not have its predecessor's Raft log, so all of its deletes in a namespace that
+// had uploads left wait for that long after the takeover (see package state).
+//
 // A multipart upload needs no wait, because a late request cannot complete an upload that has been
 // completed or aborted.
 //
@@ -483,7 +486,7 @@ func (t *task) publish(ctx context.Context) error {
 	if origin.IsMarker(t.key()) {
 		return t.publishMarker(ctx)
 	}
-	if err := t.checkLateRequests(); err != nil {
+	if err := t.checkLateRequests(ctx); err != nil {
 		return err
 	}
 	var obj origin.Object
@@ -503,17 +506,25 @@ func (t *task) publish(ctx context.Context) error {
 
 // checkLateRequests returns an error while a request for an earlier write or delete of the key got
 // no answer and may still take effect in the origin. Such a request could undo this task's change.
-func (t *task) checkLateRequests() error {
+// For a delete, that includes any request of the cluster that this one has taken over from.
+func (t *task) checkLateRequests(ctx context.Context) error {
 	state, err := t.queue.OriginState(t.storedKey)
 	if err != nil {
 		return err
 	}
 	wait := time.UnixMilli(state.GetUnsettledUntilUnixMs()).Sub(t.clock.Now())
+	if t.change.Delete {
+		inherited, err := t.cluster.DeleteWait(ctx)
+		if err != nil {
+			return err
+		}
+		wait = max(wait, inherited)
+	}
 	if wait <= 0 || chaos.Broken(chaos.LateRequestIgnored) {
 		return nil
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE,
-		"an earlier request for %q got no answer, and could still undo the next one; waiting another %v for it to expire",
+		"an earlier request for %q may be in flight, and could undo the next one; waiting another %v for it to expire",
 		t.key(), wait.Round(time.Second))
 }
 

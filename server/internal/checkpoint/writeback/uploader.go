@@ -108,6 +108,8 @@ type Cluster interface {
 	SendPart(ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
 	// Alone reports whether this node is the only one, and so stores all data itself.
 	Alone() bool
+	// DeleteWait returns how much longer a request of an earlier cluster may arrive in the origin.
+	DeleteWait(context.Context) (time.Duration, error)
 }
 
 // uploaderConfig configures an uploader. All fields are required.

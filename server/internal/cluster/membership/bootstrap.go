@@ -22,6 +22,9 @@ import (
 func (m *Manager) nominate(self *kvdv1.NodeRecord, coordinator uint64) {
 	settings := fmt.Sprintf("--bootstrap-expect %d --shards %d --replication %d (protocol %d)",
 		m.cfg.BootstrapExpect, m.cfg.Shards, m.cfg.Replication, minProtocol)
+	if m.cfg.State != "" {
+		settings = "--state " + m.cfg.State + " " + settings
+	}
 	m.candidate.Store(&kvdv1.Candidate{Node: self, Settings: settings, Coordinator: coordinator})
 }
 

@@ -58,6 +58,8 @@ type Config struct {
 	// CacheID is the ID that a cache node asks for when it joins. It determines which chunks of
 	// cached objects the node owns; see meta.CacheShare.
 	CacheID uint64
+	// State is the value of --state. The servers that create a cluster must agree on it.
+	State string
 	// Inherit, if set, is called with the spec of a cluster that this node is about to create. It
 	// may modify the spec so that the new cluster takes over the state that an earlier cluster
 	// saved in a bucket. It is retried until it returns nil or ErrRefused.
