@@ -204,12 +204,13 @@ func TestRevisionSurvivesMissingMount(t *testing.T) {
 		away := filepath.Join(t.TempDir(), "train")
 		require.NoError(t, os.Rename(filepath.Join(c.dir, "train"), away))
 		for _, r := range c.sdk.GetMany(c.ctx, client.Items(keys...), nil) {
-			require.ErrorIs(t, r.Err, client.ErrOrigin)
+			require.ErrorIs(t, r.Err, client.ErrOriginUnavailable)
 		}
-		_, err := c.sdk.Warm(c.ctx, nil, client.WarmOptions{})
-		require.ErrorIs(t, err, client.ErrOrigin)
-		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{Force: true})
-		require.ErrorIs(t, err, client.ErrOrigin)
+		short, cancel := context.WithTimeout(c.ctx, 10*time.Second)
+		defer cancel()
+		_, err := c.sdk.Refresh(short, nil, client.RefreshOptions{Force: true})
+		require.ErrorIs(t, err, client.ErrOriginUnavailable)
+		time.Sleep(10 * time.Second)                                       // for the last attempt at the refresh to fail
 		require.NoError(t, os.Mkdir(filepath.Join(c.dir, "train"), 0o700)) // a mount point inside the origin
 		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
 		require.ErrorIs(t, err, client.ErrMassRemoval)

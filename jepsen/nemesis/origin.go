@@ -19,7 +19,7 @@ var originFaults = map[string]struct {
 }{
 	OriginHang:   {s3test.Stall, "no response"},
 	OriginReset:  {s3test.Reset, "the network between"},
-	OriginDeny:   {s3test.Denied, "credentials"},
+	OriginDeny:   {s3test.Expired, "credentials"},
 	OriginGarble: {s3test.Malformed, "check that the endpoint"},
 	OriginOutage: {s3test.Unavailable, "HTTP 503"},
 }

@@ -52,6 +52,8 @@ type dirDriver struct {
 	path   string // of the origin in the store; may be empty
 	strict bool
 	calls  chan struct{} // a semaphore
+
+	classifier Classifier
 }
 
 func (*dirDriver) Close() error { return nil }
@@ -75,7 +77,7 @@ func call[T any](ctx context.Context, d *dirDriver, f func() (T, error)) (T, err
 	}()
 	select {
 	case err := <-done:
-		return result, err
+		return result, d.classifier.Classify(err)
 	case <-ctx.Done():
 		return none, ctx.Err()
 	}
@@ -83,12 +85,34 @@ func call[T any](ctx context.Context, d *dirDriver, f func() (T, error)) (T, err
 
 func (d *dirDriver) dir() string { return filepath.Join(d.store, d.path) }
 
+// notMounted returns the error for a directory that may lack its file system.
+func notMounted(dir string, cause error) error {
+	return MaybeTransient(fmt.Errorf("%w: %s %w", ErrMisconfigured, dir, cause))
+}
+
+var (
+	errNoDir    = errors.New("is not a directory; check its spelling, and mount it on every node")
+	errEmptyDir = errors.New("is empty; mount it on every node, or add files to it")
+)
+
+// rootError converts the classified error of opening a directory that contains the whole origin.
+func rootError(dir string, err error) error {
+	switch {
+	case errors.Is(err, ErrNotFound):
+		return notMounted(dir, errNoDir)
+	case errors.Is(err, ErrDenied):
+		return MaybeTransient(err) // NFS answers so while a Kerberos ticket has expired
+	}
+	return err
+}
+
 func (d *dirDriver) openStore() (*os.Root, error) {
 	root, err := os.OpenRoot(d.store + "/.") // the suffix keeps it from opening a FIFO
-	if err = classifyFileError(err); errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey) {
-		return nil, fmt.Errorf("%w: %s is not a directory; mount it on every node", ErrMisconfigured, d.store)
+	err = classifyFileError(err)
+	if errors.Is(err, ErrInvalidKey) {
+		return nil, notMounted(d.store, errNoDir)
 	}
-	return root, err
+	return root, rootError(d.store, err)
 }
 
 func (d *dirDriver) openRoot() (*os.Root, error) {
@@ -98,18 +122,12 @@ func (d *dirDriver) openRoot() (*os.Root, error) {
 	}
 	defer root.Close()
 	sub, err := follow(root, d.path, func(name string) (*os.Root, error) { return root.OpenRoot(name + "/.") })
-	switch {
-	case errors.Is(err, ErrNotFound):
-		return nil, fmt.Errorf("%w: %s is not a directory; check its spelling, and mount it on every node",
-			ErrMisconfigured, d.dir())
-	case errors.Is(err, ErrInvalidKey):
+	if errors.Is(err, ErrInvalidKey) {
 		return nil, fmt.Errorf("%w: %s leads outside the store; define a store that contains its target",
 			ErrMisconfigured, d.dir())
 	}
-	return sub, err
+	return sub, rootError(d.dir(), err)
 }
-
-var errEmptyDir = errors.New("is empty; mount it on every node, or add files to it")
 
 // checkMounted fails if the origin's directory is empty, as a mount point is without its file
 // system. Call it before reporting that something does not exist in root. Opening the directory
@@ -121,9 +139,9 @@ func (d *dirDriver) checkMounted(root *os.Root) error {
 		_, err = dir.Readdirnames(1)
 	}
 	if errors.Is(err, io.EOF) || errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("%w: %s %w", ErrMisconfigured, d.dir(), errEmptyDir)
+		return notMounted(d.dir(), errEmptyDir)
 	}
-	return classifyFileError(err)
+	return rootError(d.dir(), classifyFileError(err))
 }
 
 // open returns a descriptor of the file at key. It tries openBeneath first and falls back to os.Root

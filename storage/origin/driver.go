@@ -21,15 +21,15 @@ var (
 	ErrArchived = errors.New("object archived")
 	// ErrInvalidKey means that a key is not canonical or leads outside the origin.
 	ErrInvalidKey = errors.New("invalid key")
-	// ErrDenied means that the node's credentials are missing, wrong, expired or insufficient.
+	// ErrDenied means that the node's credentials are insufficient, or have never worked.
 	ErrDenied = errors.New("access denied")
 	// ErrMisconfigured means that the bucket or directory is not at the configured location, or that
 	// the store does not support the request.
 	ErrMisconfigured = errors.New("misconfigured")
 	// ErrEmpty is the case of ErrMisconfigured in which no key in a bucket has the origin's prefix.
 	ErrEmpty = fmt.Errorf("%w", ErrMisconfigured)
-	// ErrUnavailable means that the store is unreachable, overloaded or failing. It is the only
-	// error that an Origin retries.
+	// ErrUnavailable means that the store is unreachable, overloaded or failing, or has stopped
+	// accepting the node's credentials. It is the only error that an Origin retries.
 	ErrUnavailable = errors.New("unavailable")
 	// ErrOverloaded is the case of ErrUnavailable in which the store asks for fewer requests.
 	ErrOverloaded = fmt.Errorf("%w: overloaded", ErrUnavailable)

@@ -8,6 +8,8 @@
 //   - a timeout for each attempt, and retries for a few seconds (attempt.go), and
 //   - a monitor that fails requests at once during an outage, and detects its end (monitor.go).
 //
+// Drivers report a fault that may pass, such as expired credentials, as an outage (transient.go).
+//
 // Writes (write.go) are conditional, and tell the caller when their outcome is unknown.
 //
 // An Origin does not wait out an outage, because only the caller can turn to another node.

@@ -147,20 +147,62 @@ func TestDirVersions(t *testing.T) {
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrChanged)
 	require.NoError(t, os.Remove(dir+"/old"))
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrChanged)
+}
 
-	// A missing directory must not look like an empty one, or a refresh would drop the dataset.
-	require.NoError(t, os.Remove(dir+"/other"))
-	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrMisconfigured, "an empty mount point")
-	_, err = o.Stat(t.Context(), "old")
-	require.ErrorIs(t, err, ErrMisconfigured)
-	for _, err = range o.ListDir(t.Context(), "sub/", "") {
+// A directory that lacks its file system must not look like an empty one, or a refresh would drop the dataset.
+func TestDirNotMounted(t *testing.T) {
+	for name, leavesMountPoint := range map[string]bool{"empty": true, "missing": false} {
+		t.Run(name, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
+				o, dir := tree(t, "key")
+				obj, err := o.Stat(t.Context(), "key")
+				require.NoError(t, err)
+				require.NoError(t, os.Rename(dir, dir+".away"))
+				if leavesMountPoint {
+					require.NoError(t, os.Mkdir(dir, 0o700))
+				}
+				unused := open(t, DirStore("test", dir), "test")
+				for o, want := range map[*Origin]error{o: ErrUnavailable, unused: ErrMisconfigured} {
+					require.ErrorIs(t, o.ReadAt(t.Context(), obj, make([]byte, 1), 0), want)
+					_, err = o.Stat(t.Context(), "key")
+					require.ErrorIs(t, err, want)
+					for _, err = range o.ListDir(t.Context(), "sub/", "") {
+					}
+					require.ErrorIs(t, err, want)
+				}
+				require.ErrorContains(t, o.Fault().Err, "mount it")
+
+				require.NoError(t, os.RemoveAll(dir))
+				require.NoError(t, os.Rename(dir+".away", dir))
+				time.Sleep(2 * idleProbeInterval)
+				require.Equal(t, []string{"key"}, listKeys(t, o, "", ""))
+			})
+		})
 	}
-	require.ErrorIs(t, err, ErrMisconfigured)
-	require.NoError(t, os.Remove(dir))
-	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrMisconfigured)
-	for _, err = range o.List(t.Context(), "", "") {
+}
+
+func TestFileErrors(t *testing.T) {
+	var classifier Classifier
+	require.NoError(t, classifier.Classify(nil))
+	for _, test := range []struct {
+		errno        unix.Errno
+		file, origin error // the class if one file, or the origin's directory, has the error
+	}{
+		{unix.ENOENT, ErrNotFound, ErrUnavailable},
+		{unix.ENOTDIR, ErrNotFound, ErrUnavailable},
+		{unix.EACCES, ErrDenied, ErrUnavailable},
+		{unix.EPERM, ErrDenied, ErrUnavailable},
+		{unix.EIO, ErrUnavailable, ErrUnavailable},
+		{unix.ESTALE, ErrUnavailable, ErrUnavailable},
+		{unix.ENOTCONN, ErrUnavailable, ErrUnavailable},
+		{unix.ETIMEDOUT, ErrUnavailable, ErrUnavailable},
+		{unix.EMFILE, ErrUnavailable, ErrUnavailable},
+		{unix.ENOMEM, ErrUnavailable, ErrUnavailable},
+	} {
+		err := classifyFileError(&fs.PathError{Err: test.errno})
+		require.ErrorIs(t, classifier.Classify(err), test.file, test.errno)
+		require.ErrorIs(t, classifier.Classify(rootError("/data", err)), test.origin, test.errno)
 	}
-	require.ErrorIs(t, err, ErrMisconfigured)
 }
 
 func TestMountThatReturnsDuringACall(t *testing.T) {
@@ -245,13 +287,15 @@ func TestDirLargeFileAndListing(t *testing.T) {
 	require.True(t, bytes.Equal(data[5:][:2<<20], got[:2<<20]))
 
 	// The file system disappears between two pages.
-	for obj, err = range o.Scan(t.Context(), "", false) {
-		if obj.Key == keys[0] {
-			require.NoError(t, os.Rename(dir, dir+".away"))
-			require.NoError(t, os.Mkdir(dir, 0o700))
+	testutil.Bubble(t, func(t *testing.T) {
+		for obj, err = range open(t, DirStore("test", dir), "test").Scan(t.Context(), "", false) {
+			if obj.Key == keys[0] {
+				require.NoError(t, os.Rename(dir, dir+".away"))
+				require.NoError(t, os.Mkdir(dir, 0o700))
+			}
 		}
-	}
-	require.ErrorIs(t, err, ErrMisconfigured)
+		require.ErrorIs(t, err, ErrUnavailable)
+	})
 }
 
 func TestFileCallsAreAbandonedAndBounded(t *testing.T) {

@@ -206,8 +206,9 @@ func (f *s3Fixture) testFaults(t *testing.T) {
 		responses int64 // how many responses to damage
 		want      error
 	}{
-		"expired":           {s3Error(400, "ExpiredToken"), all, client.ErrOriginDenied},
-		"redirected":        {s3Error(307, "TemporaryRedirect"), all, client.ErrOrigin},
+		"expired":           {s3Error(400, "ExpiredToken"), all, client.ErrOriginUnavailable},
+		"denied":            {s3Error(403, "AccessDenied"), all, client.ErrOriginDenied},
+		"redirected":        {s3Error(301, "PermanentRedirect"), all, client.ErrOrigin},
 		"briefly throttled": {s3Error(503, "SlowDown"), 3, nil},
 		"throttled":         {s3Error(503, "SlowDown"), all, client.ErrOriginUnavailable},
 		"truncated once":    {halfBody(false), 1, nil},

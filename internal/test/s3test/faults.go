@@ -1,6 +1,7 @@
 package s3test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -32,6 +33,8 @@ type Faults struct {
 	Encryption string
 	// DenyParameter denies the requests that have this query parameter, such as "versions".
 	DenyParameter string
+	// DenyPrefix denies the requests for keys, and for listings of prefixes, that start with it.
+	DenyPrefix string
 
 	// ReadOnly denies all writes, and Full those that bring data.
 	ReadOnly, Full bool
@@ -58,14 +61,19 @@ type Failure string
 
 // The failures.
 const (
-	Unavailable Failure = "unavailable" // 503 SlowDown
-	Internal    Failure = "internal"    // 500 InternalError
-	Denied      Failure = "denied"      // 403 AccessDenied
-	Reset       Failure = "reset"       // the connection is reset instead of a response
-	Stall       Failure = "stall"       // no response until the faults are replaced
-	Trickle     Failure = "trickle"     // the body arrives at one byte in three seconds
-	Truncate    Failure = "truncate"    // the connection is closed in the middle of the body
-	Malformed   Failure = "malformed"   // status 200 with a proxy's HTML page
+	Unavailable Failure = "unavailable"  // 503 SlowDown
+	Internal    Failure = "internal"     // 500 InternalError
+	Denied      Failure = "denied"       // 403 AccessDenied
+	Expired     Failure = "expired"      // 400 ExpiredToken
+	UnknownKey  Failure = "unknown-key"  // 403 InvalidAccessKeyId
+	WrongSecret Failure = "wrong-secret" // 403 SignatureDoesNotMatch
+	ClockSkew   Failure = "clock-skew"   // 403 RequestTimeTooSkewed
+	NoRoute     Failure = "no-route"     // 404 from a reverse proxy that has lost the store
+	Reset       Failure = "reset"        // the connection is reset instead of a response
+	Stall       Failure = "stall"        // no response until the faults are replaced
+	Trickle     Failure = "trickle"      // the body arrives at one byte in three seconds
+	Truncate    Failure = "truncate"     // the connection is closed in the middle of the body
+	Malformed   Failure = "malformed"    // status 200 with a proxy's HTML page
 
 	// These strike only writes. The connection is closed, but the write takes effect.
 	LostResponse Failure = "lost-response" // at once
@@ -158,7 +166,7 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 		return nil, false
 	}
 	unpaid := in.RequesterPays && r.Header.Get("X-Amz-Request-Payer") != "requester"
-	if unpaid || (in.DenyParameter != "" && r.URL.Query().Has(in.DenyParameter)) {
+	if unpaid || (in.DenyParameter != "" && r.URL.Query().Has(in.DenyParameter)) || in.hasDeniedPrefix(r) {
 		failure = Denied
 	}
 	switch failure {
@@ -168,6 +176,16 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 		writeError(w, http.StatusInternalServerError, "InternalError")
 	case Denied:
 		writeError(w, http.StatusForbidden, "AccessDenied")
+	case Expired:
+		writeError(w, http.StatusBadRequest, "ExpiredToken")
+	case UnknownKey:
+		writeError(w, http.StatusForbidden, "InvalidAccessKeyId")
+	case WrongSecret:
+		writeError(w, http.StatusForbidden, "SignatureDoesNotMatch")
+	case ClockSkew:
+		writeError(w, http.StatusForbidden, "RequestTimeTooSkewed")
+	case NoRoute:
+		http.NotFound(w, r)
 	case Malformed:
 		fmt.Fprint(w, "<html><body>Please sign in</body></html>")
 	case Reset:
@@ -189,6 +207,11 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 		return &pacedWriter{ResponseWriter: w, ctx: r.Context(), faults: in, step: int(step), interval: interval}, true
 	}
 	return nil, false
+}
+
+func (in *injector) hasDeniedPrefix(r *http.Request) bool {
+	_, key, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
+	return in.DenyPrefix != "" && strings.HasPrefix(cmp.Or(key, r.URL.Query().Get("prefix")), in.DenyPrefix)
 }
 
 func reset(w http.ResponseWriter) {

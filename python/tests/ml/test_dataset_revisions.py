@@ -257,7 +257,7 @@ def test_loader_never_outgrows_the_length_that_it_reported(cache, prefix, write)
         iter(loader)
 
 
-@pytest.mark.parametrize("failure", ["unavailable", "reset", "stall"])
+@pytest.mark.parametrize("failure", ["unavailable", "reset", "stall", "expired"])
 def test_epoch_waits_out_an_outage(s3, key, write, caplog, failure):
     numbers = list(range(200))  # more than are read ahead when the outage begins
     write({str(i): b"%d" % i for i in numbers})

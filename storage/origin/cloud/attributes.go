@@ -92,6 +92,7 @@ func (b *bucket) withTags(ctx context.Context, obj origin.Object) (origin.Object
 		return obj, nil
 	}
 	tags, err := tagged.tags(ctx, b.prefix+obj.Key, obj.VersionID)
+	err = b.classifier.Classify(err)
 	if err != nil && !errors.Is(err, origin.ErrDenied) {
 		return origin.Object{}, err
 	}

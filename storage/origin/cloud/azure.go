@@ -37,9 +37,9 @@ const (
 
 var validAccount = regexp.MustCompile(`^[a-z0-9]{3,24}$`)
 
-var errNoAzureCredentials = fmt.Errorf("%w: failed to obtain credentials; give the node a managed identity, run "+
-	"az login there, set AZURE_STORAGE_CONNECTION_STRING, or add ?anonymous=true to the URL of a public container",
-	origin.ErrDenied)
+var errNoAzureCredentials = origin.MaybeTransient(fmt.Errorf("%w: failed to obtain credentials; give the node a "+
+	"managed identity, run az login there, set AZURE_STORAGE_CONNECTION_STRING, or add ?anonymous=true to the URL of "+
+	"a public container", origin.ErrDenied))
 
 // newAzureStore also accepts Hadoop's spelling, CONTAINER@ACCOUNT.dfs.core.windows.net/PREFIX.
 func newAzureStore(name string, u *url.URL) (origin.Store, error) {
@@ -231,11 +231,10 @@ func (i *azureIdentity) token() (any, error) {
 	if err == nil {
 		token, err = source.Token()
 	}
-	err = i.tokens.outcome(err)
-	if errors.Is(err, errNoCredentials) {
+	if err != nil {
 		return nil, errNoAzureCredentials
 	}
-	return token, err
+	return token, nil
 }
 
 // loadAzureTokens adds a cache, which the SDK has for some sources only.
@@ -317,7 +316,7 @@ func convertAzureError(err error) error {
 		return azureError(response.StatusCode, response.ErrorCode)
 	}
 	switch {
-	case err == nil, errors.Is(err, errNoAzureCredentials), errors.Is(err, errNoRenewal):
+	case err == nil, errors.Is(err, errNoAzureCredentials):
 		return err
 	case err == context.Canceled, err == context.DeadlineExceeded:
 		// Once the context is done, the SDK returns its error in place of the transport's.
@@ -343,7 +342,9 @@ func azureError(status int, code string) error {
 			origin.ErrDenied, response)
 	case "AuthenticationFailed":
 		return fmt.Errorf("%w (%s): check that the key or signature is this account's and has not expired, and "+
-			"check the node's clock", origin.ErrDenied, response)
+			"check the node's clock", errBadSignature, response)
+	case "InvalidAuthenticationInfo", "ExpiredAuthenticationToken":
+		return credentialsError(status, code)
 	case "KeyBasedAuthenticationNotPermitted":
 		return fmt.Errorf("%w (%s): the account accepts only identities; remove its key or signature from the "+
 			"node's environment", origin.ErrDenied, response)
@@ -352,6 +353,9 @@ func azureError(status int, code string) error {
 			"copy it without one", origin.ErrMisconfigured, response)
 	case "PublicAccessNotPermitted", "ResourceNotFound": // a private container hides from anonymous requests
 		return fmt.Errorf("%w (%s): the container is not public; give the node credentials", origin.ErrDenied, response)
+	}
+	if status == http.StatusNotFound && code == "" {
+		return proxyError(status)
 	}
 	return statusError(status, code)
 }

@@ -44,8 +44,8 @@ type download struct {
 }
 
 // newBucket returns the driver for the keys that have a prefix, which is empty or ends in a slash.
-func newBucket(a api, prefix string) origin.Driver {
-	b := &bucket{api: a, prefix: prefix}
+func newBucket(a api, prefix string, classifier *origin.Classifier) origin.Driver {
+	b := &bucket{api: a, prefix: prefix, classifier: classifier}
 	if writer, ok := a.(writeAPI); ok {
 		return writableBucket{b, writer}
 	}
@@ -59,8 +59,9 @@ type readOnlyBucket struct {
 
 // bucket is the reading half of a driver. It trusts nothing in the store's responses.
 type bucket struct {
-	api    api
-	prefix string // empty or ends in a slash
+	api        api
+	prefix     string             // empty or ends in a slash
+	classifier *origin.Classifier // shared by the origins of a store
 }
 
 func (b *bucket) Close() error {
@@ -73,14 +74,31 @@ func (b *bucket) HasSnapshots() bool {
 	return ok && s.HasSnapshots()
 }
 
-// authorized runs a request, and repeats it with reloaded credentials if it is denied.
-func (b *bucket) authorized(request func() error) error {
+// authorized runs a request, repeats it with reloaded credentials if it is denied, and classifies its
+// outcome.
+func (b *bucket) authorized(ctx context.Context, request func() error) error {
 	err := request()
 	if errors.Is(err, origin.ErrDenied) {
 		b.api.reloadCredentials()
 		err = request()
 	}
-	return err
+	if errors.Is(err, errBadSignature) {
+		err = b.explainBadSignature(ctx, request)
+	}
+	return b.classifier.Classify(err)
+}
+
+// explainBadSignature returns the outcome of a request whose signature was rejected. The secret is at
+// fault, and may be about to be replaced, if the signature of the simplest request is rejected too.
+func (b *bucket) explainBadSignature(ctx context.Context, request func() error) error {
+	_, _, err := b.api.list(ctx, origin.Query{Prefix: b.prefix, Shallow: true}, "", 1)
+	switch {
+	case errors.Is(err, errBadSignature):
+		return origin.MaybeTransient(err)
+	case errors.Is(err, origin.ErrUnavailable):
+		return origin.Answered(err)
+	}
+	return request() // the secret may have been replaced in the meantime
 }
 
 func malformed(what string) error {
@@ -108,7 +126,7 @@ func (b *bucket) Stat(ctx context.Context, key string) (origin.Object, error) {
 }
 
 func (b *bucket) inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error) {
-	err = b.authorized(func() (err error) {
+	err = b.authorized(ctx, func() (err error) {
 		obj, writeID, err = b.api.head(ctx, b.prefix+key)
 		return err
 	})
@@ -126,7 +144,7 @@ func (b *bucket) Read(ctx context.Context, r origin.Range) (origin.Object, io.Re
 	absolute := r
 	absolute.Key = b.prefix + r.Key
 	var d download
-	err := b.authorized(func() (err error) {
+	err := b.authorized(ctx, func() (err error) {
 		d, err = b.api.get(ctx, absolute)
 		return err
 	})
@@ -224,7 +242,7 @@ func (b *bucket) listPage(ctx context.Context, q origin.Query, at cursor) (origi
 	}
 	var listed []origin.Object
 	var token string
-	err := b.authorized(func() (err error) {
+	err := b.authorized(ctx, func() (err error) {
 		listed, token, err = b.api.list(ctx, absolute, at.token, listPageSize)
 		return err
 	})

@@ -19,7 +19,7 @@ func (b *bucket) KeepsVersions(ctx context.Context) (keeps bool, err error) {
 	if !ok {
 		return false, nil
 	}
-	err = b.authorized(func() (err error) {
+	err = b.authorized(ctx, func() (err error) {
 		keeps, err = history.keepsVersions(ctx)
 		return err
 	})
@@ -32,7 +32,7 @@ func (b *bucket) FindVersion(ctx context.Context, obj origin.Object) (id string,
 		return "", origin.ErrChanged
 	}
 	obj.Key = b.prefix + obj.Key
-	err = b.authorized(func() (err error) {
+	err = b.authorized(ctx, func() (err error) {
 		id, err = history.findVersion(ctx, obj)
 		return err
 	})
@@ -40,7 +40,7 @@ func (b *bucket) FindVersion(ctx context.Context, obj origin.Object) (id string,
 }
 
 func (b *bucket) StatVersion(ctx context.Context, key, id string) (obj origin.Object, err error) {
-	err = b.authorized(func() (err error) {
+	err = b.authorized(ctx, func() (err error) {
 		obj, err = b.api.(historyAPI).headVersion(ctx, b.prefix+key, id) // only a historyAPI gives out IDs
 		return err
 	})

@@ -72,9 +72,9 @@ func (b writableBucket) absoluteUpload(u origin.Upload) origin.Upload {
 }
 
 // receipt runs a request that returns a version, an upload's ID or a part's tag.
-func (b writableBucket) receipt(request func() (string, error)) (string, error) {
+func (b writableBucket) receipt(ctx context.Context, request func() (string, error)) (string, error) {
 	var receipt string
-	err := b.authorized(func() (err error) {
+	err := b.authorized(ctx, func() (err error) {
 		receipt, err = request()
 		return err
 	})
@@ -85,15 +85,15 @@ func (b writableBucket) receipt(request func() (string, error)) (string, error) 
 }
 
 func (b writableBucket) Put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
-	return b.receipt(func() (string, error) { return b.writer.put(ctx, b.absolute(w), data) })
+	return b.receipt(ctx, func() (string, error) { return b.writer.put(ctx, b.absolute(w), data) })
 }
 
 func (b writableBucket) Delete(ctx context.Context, key, version string) error {
-	return b.authorized(func() error { return b.writer.delete(ctx, b.prefix+key, version) })
+	return b.authorized(ctx, func() error { return b.writer.delete(ctx, b.prefix+key, version) })
 }
 
 func (b writableBucket) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
-	return b.receipt(func() (string, error) {
+	return b.receipt(ctx, func() (string, error) {
 		return b.writer.createUpload(ctx, b.absolute(w), b.prefix+origin.UploadDir+"/")
 	})
 }
@@ -101,7 +101,7 @@ func (b writableBucket) CreateUpload(ctx context.Context, w origin.Write) (strin
 func (b writableBucket) PutPart(
 	ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload,
 ) (string, error) {
-	tag, err := b.receipt(func() (string, error) { return b.writer.putPart(ctx, b.absoluteUpload(u), p, data) })
+	tag, err := b.receipt(ctx, func() (string, error) { return b.writer.putPart(ctx, b.absoluteUpload(u), p, data) })
 	return tag, uploadError(err)
 }
 
@@ -110,7 +110,7 @@ func (b writableBucket) CopyParts(
 ) ([]origin.Part, error) {
 	source.Key = b.prefix + source.Key
 	var parts []origin.Part
-	err := b.authorized(func() (err error) {
+	err := b.authorized(ctx, func() (err error) {
 		parts, err = b.writer.copyParts(ctx, b.absoluteUpload(u), source, progress)
 		return err
 	})
@@ -120,11 +120,13 @@ func (b writableBucket) CopyParts(
 func (b writableBucket) Complete(
 	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
 ) (string, error) {
-	return b.receipt(func() (string, error) { return b.writer.complete(ctx, b.absolute(w), b.absoluteUpload(u), parts) })
+	return b.receipt(ctx, func() (string, error) {
+		return b.writer.complete(ctx, b.absolute(w), b.absoluteUpload(u), parts)
+	})
 }
 
 func (b writableBucket) Abort(ctx context.Context, u origin.Upload) error {
-	return uploadError(b.authorized(func() error { return b.writer.abort(ctx, b.absoluteUpload(u)) }))
+	return uploadError(b.authorized(ctx, func() error { return b.writer.abort(ctx, b.absoluteUpload(u)) }))
 }
 
 // uploadError converts the error of a request in which only the upload can be missing.

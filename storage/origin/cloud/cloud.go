@@ -4,7 +4,8 @@
 // A driver is a file with a type that implements api, and an entry in schemes. The type makes single
 // requests and converts their errors, usually with statusError and transportError. It may also implement
 // writeAPI, historyAPI, orderAPI and tagAPI. newBucket checks its responses, and package origin adds
-// timeouts, retries and limits. A driver is done when it passes conform, in conformance_test.go.
+// timeouts, retries and limits. A driver is done when it passes conform, in conformance_test.go, and has
+// its errors in the table of errors_test.go.
 package cloud
 
 import (
@@ -111,6 +112,7 @@ func bucketStore(configure func(url.Values) (func(bucket string) api, error)) sc
 		for _, variable := range endpointVariables {
 			service += " " + os.Getenv(variable)
 		}
+		classifier := &origin.Classifier{} // the buckets of a store have the same credentials
 		return origin.Store{
 			Name: name,
 			Open: func(inside string) (origin.Driver, error) {
@@ -118,7 +120,7 @@ func bucketStore(configure func(url.Values) (func(bucket string) api, error)) sc
 				if !validBucket.MatchString(bucketName) {
 					return nil, fmt.Errorf("the store has many buckets; name one, as in %s/BUCKET or %[1]s/BUCKET/PREFIX", name)
 				}
-				return newBucket(connect(bucketName), prefix), nil
+				return newBucket(connect(bucketName), prefix, classifier), nil
 			},
 			Locate: func(inside string) origin.Location {
 				bucketName, prefix := splitBucket(path.Join(root, inside))

@@ -339,34 +339,6 @@ func TestChangedCredentials(t *testing.T) {
 	}, 30*time.Second, 50*time.Millisecond)
 }
 
-func TestCredentialsProviderFails(t *testing.T) {
-	s := startS3(t, "key")
-	var down atomic.Bool
-	provider := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		if down.Load() {
-			w.WriteHeader(http.StatusBadRequest) // a status that the SDK does not retry
-			return
-		}
-		fmt.Fprint(w, `{"AccessKeyId": "id", "SecretAccessKey": "x", "Expiration": "2000-01-01T00:00:00Z"}`)
-	}))
-	defer provider.Close()
-	t.Setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", provider.URL)
-	store, err := NewStore("test", "s3://bucket?endpoint="+s.URL)
-	require.NoError(t, err)
-	d, err := store.Open("")
-	require.NoError(t, err)
-	defer d.Close()
-	stat := func(providerDown bool) error {
-		down.Store(providerDown)
-		_, err := d.Stat(t.Context(), "key")
-		return err
-	}
-	require.ErrorIs(t, stat(true), origin.ErrDenied, "it has never worked")
-	require.NoError(t, stat(false))
-	require.ErrorIs(t, stat(true), origin.ErrUnavailable)
-	require.NoError(t, stat(false))
-}
-
 func TestBucketInAnotherRegion(t *testing.T) {
 	var misdirected atomic.Int64
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

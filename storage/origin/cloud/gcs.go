@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -76,11 +75,11 @@ func (b *gcsBucket) authorize(req *http.Request) error {
 	}
 	source, err := b.tokens.get()
 	if err != nil {
-		return b.tokens.outcome(err)
+		return errNoCredentials
 	}
 	token, err := source.Token()
-	if err := b.tokens.outcome(err); err != nil {
-		return err
+	if err != nil {
+		return errNoCredentials
 	}
 	token.SetAuthHeader(req)
 	return nil
@@ -122,13 +121,13 @@ func (b *gcsBucket) send(req *http.Request) (*http.Response, error) {
 	}
 	if resp.StatusCode >= http.StatusMultipleChoices {
 		defer resp.Body.Close()
-		return nil, gcsError(resp)
+		return nil, b.convertError(resp)
 	}
 	return resp, nil
 }
 
-// gcsError converts a response. It searches the body for causes that have no status of their own.
-func gcsError(resp *http.Response) error {
+// convertError converts a response. It searches the body for causes that have no status of their own.
+func (b *gcsBucket) convertError(resp *http.Response) error {
 	body, _ := io.ReadAll(resp.Body) // the status is enough
 	mentions := func(text string) bool { return bytes.Contains(bytes.ToLower(body), []byte(text)) }
 	explain := func(class error, cause string) error {
@@ -136,6 +135,14 @@ func gcsError(resp *http.Response) error {
 	}
 	rejected := resp.StatusCode == http.StatusBadRequest || resp.StatusCode == http.StatusForbidden
 	switch {
+	case resp.StatusCode == http.StatusUnauthorized && !b.anonymous:
+		return credentialsError(resp.StatusCode, "")
+	case resp.StatusCode == http.StatusNotFound && mentions("<html"):
+		return proxyError(resp.StatusCode)
+	case resp.StatusCode == http.StatusNotFound && mentions("the specified bucket does not exist"):
+		return errNoBucket
+	case rejected && mentions(`ratelimitexceeded"`):
+		return origin.Answered(explain(origin.ErrOverloaded, "check the project's limit on requests"))
 	case rejected && mentions("requester pays"):
 		return explain(origin.ErrMisconfigured, "the bucket charges its requesters; add user_project=PROJECT to the URL")
 	case rejected && mentions("cloud kms"):
@@ -143,6 +150,8 @@ func gcsError(resp *http.Response) error {
 	case rejected && mentions("customer-supplied"):
 		return explain(origin.ErrMisconfigured, "the object is encrypted with a customer-supplied key, "+
 			"which kvd does not support; rewrite it with a KMS key")
+	case resp.StatusCode == http.StatusForbidden, resp.StatusCode == http.StatusUnauthorized:
+		return explain(errNotPermitted, "check the node's credentials and their permissions")
 	}
 	return statusError(resp.StatusCode, "")
 }
@@ -200,10 +209,7 @@ func (b *gcsBucket) describe(ctx context.Context, key string, query url.Values) 
 func (b *gcsBucket) keepsVersions(ctx context.Context) (bool, error) {
 	var bucket struct{ Versioning struct{ Enabled bool } }
 	err := b.getJSON(ctx, b.bucket, url.Values{"fields": {"versioning"}}, &bucket)
-	if errors.Is(err, origin.ErrDenied) {
-		return false, fmt.Errorf("%w: grant the node storage.buckets.get", origin.ErrDenied)
-	}
-	return bucket.Versioning.Enabled, err
+	return bucket.Versioning.Enabled, needs("storage.buckets.get", err)
 }
 
 // findVersion needs no request, because a generation is also the ID of its version.

@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -62,9 +63,7 @@ var (
 		"a dataset's starts with datasets/; for a private one, %s", origin.ErrMisconfigured, hubLogin)
 	errNoRevision = fmt.Errorf("%w: the repository has no such branch, tag or commit; check what follows the @, "+
 		"and write a slash in it as %%2F", origin.ErrMisconfigured)
-	// errNoEntry is the case of origin.ErrNotFound that comes from the Hub, and not from a proxy.
-	errNoEntry = fmt.Errorf("%w", origin.ErrNotFound)
-	errGated   = fmt.Errorf("%w: the repository is gated; request access on its page, and with a token of that "+
+	errGated = fmt.Errorf("%w: the repository is gated; request access on its page, and with a token of that "+
 		"account, %s", origin.ErrDenied, hubLogin)
 )
 
@@ -73,7 +72,10 @@ type hub struct {
 	endpoint *url.URL
 	domains  []string // to which a redirect may lead
 	token    *reloadable[string]
+	hadToken atomic.Bool // whether any request has had one
 	limits   rateLimits
+
+	classifier origin.Classifier
 }
 
 func newHubStore(name string, u *url.URL) (origin.Store, error) {
@@ -163,7 +165,7 @@ func (h *hub) open(location string) (origin.Driver, error) {
 		commits:  newMemo[hubCommit](),
 		files:    newMemo[hubFile](),
 	}
-	return newBucket(r, prefix), nil
+	return newBucket(r, prefix, &h.classifier), nil
 }
 
 // owns reports whether u is on the configured endpoint, which alone may see the token.
@@ -276,6 +278,7 @@ func (r *hubRepository) send(ctx context.Context, method, address, byteRange str
 	}
 	if token, _ := r.hub.token.get(); token != "" && r.hub.owns(req.URL) { // loading cannot fail
 		req.Header.Set("Authorization", "Bearer "+token)
+		r.hub.hadToken.Store(true)
 	}
 	resp, err := r.http.Do(req)
 	if err != nil {
@@ -289,7 +292,13 @@ func (r *hubRepository) send(ctx context.Context, method, address, byteRange str
 		r.hub.limits.record(limit, resp.Header)
 		return nil, rateLimited(limit)
 	}
-	return nil, r.convertError(req, resp)
+	err = r.convertError(req, resp)
+	// The Hub takes a request for an anonymous one if its token has expired, or is missing because its
+	// file is being replaced. The code may then claim that the repository does not exist.
+	if resp.StatusCode == http.StatusUnauthorized && r.hub.owns(req.URL) && r.hub.hadToken.Load() {
+		return nil, origin.MaybeTransient(err)
+	}
+	return nil, err
 }
 
 func isRedirect(resp *http.Response) bool {
@@ -304,7 +313,7 @@ func (r *hubRepository) convertError(req *http.Request, resp *http.Response) err
 	refused := status >= http.StatusBadRequest && status <= http.StatusNotFound
 	switch {
 	case code == "EntryNotFound": // even from another host, to which a mirror has redirected
-		return errNoEntry
+		return origin.ErrNotFound
 	case code == "GatedRepo":
 		return errGated
 	case code == "RevisionNotFound":
@@ -321,6 +330,8 @@ func (r *hubRepository) convertError(req *http.Request, resp *http.Response) err
 	case status == http.StatusForbidden:
 		return fmt.Errorf("%w (%s): the Hub refuses the request; check on the repository's page that it is "+
 			"available, and that the node's token may read it", origin.ErrDenied, response)
+	case status == http.StatusNotFound:
+		return proxyError(status) // the Hub says what is missing
 	}
 	return statusError(status, code)
 }
@@ -575,7 +586,7 @@ func (r *hubRepository) list(
 	var entries []hubEntry
 	header, err := r.getJSON(ctx, address+"?"+query, &entries)
 	switch {
-	case errors.Is(err, errNoEntry) && dir != "" && token == "":
+	case errors.Is(err, origin.ErrNotFound) && dir != "" && token == "":
 		return nil, "", nil
 	case errors.Is(err, origin.ErrNotFound), err == nil && entries == nil:
 		return nil, "", malformed("the response is not a listing")

@@ -46,16 +46,6 @@ func requireContent(t *testing.T, o *origin.Origin, key, want string) {
 	require.True(t, want == got, "%s has %.20q", key, got)
 }
 
-// hubDriver returns a driver, which unlike an Origin does not retry for seconds.
-func hubDriver(t *testing.T, url string) origin.Driver {
-	store, err := NewStore("test", url)
-	require.NoError(t, err)
-	d, err := store.Open("")
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, d.Close()) })
-	return d
-}
-
 func TestHubConformance(t *testing.T) {
 	h := startHub(t, "datasets/org/name")
 	private := hubtest.Start("datasets/org/name")
@@ -233,7 +223,7 @@ func TestHubRedirects(t *testing.T) {
 	renamed := open(t, "hf://old/name", "test")
 	require.NoError(t, renamed.Check(t.Context()))
 	requireContent(t, renamed, "weights", string(weights))
-	_, err = hubDriver(t, "hf://loop/name").Stat(t.Context(), "config")
+	_, err = driverAt(t, "hf://loop/name").Stat(t.Context(), "config")
 	require.ErrorContains(t, err, "redirects do not end")
 }
 
@@ -304,7 +294,7 @@ func TestHubRejectsWrongDownloads(t *testing.T) {
 			return isDownload
 		}})
 		for _, key := range []string{"config", "weights"} {
-			_, _, err := hubDriver(t, "hf://org/name").Read(t.Context(), origin.Range{Key: key, Length: 100})
+			_, _, err := driverAt(t, "hf://org/name").Read(t.Context(), origin.Range{Key: key, Length: 100})
 			require.True(t, origin.IsFault(err), "%d %s: %v", status, key, err)
 		}
 	}
@@ -321,7 +311,7 @@ func TestHubListingLosesNoFiles(t *testing.T) {
 			}
 			return isListing
 		}})
-		return hubDriver(t, "hf://org/name").List(t.Context(), origin.Query{Prefix: "dir/"})
+		return driverAt(t, "hf://org/name").List(t.Context(), origin.Query{Prefix: "dir/"})
 	}
 	linkTo := func(link string) func(http.ResponseWriter) {
 		return func(w http.ResponseWriter) {
@@ -330,7 +320,7 @@ func TestHubListingLosesNoFiles(t *testing.T) {
 		}
 	}
 	_, err := list(func(w http.ResponseWriter) { http.Error(w, "a proxy's page", http.StatusNotFound) })
-	require.ErrorContains(t, err, "not a listing")
+	require.ErrorContains(t, err, "not from the store")
 	_, err = list(linkTo(`</page/2>; rel="next"`))
 	require.ErrorContains(t, err, "invalid link")
 	page, err := list(linkTo(`<?cursor=0>; rel="prev", <?cursor=2>; type="application/json"; rel=next`))
@@ -353,7 +343,7 @@ func TestHubBehindRedirectingMirror(t *testing.T) {
 
 func TestHubLeavesDeadDownloadServer(t *testing.T) {
 	h := startHub(t, "org/name")
-	d := hubDriver(t, "hf://org/name")
+	d := driverAt(t, "hf://org/name")
 	probe := origin.Range{Key: "weights", Length: 1}
 	h.SetOptions(hubtest.Options{DownloadURL: "http://127.0.0.1:1"})
 	_, _, err := d.Read(t.Context(), probe)
@@ -421,7 +411,7 @@ func TestHubRateLimits(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := startHub(t, "org/name")
-			d := hubDriver(t, "hf://org/name")
+			d := driverAt(t, "hf://org/name")
 			obj, err := d.Stat(t.Context(), "weights")
 			require.NoError(t, err)
 			h.SetOptions(hubtest.Options{Intercept: func(kind string, w http.ResponseWriter, _ *http.Request) bool {

@@ -10,7 +10,6 @@ import (
 	"regexp"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/storage/origin"
@@ -26,6 +25,9 @@ const (
 	credentialsTimeout = 5 * time.Second
 	// reloadInterval limits how often rejected credentials are loaded again.
 	reloadInterval = time.Second
+
+	// statusClientClosedRequest is how nginx and MinIO report that a request was canceled on its way.
+	statusClientClosedRequest = 499
 )
 
 // httpClient has one origin's connections.
@@ -97,8 +99,7 @@ func escapePath(key string) string {
 // reloadable holds a source of credentials, which reads its files only when it is created. It is
 // shared by the origins of a store.
 type reloadable[T any] struct {
-	load   func() (T, error)
-	worked atomic.Bool // whether any source has provided credentials
+	load func() (T, error)
 
 	mu     sync.Mutex
 	source T
@@ -124,28 +125,17 @@ func (r *reloadable[T]) reload() {
 	r.stale = time.Since(r.loaded) >= reloadInterval
 }
 
-// outcome converts the error of an attempt to obtain credentials, which may be nil. A provider that has
-// worked before is configured correctly, so its failure is an outage that readers should wait out.
-func (r *reloadable[T]) outcome(err error) error {
-	switch {
-	case err == nil:
-		r.worked.Store(true)
-		return nil
-	case r.worked.Load():
-		r.reload()
-		return errNoRenewal
-	}
-	return errNoCredentials
-}
-
 var (
 	errNoBucket = fmt.Errorf(
 		"%w: the bucket does not exist; check its spelling, and the endpoint in the node's --store flag",
 		origin.ErrMisconfigured)
-	errNoCredentials = fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
-		"environment, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied)
-	errNoRenewal = origin.Answered(fmt.Errorf("%w: failed to renew the credentials; check their provider, such as the "+
-		"metadata service, or log in again on the node", origin.ErrUnavailable))
+	errNoCredentials = origin.MaybeTransient(fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
+		"environment, check their provider, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied))
+	// errNotPermitted is the case of origin.ErrDenied in which nothing is wrong with the credentials.
+	errNotPermitted = fmt.Errorf("%w", origin.ErrDenied)
+	// errBadSignature is the case of origin.ErrDenied that is due either to the secret, or to something
+	// in one request, such as a name that a proxy rewrites. See bucket.authorized.
+	errBadSignature   = fmt.Errorf("%w", origin.ErrDenied)
 	errNotImplemented = fmt.Errorf("%w", origin.ErrMisconfigured)
 	errRange          = fmt.Errorf("%w", origin.ErrChanged)
 )
@@ -183,6 +173,19 @@ func describeStatus(status int, code string) string {
 	return fmt.Sprint("HTTP ", status)
 }
 
+// credentialsError returns the error for credentials that the store reports as expired or unknown.
+func credentialsError(status int, code string) error {
+	return origin.MaybeTransient(fmt.Errorf("%w (%s): the node's credentials are expired or unknown; renew them",
+		origin.ErrDenied, describeStatus(status, code)))
+}
+
+// proxyError returns the error for a response that comes from something in front of the store. A reverse proxy
+// answers 404 while it has no route to the store, which must not pass for the absence of an object.
+func proxyError(status int) error {
+	return origin.MaybeTransient(fmt.Errorf("%w (%s): the response is not from the store; check any proxy in front "+
+		"of it, and the endpoint in the node's --store flag", origin.ErrMisconfigured, describeStatus(status, "")))
+}
+
 // statusError converts an HTTP status and the provider's error code, which may be empty.
 func statusError(status int, code string) error {
 	response := describeStatus(status, code)
@@ -214,21 +217,24 @@ func statusError(status int, code string) error {
 		return origin.ErrChanged
 	case status == http.StatusRequestedRangeNotSatisfiable:
 		return errRange
-	case status == http.StatusUnauthorized, status == http.StatusForbidden,
-		code == "ExpiredToken", code == "InvalidToken", code == "TokenRefreshRequired":
+	case status == http.StatusUnauthorized, status == http.StatusForbidden:
 		return fmt.Errorf("%w (%s): check the node's credentials and their permissions", origin.ErrDenied, response)
 	case status == http.StatusServiceUnavailable, status == http.StatusTooManyRequests:
 		err := fmt.Errorf("%w (%s); check the store's status and its limit on requests", origin.ErrOverloaded, response)
 		// A proxy also answers 503 if it has lost the store's response.
-		if code == "SlowDown" || status == http.StatusTooManyRequests {
+		if status == http.StatusTooManyRequests {
 			return origin.Answered(err)
 		}
 		return err
 	case status == http.StatusInternalServerError, code == "InternalError":
 		// Unlike the errors of gateways, this one comes from the server that handled the request.
 		return origin.Answered(fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response))
-	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout":
+	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout",
+		status == statusClientClosedRequest:
 		return fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response)
+	case status == http.StatusFound, status == http.StatusSeeOther, status == http.StatusTemporaryRedirect,
+		status == http.StatusProxyAuthRequired, status == http.StatusMisdirectedRequest:
+		return proxyError(status)
 	}
 	return fmt.Errorf("%w (%s): check the region and endpoint parameters of the node's --store flag",
 		origin.ErrMisconfigured, response)

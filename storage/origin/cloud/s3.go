@@ -83,13 +83,16 @@ func (b *s3Bucket) reloadCredentials() { b.configs.reload() }
 func (b *s3Bucket) credentials(ctx context.Context) (aws.Credentials, error) {
 	cfg, err := b.configs.get()
 	if err != nil || cfg.Credentials == nil {
-		return aws.Credentials{}, b.configs.outcome(errNoCredentials)
+		return aws.Credentials{}, errNoCredentials
 	}
 	creds, err := cfg.Credentials.Retrieve(ctx)
 	if ctx.Err() != nil {
 		return aws.Credentials{}, ctx.Err()
 	}
-	return creds, b.configs.outcome(err)
+	if err != nil {
+		return aws.Credentials{}, errNoCredentials
+	}
+	return creds, nil
 }
 
 var validRegion = regexp.MustCompile(`^[a-z0-9-]{1,32}$`)
@@ -139,13 +142,7 @@ func (b *s3Bucket) headObject(ctx context.Context, key, versionID string) (origi
 		return err
 	})
 	if isRefusal(err) {
-		// The response to a HEAD request has no body, which would give the cause.
-		d, getErr := b.get(ctx, origin.Range{Key: key, VersionID: versionID, Length: 1})
-		if getErr == nil {
-			d.body.Close()
-		} else if origin.IsFault(getErr) {
-			err = getErr
-		}
+		err = b.explainRefusal(ctx, key, versionID)
 	}
 	if err != nil {
 		return origin.Object{}, "", err
@@ -154,6 +151,21 @@ func (b *s3Bucket) headObject(ctx context.Context, key, versionID string) (origi
 		Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified),
 	}
 	return withS3Attributes(obj, responseHeader(out.ResultMetadata)), out.Metadata[writeIDKey], nil
+}
+
+// explainRefusal returns the outcome of a HEAD request that was refused. Its response has no body, which
+// would give the cause, so this repeats it as a GET.
+func (b *s3Bucket) explainRefusal(ctx context.Context, key, versionID string) error {
+	d, err := b.get(ctx, origin.Range{Key: key, VersionID: versionID, Length: 1})
+	if origin.IsFault(err) || errors.Is(err, origin.ErrNotFound) || errors.Is(err, origin.ErrInvalidKey) {
+		return err
+	}
+	if err == nil {
+		d.body.Close()
+	}
+	// Both requests need the same permission, so the cause has passed.
+	return fmt.Errorf("%w: the store refused to describe an object that it serves; check that no proxy blocks "+
+		"HEAD requests", origin.ErrUnavailable)
 }
 
 func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 
 	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
@@ -12,27 +13,39 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// errNotPermitted is the case of origin.ErrDenied in which nothing is wrong with the credentials.
-var errNotPermitted = fmt.Errorf("%w", origin.ErrDenied)
+// s3CredentialsCodes are the codes with which S3 and its imitations reject credentials as expired or unknown.
+var s3CredentialsCodes = []string{
+	"ExpiredToken", "ExpiredTokenException", "InvalidAccessKeyId", "InvalidClientTokenId", "InvalidSecurity",
+	"InvalidToken", "InvalidTokenId", "TokenRefreshRequired",
+}
+
+// s3ThrottlingCodes ask for fewer requests, with whatever status.
+var s3ThrottlingCodes = []string{"RequestLimitExceeded", "RequestThrottled", "SlowDown", "Throttling"}
 
 // convertError converts an error of the SDK, which may be nil.
 func (o s3Options) convertError(err error) error {
 	if err == nil {
 		return nil
 	}
-	for _, own := range []error{errNoCredentials, errNoRenewal} {
-		if errors.Is(err, own) {
-			return own
-		}
+	if errors.Is(err, errNoCredentials) {
+		return errNoCredentials
 	}
 	response, ok := errors.AsType[*awshttp.ResponseError](err)
 	if !ok || response.HTTPStatusCode() < http.StatusMultipleChoices {
 		return transportError(err)
 	}
+	status := response.HTTPStatusCode()
+	var code, message string
 	if e, ok := errors.AsType[smithy.APIError](err); ok {
-		return o.statusError(response.HTTPStatusCode(), e.ErrorCode(), e.ErrorMessage())
+		code = e.ErrorCode()
+		message = e.ErrorMessage()
 	}
-	return statusError(response.HTTPStatusCode(), "")
+	// The SDK makes up a code for a response that has none.
+	hasCode := code != "" && code != "NotFound" && code != "UnknownError"
+	if status == http.StatusNotFound && !hasCode && response.Response.Header.Get("X-Amz-Request-Id") == "" {
+		return proxyError(status)
+	}
+	return o.statusError(status, code, message)
 }
 
 // statusError adds the causes that S3 reports with a misleading status. It searches the message but
@@ -47,7 +60,14 @@ func (o s3Options) statusError(status int, code, message string) error {
 	case code == "InvalidObjectState":
 		return explain(origin.ErrArchived, "restore it first, for example with aws s3api restore-object")
 	case code == "RequestTimeTooSkewed":
-		return explain(origin.ErrMisconfigured, "the node's clock differs from the store's; synchronize it")
+		return origin.MaybeTransient(
+			explain(origin.ErrMisconfigured, "the node's clock differs from the store's; synchronize it"))
+	case slices.Contains(s3CredentialsCodes, code), status == http.StatusUnauthorized && !o.anonymous:
+		return credentialsError(status, code)
+	case code == "SignatureDoesNotMatch":
+		return explain(errBadSignature, "check the node's credentials, and that no proxy alters requests")
+	case slices.Contains(s3ThrottlingCodes, code):
+		return origin.Answered(explain(origin.ErrOverloaded, "check the store's status and its limit on requests"))
 	case strings.HasSuffix(code, "ThrottlingException"):
 		return origin.Answered(explain(origin.ErrOverloaded, "raise the KMS request quota, or enable S3 Bucket Keys"))
 	case status >= http.StatusInternalServerError && status != http.StatusNotImplemented:

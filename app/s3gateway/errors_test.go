@@ -1,0 +1,34 @@
+package s3gateway
+
+import (
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+// Loaders skip an object after status 403 or 404, and retry after 503.
+func TestOriginFaultStatus(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, false)
+	c.objects.Put("key", []byte("data"))
+	patient := c.serve(t, Config{})
+	impatient := c.serve(t, Config{StallTimeout: 100 * time.Millisecond})
+	requireStatus := func(e *endpoint, want int) {
+		for _, path := range []string{"/cache/key", "/cache?list-type=2&delimiter=%2F"} {
+			status, body := send(t, e.request(time.Now(), "GET", path, nil))
+			require.Equal(t, want, status, body)
+		}
+	}
+	c.origin.SetFaults(s3test.Faults{Failure: s3test.Denied})
+	requireStatus(patient, http.StatusForbidden)
+	for _, failure := range []s3test.Failure{s3test.Expired, s3test.NoRoute} {
+		c.origin.SetFaults(s3test.Faults{Failure: failure})
+		requireStatus(impatient, http.StatusServiceUnavailable)
+	}
+	c.origin.SetFaults(s3test.Faults{})
+	requireStatus(patient, http.StatusOK)
+}

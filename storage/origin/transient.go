@@ -1,0 +1,42 @@
+package origin
+
+import (
+	"errors"
+	"fmt"
+	"sync/atomic"
+)
+
+// Programs take most errors for the absence of a file: Python's os.walk skips a directory that it cannot
+// list, and os.path.exists returns false. A fault that will pass must therefore make calls wait, which only
+// ErrUnavailable does. A mistake in the configuration must make them fail, or they would wait forever.
+//
+// Some answers can be either. Credentials are rejected because they are mistyped, or because they have
+// expired and are about to be replaced. A directory is missing because it is misspelled, or because its file
+// system is being mounted again. Only the past tells these apart: a configuration that has worked is not a
+// mistake. A driver marks such answers with MaybeTransient, and a Classifier decides.
+
+type maybeTransient struct{ error }
+
+func (e maybeTransient) Unwrap() error { return e.error }
+
+// MaybeTransient marks an [ErrDenied] or [ErrMisconfigured] that can end by itself. It must concern all
+// requests, because a caller would wait forever for a key or an operation that alone is refused. The request
+// must have had no effect.
+func MaybeTransient(err error) error { return maybeTransient{err} }
+
+// A Classifier remembers whether a configuration has worked since the process began. It is safe for
+// concurrent use, and its zero value has seen no request.
+type Classifier struct{ worked atomic.Bool }
+
+// Classify takes the outcome of a request, which may be nil. It returns [ErrUnavailable] for an error that
+// is marked with [MaybeTransient] if an earlier request was served, and otherwise returns err.
+func (c *Classifier) Classify(err error) error {
+	if !IsFault(err) {
+		c.worked.Store(true)
+		return err
+	}
+	if _, marked := errors.AsType[maybeTransient](err); marked && c.worked.Load() {
+		return Answered(fmt.Errorf("%w: it worked before, but now reports %v", ErrUnavailable, err))
+	}
+	return err
+}
