@@ -29,7 +29,7 @@ func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption)
 }
 
 // Rename is like [Client.Copy], but also keeps the modification and expiry times, and then deletes
-// src unless it has been written to in the meantime.
+// src unless it has been written to in the meantime, in the cluster or in its origin.
 //
 // It is atomic at dst but not across both keys: readers can find the value under both, and a client
 // that dies between the steps leaves it under both. It is never under neither.

@@ -44,7 +44,7 @@ func WithConsistency(l Consistency) ReadOption { return ReadOption{consistency: 
 type WriteOption struct {
 	ifAbsent  bool
 	ifVersion uint64
-	explicit  bool  // the condition also applies to an origin
+	explicit  bool  // an origin must meet the condition exactly
 	log       *bool // nil selects the call's default
 	ttl       time.Duration
 
@@ -101,8 +101,10 @@ func IfVersion(version uint64) WriteOption {
 	return o
 }
 
-// IfUnchanged is like [IfVersion], but only guards against the cluster's other clients. An origin gets
-// the write as if it had no condition. Use it for the steps of a read-modify-write.
+// IfUnchanged is like [IfVersion], but stops uploads only to save another program's bytes from a put that
+// derives from the given version. A put succeeds if the origin's object is gone, and a delete leaves a newer
+// object in place. Version zero guards only against the cluster's other clients. Use IfUnchanged for the steps
+// of a read-modify-write.
 func IfUnchanged(version uint64) WriteOption {
 	return WriteOption{ifVersion: version, ifAbsent: version == 0}
 }

@@ -122,7 +122,7 @@ func TestSourceChangesBeforeTheCopy(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrChanged)
 		require.ErrorContains(t, w.runs.Flush(w.ctx, nil, nil), `"b" is a copy of "a"`)
 		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("b"), client.Overwrite), client.ErrInvalid)
-		for _, key := range []string{"b", "a", "c"} {
+		for _, key := range []string{"b", "c"} {
 			require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, key)
 			require.NoError(t, w.runs.Resolve(w.ctx, []byte(key), client.Discard))
 		}
@@ -165,7 +165,11 @@ func TestRenameOfAnEvictedValueAsksTheOrigin(t *testing.T) {
 				w.flush()
 				if test.cached {
 					require.NoError(t, err)
-					w.requireOrigin(map[string][]byte{"b": randomValue(size)})
+					want := map[string][]byte{"b": randomValue(size)}
+					if test.replaced {
+						want["a"] = randomValue(20)
+					}
+					w.requireOrigin(want)
 				} else {
 					require.ErrorIs(t, err, client.ErrChanged)
 					require.ErrorContains(t, err, "no longer has")

@@ -507,11 +507,12 @@ func TestOrdinaryOutsideChangesNeedNoOperator(t *testing.T) {
 			"expired":  []byte("second"),
 			"log":      []byte("first second"),
 			"moved":    []byte("first"),
+			"renamed":  randomValue(10),
 		})
 		b, err := w.runs.Backlog(w.ctx)
 		require.NoError(t, err)
-		require.EqualValues(t, 2, b.Replaced)
-		require.Equal(t, "renamed", b.LastReplaced)
+		require.EqualValues(t, 1, b.Replaced)
+		require.Equal(t, "replaced", b.LastReplaced)
 	})
 }
 

@@ -136,10 +136,16 @@ func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (
 // inOrder copies or renames the items of Client.ListInWriteOrder. It stops at the first error, because
 // a later item may mark the earlier ones as complete.
 func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
-	for _, it := range items {
+	for i, it := range items {
 		one := copier{opts: c.opts, modifies: c.modifies}
 		if c.rename {
-			one.opts = append(slices.Clip(c.opts), client.ModTime(it.ModTime))
+			// Only the version that is copied may be deleted, and the listing can name another.
+			source, err := j.client.Stat(j.ctx, it.Key)
+			if err != nil {
+				return fmt.Errorf("%q: %w", it.Key, err)
+			}
+			items[i].Version = source.Version
+			one.opts = append(slices.Clip(c.opts), client.ModTime(it.ModTime), client.IfSourceVersion(source.Version))
 		}
 		err := one.resume(j.ctx, j.client, it.Key, append([]byte(dst), it.Key[len(src):]...))
 		if err != nil && !errors.Is(err, errUnchanged) {

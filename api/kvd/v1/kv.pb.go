@@ -665,8 +665,8 @@ type Precondition struct {
 	// For a layout.WriteBackKey, the version that the client saw. It applies if the key has no record, in
 	// which case it is that of the origin's object. Zero means that there is none.
 	UnwrittenVersion uint64 `protobuf:"varint,3,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
-	// The condition only guards against the cluster's other clients. An origin is not asked to meet it.
-	ClusterOnly   bool `protobuf:"varint,4,opt,name=cluster_only,json=clusterOnly,proto3" json:"cluster_only,omitempty"`
+	// The condition is that of a step in a read-modify-write, which an origin need not meet exactly.
+	Implicit      bool `protobuf:"varint,4,opt,name=implicit,proto3" json:"implicit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -722,9 +722,9 @@ func (x *Precondition) GetUnwrittenVersion() uint64 {
 	return 0
 }
 
-func (x *Precondition) GetClusterOnly() bool {
+func (x *Precondition) GetImplicit() bool {
 	if x != nil {
-		return x.ClusterOnly
+		return x.Implicit
 	}
 	return false
 }
@@ -1930,13 +1930,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"layout_gen\x18\x02 \x01(\x04R\tlayoutGen\x12\x16\n" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x16\n" +
-	"\x06length\x18\x05 \x01(\rR\x06length\"\x9a\x01\n" +
+	"\x06length\x18\x05 \x01(\rR\x06length\"\x93\x01\n" +
 	"\fPrecondition\x12\x1b\n" +
 	"\tif_absent\x18\x01 \x01(\bR\bifAbsent\x12\x1d\n" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04R\tifVersion\x12+\n" +
-	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\x12!\n" +
-	"\fcluster_only\x18\x04 \x01(\bR\vclusterOnly\"g\n" +
+	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\x12\x1a\n" +
+	"\bimplicit\x18\x04 \x01(\bR\bimplicit\"g\n" +
 	"\vWriterStamp\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +

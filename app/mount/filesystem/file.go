@@ -96,6 +96,9 @@ type file struct {
 	appenders     int           // the number of writable handles whose appends are committed periodically
 	logTimer      *time.Timer   // set while a periodic commit of appended bytes is scheduled
 	logCommitTime time.Duration // how long the last periodic commit took
+	// truncated is set if a program has truncated the file although it was empty. That changes
+	// nothing, but shows that the writes which follow are meant to replace the whole file.
+	truncated bool
 	// sharedAppend is set if the file was created with O_APPEND but without O_EXCL. Other hosts may
 	// be creating and appending to the same file.
 	sharedAppend bool
@@ -282,6 +285,7 @@ func (f *file) resizeLocked(newSize func(current int64) int64) error {
 	current := f.inodes.copyOf(f.node).size
 	size := newSize(current)
 	if size == current {
+		f.truncated = size == 0
 		return f.err
 	}
 	return f.modifyLocked(false, func(b *writeBuffer) error { return b.truncate(size) })
@@ -304,9 +308,9 @@ func (f *file) modifyLocked(appending bool, modify func(*writeBuffer) error) err
 		return f.discardLocked(err)
 	}
 	if f.writeBuf == nil {
-		c := always
-		if appending || f.base.Size() > 0 {
-			c = ifUnchanged
+		c := ifUnchanged
+		if f.truncated && !appending {
+			c = always
 		}
 		f.writeBuf = newWriteBuffer(f.tree, f.spool, f.inodes.key(f.node), f.base, c)
 	}
@@ -449,6 +453,7 @@ func (f *file) closeLocked() {
 		f.writeBuf = nil
 	}
 	f.appendBuf = nil
+	f.truncated = false
 	f.pendingClosers.Clear()
 	if f.base != nil {
 		_ = f.base.Close()

@@ -397,14 +397,18 @@ func (t tree) renameDirInOrder(from, to string) error {
 	if len(items) == 0 {
 		return client.ErrNotFound // Another host has removed or renamed the directory.
 	}
+	var copied []client.Item
 	for _, item := range items {
-		err := t.copyItem(item, to+string(item.Key[len(from):]))
-		// Skip a key that another client has deleted since it was listed.
-		if err != nil && !errors.Is(err, client.ErrNotFound) {
+		err := t.copyItem(&item, to+string(item.Key[len(from):]))
+		if errors.Is(err, client.ErrNotFound) {
+			continue // Another client has deleted the key since it was listed.
+		}
+		if err != nil {
 			return err
 		}
+		copied = append(copied, item)
 	}
-	for _, item := range slices.Backward(items) {
+	for _, item := range slices.Backward(copied) {
 		if err := t.removeItem(item); err != nil {
 			return err
 		}
@@ -412,16 +416,25 @@ func (t tree) renameDirInOrder(from, to string) error {
 	return nil
 }
 
-// copyItem copies a listed key to the key to, and preserves its modification time.
-func (t tree) copyItem(item client.Item, to string, opts ...client.WriteOption) error {
+// copyItem copies a listed key to the key to, and preserves its modification time. It sets
+// item.Version to the version that it has copied, which is the only one that a rename may delete.
+// That need not be the listed one, because a listing can be older or newer than the cache.
+func (t tree) copyItem(item *client.Item, to string, opts ...client.WriteOption) error {
 	if len(to) > client.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
 	ctx, cancel := t.context()
 	defer cancel()
 	return t.change(to, func() error {
-		_, err := t.client.Copy(ctx, item.Key, []byte(to), append(opts, client.ModTime(item.ModTime))...)
-		return err
+		for {
+			source := []client.WriteOption{client.ModTime(item.ModTime), client.IfSourceVersion(item.Version)}
+			_, err := t.client.Copy(ctx, item.Key, []byte(to), append(source, opts...)...)
+			conflict, ok := errors.AsType[*client.ConflictError](err)
+			if !ok || !conflict.Source {
+				return err
+			}
+			item.Version = conflict.Current
+		}
 	})
 }
 

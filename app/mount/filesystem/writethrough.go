@@ -39,8 +39,8 @@ func (t tree) change(key string, write func() error) error {
 }
 
 // ifUnchanged returns the write option that requires a key to still have the given version. On a
-// write-through mount, the origin must check the condition too, because each host has its own kvd
-// node and only the origin sees the writes of all.
+// write-through mount, the origin must meet the condition exactly, because each host has its own
+// kvd node and only the origin sees the writes and deletes of all.
 func (t tree) ifUnchanged(version uint64) client.WriteOption {
 	if t.uploads != nil {
 		return client.IfVersion(version)
@@ -57,11 +57,7 @@ func (t tree) renameThrough(from, to string, opts ...client.WriteOption) error {
 		return err
 	}
 	item := client.Item{Key: []byte(from), Version: info.Version, ModTime: info.ModTime}
-	err = t.copyItem(item, to, append(opts, client.IfSourceVersion(info.Version))...)
-	if conflict, ok := errors.AsType[*client.ConflictError](err); ok && conflict.Source {
-		return errLookUpAgain
-	}
-	if err != nil {
+	if err := t.copyItem(&item, to, opts...); err != nil {
 		return err
 	}
 	return t.removeItem(item)

@@ -17,7 +17,7 @@ import (
 type WriteOptions struct {
 	IfAbsent  bool
 	IfVersion uint64 // zero means no condition
-	InOrigin  bool   // the condition also applies to an origin
+	InOrigin  bool   // an origin must meet the condition exactly
 	Log       *bool  // nil selects the call's default
 	TTL       time.Duration
 	ModTime   time.Time
@@ -78,7 +78,7 @@ func (o *WriteOptions) precondition() *kvdv1.Precondition {
 	if !o.conditional() {
 		return nil
 	}
-	return &kvdv1.Precondition{IfAbsent: o.IfAbsent, IfVersion: o.IfVersion, ClusterOnly: !o.InOrigin}
+	return &kvdv1.Precondition{IfAbsent: o.IfAbsent, IfVersion: o.IfVersion, Implicit: !o.InOrigin}
 }
 
 // CheckPut fails early for a put that a node would reject because of its key or namespace.

@@ -235,6 +235,12 @@ func TestWritersOnTwoMounts(t *testing.T) {
 	require.Equal(t, "0x", readFile(t, b.path("f")))
 	require.NoError(t, race("f", os.O_TRUNC))
 	require.Equal(t, "1", readFile(t, a.path("f")))
+
+	// Ranks that fill in their parts of an empty file must not erase each other's.
+	writeFile(t, a.path("f"), "")
+	require.ErrorIs(t, race("f", 0), syscall.ESTALE)
+	writeFile(t, a.path("f"), "")
+	require.NoError(t, race("f", os.O_TRUNC))
 }
 
 func TestErrorNumbers(t *testing.T) {

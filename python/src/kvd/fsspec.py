@@ -617,14 +617,18 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with self._resolve(namespace) as (client, _):
             keys = [source.partition("/")[2] for source in targets]
             files = _oldest_first(client, keys + [key + "/" for key in keys])
+            copied = []
             for file in files:
                 target = targets[f"{namespace}/{file.key.removesuffix('/')}"]
                 marker = "/" if file.key.endswith("/") else ""
-                client.copy(file.key, self._key(target) + marker)
+                # The listing can name another version than the one that a copy reads.
+                version = client.stat(file.key).version
+                client.copy(file.key, self._key(target) + marker, if_source_version=version)
+                copied.append((file.key, version))
                 self._file_created(target)
-            for file in reversed(files):
+            for key, version in reversed(copied):
                 with contextlib.suppress(ConflictError):  # keep a source that was overwritten
-                    client.delete(file.key, if_version=file.version)
+                    client.delete(key, if_version=version)
         self._empty_directories.difference_update(targets)
 
     def _move_file(self, source: str, target: str) -> None:

@@ -17,8 +17,8 @@ import (
 // normally replaces whatever object it finds. That would be wrong in three cases, which are
 // conflicts:
 //
-//   - The writer relied on the earlier version, through a condition or an append, and the origin
-//     now has another.
+//   - The writer relied on the earlier version, through a condition, an append or an edit, and the
+//     origin now has another. The delete that ends a rename is dropped instead (task.delete).
 //   - The change is stale, which means older than staleAfter, and the origin has an object that the
 //     cluster does not know.
 //   - The object comes from a later change of this cluster, which a recovery from quorum loss has
@@ -84,10 +84,8 @@ func (o observedObject) conflict(now time.Time) error {
 		because = "this change has a condition"
 	case o.current.Version == "":
 		return nil
-	case condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE && o.change.Delete:
-		because = "this delete follows a rename or copy of the earlier version, which was discarded"
 	case condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE:
-		because = "this change appends to the earlier version"
+		because = "this change derives from the earlier version"
 	case isStale(o.change, now):
 		because = fmt.Sprintf("this change has waited for more than %.0f minutes", staleAfter.Minutes())
 	default:

@@ -155,7 +155,7 @@ func (w *world) ifCurrent(op *kvdv1.PutOp) {
 // appending makes a put what an append sends.
 func (w *world) appending(op *kvdv1.PutOp) {
 	w.ifCurrent(op)
-	op.Precondition.ClusterOnly = true
+	op.Precondition.Implicit = true
 	op.Log = true
 }
 

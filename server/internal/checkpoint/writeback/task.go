@@ -487,7 +487,7 @@ func (t *task) publish(ctx context.Context) error {
 	var obj origin.Object
 	switch {
 	case c.Delete:
-		err = t.attempt(ctx, func(w origin.Write) error { return t.origin.Delete(ctx, w) })
+		return t.delete(ctx)
 	case t.multipart():
 		obj, err = t.complete(ctx)
 	default:
@@ -497,6 +497,26 @@ func (t *task) publish(ctx context.Context) error {
 		return err
 	}
 	return t.finish(ctx, obj.Version)
+}
+
+// delete applies the task's delete to the origin, and removes it from the upload queue.
+//
+// The delete that ends a rename is meant only for the version that was moved. If another program
+// has replaced that version, its object stays, and no operator is needed: the result is that of a
+// write just after the rename. The key is recorded as absent, as it would be then, so that its next
+// conditional change does not take the other program's object for one that its writer has seen.
+func (t *task) delete(ctx context.Context) error {
+	err := t.attempt(ctx, func(w origin.Write) error { return t.origin.Delete(ctx, w) })
+	_, replaced := errors.AsType[*origin.ConflictError](err)
+	if replaced && t.change.Condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE {
+		t.log.Warn("keeping an object that another program has replaced since kvd renamed the earlier version",
+			"key", t.key())
+		return t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Origin: &kvdv1.OriginState{}})
+	}
+	if err != nil {
+		return err
+	}
+	return t.finish(ctx, "")
 }
 
 // checkLateRequests returns an error while a request for an earlier write or delete of the key got

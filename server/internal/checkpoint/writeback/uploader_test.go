@@ -166,6 +166,7 @@ func TestOutsideChanges(t *testing.T) {
 		"large":     func(w *world) { w.putLarge("k", "ours", "") },
 		"delete":    func(w *world) { w.delete("k") },
 		"append":    func(w *world) { w.put("k", "ours", w.appending) },
+		"edit":      func(w *world) { w.put("k", "ours", w.appending, func(op *kvdv1.PutOp) { op.Log = false }) },
 		"condition": func(w *world) { w.put("k", "ours", w.ifCurrent) },
 	}
 	// The ways in which the cluster comes to know the object that the change means to replace.
@@ -192,7 +193,7 @@ func TestOutsideChanges(t *testing.T) {
 							w.elect()
 							w.settle()
 
-							conditional := name == "append" || name == "condition" || wait > staleAfter
+							conditional := name == "append" || name == "edit" || name == "condition" || wait > staleAfter
 							if (theirs == "theirs" && conditional) || (theirs == "" && name == "condition") {
 								require.Equal(w.t, theirs, w.contents()["k"])
 								require.Contains(w.t, w.backlog().Error.GetMessage(), `kvctl -n runs resolve "k"`)
@@ -528,7 +529,7 @@ func TestKnownObjectsAreNotCounted(t *testing.T) {
 	}
 }
 
-func TestDeleteOfADiscardedRenameSaysWhyItStops(t *testing.T) {
+func TestDeleteAfterADiscardedCopyKeepsANewerObject(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.outside("a", "data")
 		w.renameInOrigin("a", "b")
@@ -537,8 +538,35 @@ func TestDeleteOfADiscardedRenameSaysWhyItStops(t *testing.T) {
 		require.NoError(w.t, w.uploader.discard(w.t.Context(), written("b")))
 		w.settle()
 		require.Equal(w.t, map[string]string{"a": "theirs"}, w.contents())
-		require.Contains(w.t, w.backlog().Error.GetMessage(), "this delete follows a rename")
+		require.Zero(w.t, w.backlog().Changes)
 	})
+}
+
+func TestRenameKeepsANewerSource(t *testing.T) {
+	for _, theirs := range []string{"first", "theirs"} {
+		inWorld(t, func(w *world) {
+			version := w.put("a", "first")
+			w.elect()
+			w.settle()
+			w.setFault(failing("inspect", "b", origin.ErrUnavailable))
+			w.put("b", "first")
+			moved := &kvdv1.Precondition{IfVersion: version, Implicit: true}
+			op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written("a"), Precondition: moved}
+			w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}})
+			w.put("a", "created", w.ifCurrent)
+			want := map[string]string{"a": "created", "b": "first"}
+			if theirs != "first" {
+				w.outside("a", theirs)
+				want["a"] = theirs
+			}
+			w.setFault(nil)
+			w.elect()
+			w.settle()
+			require.Equal(w.t, want, w.contents())
+			// Only the creation, whose writer has not seen the newer object, stops.
+			require.Equal(w.t, theirs != "first", w.backlog().Changes == 1)
+		})
+	}
 }
 
 func TestObsolete(t *testing.T) {

@@ -170,15 +170,16 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 // conditionOf returns which version of an object in the origin the upload of a write with
 // precondition p may replace. log means that the write appended to the value. A client that made a
 // conditional write relied on the previous version, so the upload must not replace an object that
-// another program has written since. A ClusterOnly precondition guards only against the cluster's
-// other clients, so it restricts the upload only if the write is an append.
+// another program has written since. An Implicit precondition is that of a step in a
+// read-modify-write, such as an edit or the delete that ends a rename. It tolerates an object that
+// is gone, and does not restrict the creation of a key other than a log.
 func conditionOf(p *kvdv1.Precondition, log bool) kvdv1.Change_Condition {
 	switch {
 	case !p.GetIfAbsent() && p.GetIfVersion() == 0:
 		return kvdv1.Change_CONDITION_UNTIL_STALE
-	case !p.GetClusterOnly():
+	case !p.GetImplicit():
 		return kvdv1.Change_CONDITION_KNOWN
-	case log:
+	case log, p.GetIfVersion() != 0:
 		return kvdv1.Change_CONDITION_KNOWN_OR_GONE
 	}
 	return kvdv1.Change_CONDITION_UNTIL_STALE
