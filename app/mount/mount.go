@@ -155,8 +155,8 @@ func check(fs *filesystem.FS, point Point, cfg Config) error {
 }
 
 // Stop waits until programs no longer use the mount or ctx is done, and then fails all further
-// calls. It commits the files that are open for appending. Other files with uncommitted changes
-// keep their previous contents, and the returned error names them.
+// calls. It commits the files that are open for appending, or as a standard output or error. Other
+// files with uncommitted changes keep their previous contents, and the returned error names them.
 //
 // Stop does not unmount, because a job that is still running would then write to the local
 // directory beneath the mount.

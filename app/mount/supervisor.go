@@ -44,8 +44,8 @@ import (
 //  4. Start restores the inodes and begins to answer. A request that the previous process had
 //     started is run again if that is harmless, and otherwise fails with ESTALE.
 //  5. Handles of the previous process are restored when they are first used. Reading continues.
-//     Writing fails with ESTALE, except for appends to a file that has lost nothing. The overview
-//     in filesystem/restore.go has the details.
+//     Writing fails with ESTALE, except for appends and standard output to a file that has lost
+//     nothing. The overview in filesystem/restore.go has the details.
 //
 // A planned restart, which SIGHUP requests, adds a step before the first. Mount.Quiesce waits until
 // no file is locked or open for writing, other than for appending. It commits the appended bytes,

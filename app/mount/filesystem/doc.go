@@ -17,9 +17,9 @@
 // handle.go, logs in log.go, file locks in locks.go, and restoring inodes and handles after a
 // restart in restore.go.
 //
-// Mutexes are acquired in the order FS.renameMu, handle.mu, file.versionMu, file.mu,
-// lockTable.updateSem, and then those of the tables, which are never held across a request to the
-// cluster.
+// Mutexes are acquired in the order FS.renameMu, file.versionMu, file.mu, lockTable.updateSem,
+// handle.mu, and then those of the tables. The last two kinds are never held across a request to
+// the cluster.
 //
 // # Versions and inodes
 //

@@ -69,11 +69,8 @@ func (e *fileEnv) preserveDir(dir *inode, key string) {
 // concurrent use.
 type file struct {
 	*fileEnv
-	node *inode
-	// pendingClosers is the set of processes whose close did not commit the file because they had
-	// another writable descriptor for it. The set is not guarded by mu, so that closing an
-	// inherited descriptor never waits for a write.
-	pendingClosers sync.Map
+	node    *inode
+	openers openerSet
 
 	// versionMu is held while the inode switches to a version that another host has written. It
 	// also guards followedAt and divergedTag.
@@ -383,23 +380,26 @@ func (f *file) commitWritesLocked(unixMS int64) error {
 	return nil
 }
 
-// postponeCommit records that process p has closed a writable descriptor of the file but still has
-// another. A later close by p then commits the file, even if that descriptor comes from a different
-// open. postponeCommit returns f.err, which is set if the changes were already discarded.
-func (f *file) postponeCommit(p fuseconn.Process) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.dirtyLocked() {
-		f.pendingClosers.Store(p, nil)
+// endOpener records that p, which has opened the file, is done with it. If the file was changed
+// through p's handles, endOpener commits it.
+func (f *file) endOpener(p fuseconn.Process) error {
+	if changed := f.openers.remove(p); !changed {
+		return nil
 	}
+	return f.commit()
+}
+
+// failure returns the reason why the file's changes were discarded, or nil.
+func (f *file) failure() error {
+	f.mu.RLock()
+	defer f.mu.RUnlock()
 	return f.err
 }
 
-// isPendingCloser reports whether an earlier close by p has postponed the commit of the file until
-// p's next close.
-func (f *file) isPendingCloser(p fuseconn.Process) bool {
-	_, ok := f.pendingClosers.Load(p)
-	return ok
+// identity returns what identifies the file among the descriptors of processes.
+func (f *file) identity() fuseconn.File {
+	n := f.inodes.copyOf(f.node)
+	return fuseconn.File{Name: n.name, Number: n.number}
 }
 
 // discard drops the file's write buffer, and returns an error that wraps reason. If there is no
@@ -412,6 +412,13 @@ func (f *file) discard(reason error) error {
 		// an incomplete append cannot damage the existing contents.
 		return f.err
 	}
+	return f.discardLocked(reason)
+}
+
+// fail is like discard, but makes the open file fail whether or not it has a write buffer.
+func (f *file) fail(reason error) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 	return f.discardLocked(reason)
 }
 
@@ -454,7 +461,6 @@ func (f *file) closeLocked() {
 	}
 	f.appendBuf = nil
 	f.truncated = false
-	f.pendingClosers.Clear()
 	if f.base != nil {
 		_ = f.base.Close()
 		f.base = nil

@@ -44,6 +44,7 @@ type FS struct {
 	baseID         uint64        // inodes with lower IDs predate the mount's latest restart
 	kernel         Kernel
 	logLimiter     *rate.Limiter
+	hiddenWarning  sync.Once                  // logs that /proc does not show a writer
 	owner          atomic.Pointer[fuse.Owner] // the user and group that own all files
 
 	files   fileTable
@@ -318,9 +319,7 @@ func (fs *FS) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 		return syscall.EFBIG
 	}
 	if id, ok := in.GetFh(); ok {
-		h := fs.handles.get(id)
-		h.noteChange(fuseconn.Thread(in.Pid))
-		return h.file.resize(func(int64) int64 { return size })
+		return fs.handles.get(id).resize(fuseconn.Thread(in.Pid), func(int64) int64 { return size })
 	}
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()

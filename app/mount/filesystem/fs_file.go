@@ -45,7 +45,6 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	}
 	h := newHandle(f, in.Flags, caller)
 	if in.Flags&syscall.O_TRUNC != 0 {
-		h.noteChange(caller)
 		if err := f.resize(func(int64) int64 { return 0 }); err != nil {
 			fs.release(h)
 			return fs.status("truncate", f.node, err)
@@ -100,6 +99,12 @@ func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	if !h.writable {
 		out.OpenFlags |= fuse.FOPEN_NOFLUSH
 	}
+	if h.writable && h.opener == fuseconn.UnknownProcess {
+		fs.hiddenWarning.Do(func() {
+			fs.cfg.Logger.Warn("cannot see a process that is writing, so it can leave half a file if it is killed; " +
+				"run the mount in that process's PID namespace or in the host's")
+		})
+	}
 }
 
 func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
@@ -120,7 +125,6 @@ func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fus
 	f := fs.files.acquire(fs.inodes.create(l, false))
 	f.create(in.Flags)
 	h := newHandle(f, in.Flags|syscall.O_CREAT, fuseconn.Thread(in.Pid))
-	h.noteChange(fuseconn.Thread(in.Pid))
 	fs.fillEntry(&out.EntryOut, f.node)
 	fs.fillOpen(&out.OpenOut, h)
 	return fuse.OK
@@ -162,7 +166,6 @@ func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, f
 		return 0, fuse.Status(syscall.EFBIG)
 	}
 	h := fs.handles.get(in.Fh)
-	h.noteChange(fuseconn.Thread(in.Pid))
 	if err := h.write(in, data); err != nil {
 		return 0, fs.status("write", h.file.node, err)
 	}
@@ -170,6 +173,9 @@ func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, f
 }
 
 func (h *handle) write(in *fuse.WriteIn, data []byte) error {
+	if err := h.beginChange(fuseconn.Thread(in.Pid)); err != nil {
+		return err
+	}
 	f := h.file
 	if in.WriteFlags&fuse.WRITE_CACHE != 0 || !h.log {
 		return f.write(data, int64(in.Offset), h.appending)
@@ -201,9 +207,15 @@ func (fs *FS) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
 		return fuse.Status(syscall.EFBIG)
 	}
 	h := fs.handles.get(in.Fh)
-	h.noteChange(fuseconn.Thread(in.Pid))
-	err := h.file.resize(func(size int64) int64 { return max(size, end) })
+	err := h.resize(fuseconn.Thread(in.Pid), func(size int64) int64 { return max(size, end) })
 	return fs.status("allocate", h.file.node, err)
+}
+
+func (h *handle) resize(by fuseconn.Thread, newSize func(current int64) int64) error {
+	if err := h.beginChange(by); err != nil {
+		return err
+	}
+	return h.file.resize(newSize)
 }
 
 func (fs *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
@@ -325,7 +337,7 @@ func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
 // releasing the handle would otherwise commit an empty file.
 func (fs *FS) AbortOpen(id uint64) {
 	h := fs.handles.remove(id)
-	if h.modified {
+	if h.hasChanged() {
 		// The error is ignored, because no program is waiting for a result.
 		_ = h.file.discard(errKilled)
 	}

@@ -205,12 +205,10 @@ func (fs *FS) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 	}
 	whole := lock{owner: lockOwner{id: in.LockOwner}, node: n, key: fs.inodes.key(n), end: lastByte}
 	if sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive && fuseconn.Thread(in.Pid).Killed() {
-		f := fs.files.acquire(n)
-		defer fs.files.release(f)
-		// A killed process is giving up an exclusive lock, and unlocking commits the file. The
-		// process may have been in the middle of writing it through another descriptor, so discard
-		// the changes first to avoid publishing a half-written file.
-		_ = f.discard(errKilled)
+		// Unlocking normally commits the file, but a killed process may have written only half of
+		// it. The commit is left to the file's opener, and fails if the lock's next holder on
+		// another host changes the file first.
+		return errors.Join(fs.commitOpenLogs(), fs.locks.set(context.Background(), whole))
 	}
 	return fs.unlock(whole)
 }
@@ -246,7 +244,11 @@ func (fs *FS) commitBeforeUnlock(n *inode, held client.LockMode) error {
 	}
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
-	errs := []error{f.commit()}
+	return errors.Join(f.commit(), fs.commitOpenLogs())
+}
+
+func (fs *FS) commitOpenLogs() error {
+	var errs []error
 	for _, h := range fs.handles.all() {
 		if h.log {
 			errs = append(errs, h.file.commitLog())

@@ -23,32 +23,40 @@ import (
 // It sends RELEASE after the last descriptor is gone, but close does not wait for that request and
 // cannot return its error. The mount therefore inspects the closing process in /proc.
 //
-// A file goes through these steps:
+// Shells, launchers and data loaders share descriptors with children, and kill them routinely, so
+// the fate of a child says nothing about the file. The process that called open, the opener,
+// decides. A file goes through these steps:
 //
 //  1. Creating, truncating or writing the file starts a writeBuffer, which all handles of the inode
 //     share. Sequential writes stream to the cluster, where they stay invisible. Other writes go to
-//     a spool file on the local disk. Each handle records the processes that opened it or wrote
-//     through it.
-//  2. A FLUSH from any other process is ignored, because that process only inherited the
-//     descriptor.
-//  3. If the closing process has another writable descriptor of the file, the commit is postponed
-//     until it closes that one. Otherwise the file is committed, and close returns the result.
-//  4. If the closing process is being killed, the changes are discarded. There are two exceptions.
-//     Appended bytes are committed. And if the process did not open the handle and another of the
-//     handle's users still has the file open, that user may complete the file: the changes are then
-//     discarded only if nothing is written before the last close.
+//     a spool file on the local disk.
+//  2. While the opener has a writable descriptor of the file, a FLUSH from any other process is
+//     ignored, whether or not that process has written or was killed.
+//  3. When the opener closes its last such descriptor or exits, the file is committed, and close
+//     returns the result. A launcher does so right after it has started a job. From then on, each
+//     process that writes through the handle commits the file at its own last close.
+//  4. If the opener is killed instead, the changes are discarded, and children that outlive it can
+//     no longer write. Two kinds of handles are exempt, and are committed as in step 3: those that
+//     append, which cannot damage earlier contents, and those that are a standard output or error,
+//     because a killed job's output says why it died.
 //  5. The RELEASE of the last writable handle commits whatever remains, such as writes through a
 //     memory mapping after close. An error can then only be logged.
 //
+// /proc no longer shows the descriptors of a process that is exiting, so a handle must be
+// recognized as an output earlier. The mount looks at each write and at each close by the opener.
+// When the opener is killed, it also looks for another process that has the file as an output.
+//
 // A file is also committed by fsync, by renaming it or a directory above it, and by releasing an
-// exclusive lock on it in a cluster. If /proc does not show the closing process, each close of a
-// handle that has changed the file commits, because losing an acknowledged write is worse than
+// exclusive lock on it in a cluster, and a log by the close of any of its writers. If the opener is
+// unknown, because /proc does not show it or the handle predates a restart of the mount, each close
+// of a handle that has changed the file commits. Losing an acknowledged write is worse than
 // publishing a file early.
 //
 // For example, a trainer overwrites model.pt, and halfway through starts a helper process that
 // inherits the descriptor and exits. The helper's FLUSH is ignored in step 2. The trainer is then
 // killed for lack of memory, and the kernel closes its descriptor. Step 4 finds the fatal signal
-// and aborts the stream. All hosts continue to read the previous model.pt.
+// and aborts the stream. All hosts continue to read the previous model.pt, and can read the
+// trainer's output.
 //
 // The invariants are:
 //
@@ -59,37 +67,48 @@ import (
 //     a gap.
 //   - An inode whose changes were discarded loses its name, because the page cache still holds
 //     those changes. The next open gets a new inode with the committed contents.
-//   - A commit that keeps bytes of the opened version requires that version to be current, because
-//     it would otherwise silently undo another host's write. A commit that replaces the whole file
-//     has no condition, unless the file was created with O_EXCL or O_APPEND.
+//   - A commit that edits the opened version requires that version to be current, because it would
+//     otherwise silently undo another writer's change. A commit that replaces the whole file has no
+//     condition, unless the file was created with O_EXCL or O_APPEND.
 //
 // Spooling every file until close would be simpler than streaming, but would need a local disk as
 // large as a checkpoint. Allowing only sequential writes would break formats such as safetensors,
 // HDF5 and zip, whose writers go back to patch a header. Committing to a temporary key and renaming
 // it would expose that key to other clients and to the origin.
 
-var errKilled = errors.New("the writing process was killed")
+var errKilled = errors.New("the process that opened the file was killed")
 
 // A handle is the result of one call to open. Several descriptors and processes can share it
-// through dup and fork, so it tracks which processes have written, to decide which close commits
-// the file. The overview at the top of this file has the rules. It is safe for concurrent use.
+// through dup and fork. The overview at the top of this file says which of their closes commit the
+// file. It is safe for concurrent use.
 type handle struct {
 	file      *file
 	writable  bool
 	appending bool
-	log       bool // the handle appends to the file, and the appends are committed periodically
+	log       bool             // the handle appends to the file, and the appends are committed periodically
+	opener    fuseconn.Process // the process that called open; set only if the handle is writable
 
-	mu       sync.Mutex
-	modified bool             // the file was changed through this handle
-	opener   fuseconn.Process // the process that called open; set only if the handle is writable
-	// users maps each thread that opened the handle or changed the file through it to its process.
-	users map[fuseconn.Thread]fuseconn.Process
-	// writerKilled is set if a process that wrote through the handle was killed while another
-	// process that shares the handle still had the file open. The file may be incomplete, so its
-	// changes are discarded at the last close. A further write clears the flag, because it suggests
-	// that the surviving process is finishing the file.
-	writerKilled bool
+	// mu is never held while /proc is read, because such a read can wait for a process that is
+	// itself waiting to close the handle.
+	mu sync.Mutex
+	// writers maps each thread that has changed the file through the handle to its process.
+	writers map[fuseconn.Thread]fuseconn.Process
+	output  outputState
+	// abandoned is set once the opener has been killed and the changes have been discarded.
+	abandoned bool
 }
+
+// An outputState says whether a handle is the standard output or error of a process.
+type outputState uint8
+
+const (
+	notOutput outputState = iota
+	// provisionalOutput means that the opener has written to the handle as an output. Its next
+	// close shows whether that lasts. A shell runs "echo >&3" by making descriptor 3 its output for
+	// a moment, which must not exempt a data file from being discarded.
+	provisionalOutput
+	confirmedOutput
+)
 
 // wantsWrite reports whether an open with the given flags can change the file.
 func wantsWrite(flags uint32) bool {
@@ -99,28 +118,68 @@ func wantsWrite(flags uint32) bool {
 func newHandle(f *file, flags uint32, opener fuseconn.Thread) *handle {
 	h := &handle{file: f, writable: wantsWrite(flags), appending: flags&syscall.O_APPEND != 0}
 	h.log = f.isLog(flags)
-	if h.writable {
-		h.opener = opener.Process()
-		h.users = map[fuseconn.Thread]fuseconn.Process{opener: h.opener}
-		f.addWriter(h.log)
+	if !h.writable {
+		return h
+	}
+	h.opener = opener.Process()
+	h.writers = map[fuseconn.Thread]fuseconn.Process{}
+	f.openers.add(h.opener)
+	f.addWriter(h.log)
+	if flags&(syscall.O_CREAT|syscall.O_TRUNC) != 0 {
+		h.writers[opener] = h.opener
+		f.openers.noteChange(h.opener)
 	}
 	return h
 }
 
-// noteChange records that a thread is changing the file.
-func (h *handle) noteChange(by fuseconn.Thread) {
+// beginChange records that a thread is about to change the file through the handle. It returns an
+// error if the change must fail.
+func (h *handle) beginChange(by fuseconn.Thread) error {
 	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.modified = true
-	h.writerKilled = false
-	if _, ok := h.users[by]; !ok {
-		h.users[by] = by.Process()
+	writer, known := h.writers[by]
+	h.mu.Unlock()
+	if !known {
+		writer = by.Process()
 	}
+	asOutput := !h.survivesKill() && by.HasOutput(h.file.identity())
+
+	h.mu.Lock()
+	h.writers[by] = writer
+	h.file.openers.noteChange(h.opener)
+	switch {
+	case asOutput && writer == h.opener:
+		h.output = max(h.output, provisionalOutput)
+	case asOutput:
+		h.output = confirmedOutput
+	}
+	abandoned := h.abandoned
+	h.mu.Unlock()
+	if abandoned {
+		// The kernel has already put the bytes of a write in its page cache.
+		return h.file.fail(errKilled)
+	}
+	return nil
 }
 
-// usersLocked returns the processes that opened the handle or changed the file through it.
-func (h *handle) usersLocked() []fuseconn.Process {
-	return slices.Compact(slices.Sorted(maps.Values(h.users)))
+// survivesKill reports whether the handle's changes are committed even if its opener is killed.
+func (h *handle) survivesKill() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.appending || h.output != notOutput
+}
+
+// hasChanged reports whether the file was changed through the handle.
+func (h *handle) hasChanged() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return len(h.writers) > 0
+}
+
+// hasWriter reports whether p has changed the file through the handle.
+func (h *handle) hasWriter(p fuseconn.Process) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.Contains(slices.Collect(maps.Values(h.writers)), p)
 }
 
 // flush is called each time that a thread closes a descriptor of the handle. It commits the file,
@@ -129,63 +188,61 @@ func (h *handle) flush(by fuseconn.Thread) error {
 	if !h.writable {
 		return nil
 	}
-	// Look up in /proc which process is closing and whether it was killed. This must happen before
-	// locking h.mu, because a killed thread may exit without waiting for the reply to its close,
-	// and its entry in /proc could be gone by the time that the mutex is free.
 	closer := by.Process()
-	killed := by.Killed()
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	// Closing a descriptor commits the file only if the closing process opened the handle or wrote
-	// through it. A child that merely inherited the descriptor may close it while the parent is
-	// still writing, and committing then would publish an incomplete file.
-	responsible := h.modified && (closer == fuseconn.UnknownProcess || slices.Contains(h.usersLocked(), closer))
+	f := h.file
 	switch {
-	case !responsible && !h.file.isPendingCloser(closer):
+	case f.openers.has(closer) && by.Killed():
+		return h.killedOpener(closer)
+	case f.openers.has(closer):
+		return h.closedByOpener(by, closer)
+	case h.opener == fuseconn.UnknownProcess && h.hasChanged():
+		return f.commit()
+	case f.openers.has(h.opener) && !h.log:
 		return nil
-	case closer == fuseconn.UnknownProcess || !killed:
-		return h.closedLocked(closer)
-	case responsible:
-		return h.killedLocked(closer)
+	case h.hasWriter(closer) && by.UseOf(f.identity()) == fuseconn.Unused:
+		return f.commit()
 	}
 	return nil
 }
 
-// closedLocked handles a close by a process that was not killed. If that was the process's last
-// writable descriptor of the file, closedLocked commits the file, or discards the changes if a
-// killed writer has left them incomplete. Otherwise it leaves the decision to a later close.
-func (h *handle) closedLocked(closer fuseconn.Process) error {
-	last := closer == fuseconn.UnknownProcess || !h.isOpenIn(closer)
+// closedByOpener handles a close by a thread of p, which has opened the file, possibly with another
+// handle. It commits the file if that was p's last writable descriptor of it.
+func (h *handle) closedByOpener(by fuseconn.Thread, p fuseconn.Process) error {
+	f := h.file
+	use := by.UseOf(f.identity())
+	if use == fuseconn.Unused {
+		return f.endOpener(p)
+	}
+	h.mu.Lock()
 	switch {
-	case last && h.writerKilled:
-		return h.file.discard(errKilled)
-	case last:
-		return h.file.commit()
-	case h.writerKilled:
+	case use == fuseconn.Output:
+		h.output = confirmedOutput
+	case h.output == provisionalOutput:
+		h.output = notOutput
+	}
+	h.mu.Unlock()
+	if !h.hasChanged() {
 		return nil
 	}
-	return h.file.postponeCommit(closer)
+	return f.failure()
 }
 
-// killedLocked handles a close by a process that is being killed. It discards the file's changes,
-// unless they are appends or another process that uses the handle may still complete them.
-func (h *handle) killedLocked(killed fuseconn.Process) error {
-	switch {
-	case h.appending:
-		// Commit what a killed process has appended. Appending leaves the old contents intact, and
-		// the last lines of a log are most useful after a crash.
-		return h.file.commit()
-	case killed != h.opener && slices.ContainsFunc(h.usersLocked(), h.isOpenIn):
-		h.writerKilled = true
+// killedOpener handles a close by p, which has opened the file and is being killed.
+func (h *handle) killedOpener(p fuseconn.Process) error {
+	f := h.file
+	if h.survivesKill() || f.identity().IsOutput() {
+		return f.endOpener(p)
+	}
+	h.mu.Lock()
+	h.abandoned = h.abandoned || h.opener == p
+	h.mu.Unlock()
+	// p stays an opener until the changes are gone. A child that is killed along with it would
+	// otherwise commit them.
+	defer f.openers.remove(p)
+	if !f.openers.hasChanged(p) {
 		return nil
 	}
-	return h.file.discard(errKilled)
-}
-
-// isOpenIn reports whether /proc shows that p has a descriptor for writing to the handle's file.
-func (h *handle) isOpenIn(p fuseconn.Process) bool {
-	n := h.file.inodes.copyOf(h.file.node)
-	return p.HasWritable(n.name, n.number)
+	return f.discard(errKilled)
 }
 
 // release is called after the handle's last descriptor is closed and its last memory mapping is
@@ -194,13 +251,59 @@ func (h *handle) release() error {
 	if !h.writable {
 		return nil
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.writerKilled {
-		// The error is ignored, because no program waits for the release of a handle.
-		_ = h.file.discard(errKilled)
-	}
 	return h.file.removeWriter(h.log)
+}
+
+// An openerSet holds the processes that have opened a file for writing and have not yet closed
+// their last writable descriptor of it. It never holds fuseconn.UnknownProcess. It has its own
+// mutex, so that closing an inherited descriptor never waits for a write. It is safe for concurrent
+// use.
+type openerSet struct {
+	mu sync.Mutex
+	// changed says for each opener whether the file was changed through any of its handles.
+	changed map[fuseconn.Process]bool
+}
+
+func (s *openerSet) add(p fuseconn.Process) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.changed == nil {
+		s.changed = map[fuseconn.Process]bool{}
+	}
+	if p != fuseconn.UnknownProcess && !s.changed[p] {
+		s.changed[p] = false
+	}
+}
+
+func (s *openerSet) has(p fuseconn.Process) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, ok := s.changed[p]
+	return ok
+}
+
+// noteChange records a change through a handle that p has opened, if p is still in the set.
+func (s *openerSet) noteChange(p fuseconn.Process) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if _, ok := s.changed[p]; ok {
+		s.changed[p] = true
+	}
+}
+
+func (s *openerSet) hasChanged(p fuseconn.Process) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.changed[p]
+}
+
+// remove removes p, and reports whether the file was changed through any of its handles.
+func (s *openerSet) remove(p fuseconn.Process) (changed bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	changed = s.changed[p]
+	delete(s.changed, p)
+	return changed
 }
 
 // A registry maps numeric IDs, such as the kernel's file handles, to values. It never assigns the

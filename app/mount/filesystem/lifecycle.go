@@ -67,14 +67,14 @@ func (fs *FS) Start(ctx context.Context) {
 // mount for at least d.
 func (fs *FS) Idle(d time.Duration) bool { return fs.inodes.isIdle(d) }
 
-// CommitLogs commits the files that are open for appending. It returns an error after commitTimeout
-// instead of waiting through an outage.
+// CommitLogs commits the files that are open for appending, or as a standard output or error. It
+// returns an error after commitTimeout instead of waiting through an outage.
 func (fs *FS) CommitLogs() error {
 	result := make(chan error, 1)
 	go func() {
 		var errs []error
 		for _, h := range fs.handles.all() {
-			if h.appending {
+			if h.survivesKill() {
 				errs = append(errs, h.file.commit())
 			}
 		}
@@ -84,7 +84,7 @@ func (fs *FS) CommitLogs() error {
 	case err := <-result:
 		return err
 	case <-time.After(commitTimeout):
-		return fmt.Errorf("commit the files that are open for appending: no response within %v", commitTimeout)
+		return fmt.Errorf("commit the open logs: no response within %v", commitTimeout)
 	}
 }
 

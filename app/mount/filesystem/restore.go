@@ -33,10 +33,12 @@ import (
 //     longer has the inode's version.
 //   - A listing gets a new dirHandle. The offset from the kernel includes a hash of the last name
 //     that was listed, so the listing continues after that name.
-//   - An append creates a new handle under the old ID, unless the file has lost changes.
+//   - An append, or a write to standard output or error, creates a new handle under the old ID,
+//     unless the file has lost changes. Such writes are kept however the opener ends, so it does no
+//     harm that the opener is unknown and any close commits them.
 //   - Any other write or truncation fails with ESTALE, and makes the close fail too. The new
-//     process does not know which processes have used the handle, so it could not tell which close
-//     should commit the file.
+//     process does not know the handle's opener, so it could not tell which close should commit the
+//     file, or whether the opener has been killed.
 //   - A close or an fsync succeeds unless the file has lost changes.
 //
 // Other hosts may append to a log while the mount restarts, and the cluster then no longer has the
@@ -103,7 +105,8 @@ func (fs *FS) Restore(state State) error {
 
 // restoredHandles wraps an FS to accept the file handles that earlier serving processes gave to the
 // kernel. Reading through such a handle works, because it needs only the inode. Writing fails with
-// ESTALE, except that a handle for appending is opened again if its file lost no changes.
+// ESTALE, except that a handle for appending or for standard output is opened again if its file
+// lost no changes.
 type restoredHandles struct{ *FS }
 
 func (fs restoredHandles) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
@@ -113,7 +116,7 @@ func (fs restoredHandles) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, o
 
 func (fs restoredHandles) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
-	if fs.handles.get(in.Fh) == nil && in.Flags&syscall.O_APPEND != 0 && !fs.lostChanges(n) {
+	if fs.handles.get(in.Fh) == nil && !fs.lostChanges(n) {
 		fs.reopen(n, in)
 	}
 	if fs.handles.get(in.Fh) == nil {
@@ -122,8 +125,14 @@ func (fs restoredHandles) Write(cancel <-chan struct{}, in *fuse.WriteIn, data [
 	return fs.FS.Write(cancel, in, data)
 }
 
+// reopen creates the handle for a write, if that write does not depend on the fate of the opener.
 func (fs restoredHandles) reopen(n *inode, in *fuse.WriteIn) {
-	h := newHandle(fs.files.acquire(n), in.Flags, fuseconn.Thread(in.Pid))
+	f := fs.files.acquire(n)
+	if in.Flags&syscall.O_APPEND == 0 && !fuseconn.Thread(in.Pid).HasOutput(f.identity()) {
+		fs.files.release(f)
+		return
+	}
+	h := newHandle(f, in.Flags, fuseconn.UnknownThread)
 	if h.log {
 		// resume reopens the file's contents after a restart of the mount. Its error is ignored,
 		// because the write that the caller is about to make tries to open them again and reports
@@ -193,9 +202,7 @@ func (fs restoredHandles) checkCommitted(op string, n *inode) fuse.Status {
 func (fs restoredHandles) failChange(op string, n *inode) fuse.Status {
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return fs.status(op, n, f.discardLocked(errRestarted))
+	return fs.status(op, n, f.fail(errRestarted))
 }
 
 // resume reopens a file that programs opened through an earlier serving process, and updates the

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -15,9 +16,11 @@ import (
 // waits for the mount to answer its close, so an unbounded wait would deadlock.
 const inspectTimeout = time.Second
 
-// A Thread is the ID of the thread that sent a FUSE request. It is zero if the sender is the kernel
-// or is outside the mount's PID namespace.
+// A Thread is the ID of the thread that sent a FUSE request.
 type Thread uint32
+
+// UnknownThread stands for the kernel, or for a thread outside the mount's PID namespace.
+const UnknownThread Thread = 0
 
 // A Process is a process ID, which Linux calls a thread group ID.
 type Process uint32
@@ -88,38 +91,81 @@ func (t Thread) dying() bool {
 const harmlessSignals = (1<<syscall.SIGCHLD | 1<<syscall.SIGCONT | 1<<syscall.SIGURG | 1<<syscall.SIGWINCH |
 	1<<syscall.SIGSTOP | 1<<syscall.SIGTSTP | 1<<syscall.SIGTTIN | 1<<syscall.SIGTTOU) >> 1
 
-// HasWritable reports whether the process has a descriptor that is open for writing to the file
-// with the given base name and inode number. It returns false if /proc does not tell in time.
-func (p Process) HasWritable(name string, number uint64) bool {
-	found := make(chan bool, 1)
-	go func() { found <- p.findWritable(name, number) }()
-	select {
-	case ok := <-found:
-		return ok
-	case <-time.After(inspectTimeout):
-		return false
-	}
+// A File identifies a file of the mount among the descriptors of processes.
+type File struct {
+	Name   string // the base name
+	Number uint64 // the inode number
 }
 
-func (p Process) findWritable(name string, number uint64) bool {
-	dir := fmt.Sprintf("/proc/%d/", p)
-	descriptors, _ := os.ReadDir(dir + "fd")
-	for _, fd := range descriptors {
-		// Compare only the base name of the file that the descriptor refers to, because the process
-		// may see the mount at another path. Identifying the file with stat is not an option,
-		// because the descriptor may belong to an unrelated file system that hangs.
-		target, _ := os.Readlink(dir + "fd/" + fd.Name())
-		// The kernel appends "(deleted)" to the path once the mount has invalidated the file's
-		// name, even if the file still exists.
-		if !strings.HasSuffix(target, "/"+name) && !strings.HasSuffix(target, "/"+name+" (deleted)") {
-			continue
+// A Use says how a process has a file open.
+type Use uint8
+
+const (
+	Unused Use = iota // not for writing
+	Writes            // for writing, but not as standard output or error
+	Output            // for writing, as standard output or error
+)
+
+// outputDescriptors are the names in /proc/PID/fd of standard output and standard error.
+var outputDescriptors = []string{"1", "2"}
+
+// UseOf reports how the thread's process has f open. It returns Unused if /proc does not tell in
+// time.
+func (t Thread) UseOf(f File) Use {
+	return inspect(func() Use {
+		if t.HasOutput(f) {
+			return Output
 		}
-		info := dir + "fdinfo/" + fd.Name()
-		flags, _ := strconv.ParseUint(procField(info, "flags"), 8, 32)
-		ino := procField(info, "ino") // Linux reports the inode number only since 5.14.
-		if flags&syscall.O_ACCMODE != syscall.O_RDONLY && (ino == "" || ino == strconv.FormatUint(number, 10)) {
-			return true
+		descriptors, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", t))
+		if slices.ContainsFunc(descriptors, func(fd os.DirEntry) bool { return t.writesTo(f, fd.Name()) }) {
+			return Writes
 		}
+		return Unused
+	})
+}
+
+// HasOutput reports whether f is the thread's standard output or error. It can block if the thread
+// is in the middle of an exec, which one that is waiting for a write is not.
+func (t Thread) HasOutput(f File) bool {
+	return slices.ContainsFunc(outputDescriptors, func(fd string) bool { return t.writesTo(f, fd) })
+}
+
+// IsOutput reports whether f is the standard output or error of any process. It returns false if
+// /proc does not tell in time.
+func (f File) IsOutput() bool {
+	return inspect(func() bool {
+		entries, _ := os.ReadDir("/proc")
+		return slices.ContainsFunc(entries, func(e os.DirEntry) bool {
+			id, err := strconv.ParseUint(e.Name(), 10, 32)
+			return err == nil && Thread(id).HasOutput(f)
+		})
+	})
+}
+
+// inspect returns the result of read, or the zero value if that takes longer than inspectTimeout.
+func inspect[T any](read func() T) (result T) {
+	done := make(chan T, 1)
+	go func() { done <- read() }()
+	select {
+	case result = <-done:
+	case <-time.After(inspectTimeout):
 	}
-	return false
+	return result
+}
+
+// writesTo reports whether the thread's descriptor with the number fd is open for writing to f.
+func (t Thread) writesTo(f File, fd string) bool {
+	// Compare only the base name of the file that the descriptor refers to, because the process may
+	// see the mount at another path. Identifying the file with stat is not an option, because the
+	// descriptor may belong to an unrelated file system that hangs.
+	target, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/%s", t, fd))
+	// The kernel appends "(deleted)" to the path once the mount has invalidated the file's name,
+	// even if the file still exists.
+	if !strings.HasSuffix(target, "/"+f.Name) && !strings.HasSuffix(target, "/"+f.Name+" (deleted)") {
+		return false
+	}
+	info := fmt.Sprintf("/proc/%d/fdinfo/%s", t, fd)
+	flags, _ := strconv.ParseUint(procField(info, "flags"), 8, 32)
+	ino := procField(info, "ino") // Linux reports the inode number only since 5.14.
+	return flags&syscall.O_ACCMODE != syscall.O_RDONLY && (ino == "" || ino == strconv.FormatUint(f.Number, 10))
 }

@@ -19,25 +19,67 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-func TestKilledWriter(t *testing.T) {
+func TestOpenerDecides(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount()
-	const dies = `sh -c 'printf partial; kill -KILL $$'`
-	for _, tt := range []struct{ name, script, want string }{
-		{"opened the file", `sh -c 'exec >f; printf partial; kill -KILL $$'`, "old"},
-		{"streamed", `sh -c 'exec >f; printf %5000000s x; kill -TERM $$'`, "old"},
-		{"child of the opener", `sh -c 'exec >f; "$@"; true' - ` + dies, "old"},
-		{"outlived by another writer", `{ ` + dies + ` || printf ' rest'; } >f`, "partial rest"},
-		{"appended", dies + ` >>f`, "oldpartial"},
-		{"exited without closing", `sh -c 'exec >f; printf new; exit 1'`, "new"},
+	for _, tt := range []struct{ name, steps, want string }{
+		{"killed", "0 open replace; 0 write new; 0 kill SIGKILL", "old"},
+		{"exits without closing", "0 open replace; 0 write new; 0 exit", "new"},
+		{"child killed", "0 open replace; 0 write a; 0 fork 1; 1 write b; 1 kill SIGTERM; 0 exit", "ab"},
+		{"child done first", "0 open replace; 0 fork 1; 1 write a; 1 exit; 0 kill SIGKILL", "old"},
+		{"outlived", "0 open replace; 0 write a; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", "old"},
+		{"outlived before any write", "0 open edit; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", "old"},
+		{"closed first", "0 open edit; 0 fork 1; 0 close; 0 kill SIGKILL; 1 write b; 1 kill SIGKILL", "bld"},
+		{"appended", "0 open append; 0 write a; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 kill SIGKILL", "oldab"},
+		{"own output", "0 open replace; 0 redirect 2; 0 write why; 0 kill SIGKILL", "why"},
+		{"output of a dead child", "0 open replace; 0 fork 1; 1 redirect 1; 1 write why; 1 exit; 0 kill SIGKILL", "why"},
+		{"output of a silent child", "0 open replace; 0 fork 1; 1 redirect 1; 0 kill SIGKILL; 1 write a; 1 exit", "a"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			ns.put("f", "old")
-			shell(t, m.dir, tt.script+" || true")
-			require.Equal(t, tt.want, readFile(t, m.path("f")))
+			_, err := family{steps: strings.Split(tt.steps, "; ")}.run(m.path("f"))
+			require.NoError(t, err)
 			require.Equal(t, tt.want, ns.stored("f"))
+			require.Equal(t, tt.want, readFile(t, m.path("f")))
 		})
 	}
+}
+
+func TestKilledShell(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	for _, tt := range []struct{ name, script, want string }{
+		{"data file", `exec 3>f; printf partial >&3; kill -KILL $$`, "old"},
+		{"streamed", `exec 3>f; printf %5000000s x >&3; kill -TERM $$`, "old"},
+		{"output", `exec >f; printf why; kill -KILL $$`, "why"},
+		{"output that is set aside", `exec >f; printf why; { kill -KILL $$; } >/dev/null`, "why"},
+		{"output that has another descriptor", `exec 3>f; exec >&3; printf why; kill -KILL $$`, "why"},
+		{"monitor", `exec >f; printf result; sh -c 'printf " monitor"; kill -TERM $$' & wait`, "result monitor"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			for _, sh := range []string{"sh", "bash"} {
+				ns.put("f", "old")
+				cmd := exec.Command(sh, "-c", tt.script)
+				cmd.Dir = m.dir
+				_ = cmd.Run() // most scripts kill themselves
+				require.Equal(t, tt.want, ns.stored("f"), sh)
+			}
+		})
+	}
+}
+
+func TestKilledLockHolderLeavesTheFileToItsOpener(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	ns.put("f", "old")
+	f := m.create("f", "")
+	child := exec.Command("python3", "-ISc",
+		`import fcntl, os; fcntl.lockf(3, fcntl.LOCK_EX); os.write(3, b"new"); os.kill(os.getpid(), 9)`)
+	child.ExtraFiles = []*os.File{f}
+	require.ErrorContains(t, child.Run(), "killed")
+	require.Equal(t, "old", ns.stored("f"))
+	require.NoError(t, f.Close())
+	require.Equal(t, "new", ns.stored("f"))
 }
 
 // A launcher opens a job's output and closes its own descriptor. The job then loses a worker.
@@ -241,8 +283,10 @@ func TestStop(t *testing.T) {
 	defer func() { _ = log.Close() }()
 	_, err = log.WriteString("line")
 	require.NoError(t, err)
+	startJob(t, m.dir, "sh", "-c", "exec 3>&1 >out; printf output; echo >&3; read stop").awaitLines(1)
 	require.Equal(t, 1, m.stop(syscall.SIGTERM))
 	require.Equal(t, "line", ns.stored("log"))
+	require.Equal(t, "output", ns.stored("out"))
 	require.Contains(t, m.log(), `still open: ["f"]`)
 	require.Error(t, f.Close())
 	require.Equal(t, "finished", ns.stored("f"))

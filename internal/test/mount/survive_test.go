@@ -4,6 +4,7 @@ package mount
 
 import (
 	"bufio"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -446,6 +447,32 @@ func TestCrashFailsWriters(t *testing.T) {
 	require.ErrorIs(t, err, syscall.ESTALE)
 	writeFile(t, m.path("dirty"), "again")
 	require.Equal(t, "again", ns.stored("dirty"))
+}
+
+func TestOpenerDecidesAcrossARestart(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	log := m.open("log", appendFlags)
+	out := m.create("out", "before ")
+	require.NoError(t, errors.Join(log.Sync(), out.Sync()))
+	m.crash()
+
+	// The child outlives the descriptors of the opener, so that no release commits the files.
+	child := exec.Command("sh", "-c", "printf after; printf line >&3; echo >&4; read stop")
+	written, signal, err := os.Pipe()
+	require.NoError(t, err)
+	child.Stdout = out
+	child.ExtraFiles = []*os.File{log, signal}
+	stop, err := child.StdinPipe()
+	require.NoError(t, err)
+	require.NoError(t, child.Start())
+	_, err = written.Read(make([]byte, 1))
+	require.NoError(t, errors.Join(err, written.Close(), signal.Close()))
+	require.NoError(t, errors.Join(log.Close(), out.Close()))
+	require.Equal(t, "line", ns.stored("log"))
+	require.Equal(t, "before after", ns.stored("out"))
+	require.NoError(t, stop.Close())
+	_ = child.Wait() // read fails at the end of its input
 }
 
 func TestUpgrade(t *testing.T) {
