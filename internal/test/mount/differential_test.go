@@ -27,7 +27,8 @@ import (
 
 // A differential test applies random operations to a local directory and to one of two mounts, which
 // stand for hosts, and requires the same results and errors. In the end, the bucket must have the same
-// files as the directory.
+// files as the directory. Between the operations, mounts restart, caches are emptied, processes that share a
+// file are killed, and the bucket fails or is changed by another program.
 type differential struct {
 	t      *testing.T
 	rng    *rand.Rand
@@ -36,8 +37,13 @@ type differential struct {
 
 	// mount starts the mount of a host.
 	mount func(host int) *mounted
-	// flush waits for the uploads of a host. It is nil if every call does.
-	flush func(*mounted)
+	// These act on the current host, and are set if there is a bucket. flush waits for the uploads, discard
+	// resolves a conflict in favor of the bucket, and refresh shows what other programs have changed there.
+	flush   func() error
+	discard func(key string)
+	refresh func()
+	// writesThrough means that every call waits for its upload.
+	writesThrough bool
 	// separate means that the hosts share nothing but the bucket.
 	separate bool
 	// disturbances change what kvd has cached, which must make no difference to programs.
@@ -80,15 +86,20 @@ func TestDifferentialCluster(t *testing.T) {
 	spec := admin.NamespaceSpec{Origin: "s3", Writable: true}
 	ns := ownCluster(t, 1, "--store=s3="+d.bucket.url("")).namespace(t, spec)
 	d.mount = func(int) *mounted { return ns.mount("--ttl", shortTTL.String()) }
-	d.flush = func(*mounted) { require.NoError(t, ns.Flush(t.Context(), nil, nil)) }
+	d.flush = func() error { return ns.Flush(t.Context(), nil, nil) }
+	d.discard = func(key string) { require.NoError(t, ns.Resolve(t.Context(), []byte(key), client.Discard)) }
+	refresh := func(prefix string) {
+		_, err := ns.Refresh(t.Context(), []byte(prefix), client.RefreshOptions{Force: true})
+		require.NoError(t, err)
+	}
+	d.refresh = func() { refresh("") }
 	for _, prefix := range []string{"", "a/"} {
 		d.disturbances = append(d.disturbances, disturbance{"refresh " + prefix, func() {
-			_, err := ns.Refresh(t.Context(), []byte(prefix), client.RefreshOptions{Force: true})
-			require.NoError(t, err)
+			refresh(prefix)
 		}}, disturbance{"evict " + prefix, func() {
 			_, err := ns.Evict(t.Context(), []byte(prefix))
 			require.NoError(t, err)
-		}}, disturbance{"flush", func() { d.flush(nil) }})
+		}}, disturbance{"flush", func() { require.NoError(t, d.flush()) }})
 	}
 	operator := ns.cluster.admin(t)
 	setDirtyLimit := func(limit uint64) {
@@ -99,7 +110,7 @@ func TestDifferentialCluster(t *testing.T) {
 	d.evictWriteBack = func() {
 		const newest = "filler"
 		ns.put(newest, random(2*mib+len(d.history))) // unlike any that is cached
-		d.flush(nil)
+		require.NoError(t, d.flush())
 		setDirtyLimit(mib)
 		gets := d.bucket.server.Counts().Gets
 		testutil.Eventually(t, "the newest file is read from the bucket", func() bool {
@@ -126,12 +137,21 @@ func TestDifferentialURL(t *testing.T) {
 				out, err := d.hosts[d.current].kvctl(args...)
 				require.NoError(t, err, out)
 			}
-			if mode == "--write-back" {
+			d.writesThrough = mode == "--writable"
+			d.flush = func() error { return nil }
+			if !d.writesThrough {
 				testutil.Slow(t)
-				d.flush = func(*mounted) { kvctl("flush") }
+				d.flush = func() error {
+					if out, err := d.hosts[d.current].kvctl("flush"); err != nil {
+						return fmt.Errorf("%w: %s", err, out)
+					}
+					return nil
+				}
 			}
+			d.discard = func(key string) { kvctl("resolve", key, "--discard") }
+			d.refresh = func() { kvctl("refresh", "--force") }
 			d.disturbances = []disturbance{
-				{"refresh", func() { kvctl("refresh", "--force") }},
+				{"refresh", d.refresh},
 				{"evict", func() { kvctl("evict", "") }},
 			}
 			d.run()
@@ -171,8 +191,14 @@ func (d *differential) run() {
 			d.changeHost()
 		case n < 12:
 			d.disturb()
+		case n < 16:
+			d.shareDescriptor()
+		case n < 18 && d.bucket != nil:
+			d.failBucket()
+		case n < 20 && d.bucket != nil:
+			d.replaceOutside()
 		default:
-			d.apply(d.randomOperation())
+			d.apply(d.randomOperation(true))
 		}
 	}
 	for range d.hosts {
@@ -190,7 +216,7 @@ func (d *differential) apply(op operation) {
 	want := outcome(op.run(d.local))
 	d.note("%s -> %.100s", op.name, want)
 	require.Equal(d.t, want, outcome(op.run(d.hosts[d.current].dir)), op.name)
-	if d.bucket != nil && d.flush == nil {
+	if d.writesThrough {
 		d.compareBucket()
 	}
 }
@@ -260,9 +286,7 @@ func (d *differential) compareBucket() {
 	if d.bucket == nil {
 		return
 	}
-	if d.flush != nil {
-		d.flush(d.hosts[d.current])
-	}
+	require.NoError(d.t, d.flush())
 	want := map[string]string{}
 	for _, name := range d.existing() {
 		file := filepath.Join(d.local, name)
@@ -331,7 +355,8 @@ func (d *differential) randomData() []byte {
 	return data
 }
 
-func (d *differential) randomOperation() operation {
+// randomOperation returns an operation, which may run a disturbance in its midst if disturbed is set.
+func (d *differential) randomOperation(disturbed bool) operation {
 	old := d.randomPath(true)
 	fresh := d.randomPath(false)
 	either := pick(d.rng, old, fresh)
@@ -368,7 +393,7 @@ func (d *differential) randomOperation() operation {
 		}),
 		write("keep open, and twice add", either, os.O_CREATE|pick(d.rng, 0, os.O_APPEND), func(f *os.File) error {
 			err := errors.Join(writeData(f), f.Sync())
-			if !strings.HasPrefix(f.Name(), d.local+"/") {
+			if disturbed && !strings.HasPrefix(f.Name(), d.local+"/") {
 				d.disturb()
 			}
 			return errors.Join(err, writeData(f))
@@ -383,10 +408,7 @@ func (d *differential) randomOperation() operation {
 		rename,
 		rename,
 		on("describe", either, describe),
-		on("read", old, func(file string) (string, error) {
-			data, err := os.ReadFile(file)
-			return summary(data), err
-		}),
+		readOperation(old),
 		on("list", path.Dir(old), list),
 		on("unlink while reading", old, readUnlinked),
 	)
