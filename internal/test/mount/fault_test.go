@@ -342,7 +342,8 @@ func TestUnprivilegedUser(t *testing.T) {
 	require.NoError(t, os.Chown(dir, nobody, nobody))
 	start(t, dir, user, ns.name, ns.endpoints()).stop(syscall.SIGKILL)
 	m := start(t, dir, user, ns.name, ns.endpoints())
-	cmd := exec.Command("sh", "-c", `echo mine >$0; sh -c 'exec >$0; echo partial; kill -KILL $$' $0; true`, m.path("f"))
+	const script = `sh -c 'exec >$0; echo mine; kill -9 $$' $0; sh -c 'exec 3>$0; echo partial >&3; kill -9 $$' $0; true`
+	cmd := exec.Command("sh", "-c", script, m.path("f"))
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: user}
 	require.NoError(t, cmd.Run())
 	require.Equal(t, "mine\n", ns.stored("f"))

@@ -307,9 +307,14 @@ func TestCallsWaitUnlessKilled(t *testing.T) {
 	ns.put("b", "old")
 	ns.put("c", "old")
 	m := ns.mount()
-	const writes = `exec >$0; printf new; echo >&3; read _; `
-	saver := startJob(t, m.dir, "bash", "-c", `exec 3>&1; `+writes+`exec >&-`, "a")
-	killedWriter := startJob(t, m.dir, "bash", "-c", `exec 3>&1; `+writes+`printf %50000000s x`, "b")
+	saver := startJob(t, m.dir, "bash", "-c", `exec 3>a; printf new >&3; echo; read _; exec 3>&-`)
+	killedWriter := startJob(t, m.dir, "python3", "-c", `if True:
+		import sys
+		f = open("b", "wb", buffering=0)
+		f.write(b"new")
+		print(flush=True)
+		sys.stdin.read()
+		f.write(bytes(50_000_000))`)
 	saver.awaitLines(1)
 	killedWriter.awaitLines(1)
 
