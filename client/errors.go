@@ -40,6 +40,8 @@ var (
 	// ErrLockLost means that another Client has taken over a lock of this one. A write that fails with
 	// it had no effect.
 	ErrLockLost = lock.ErrLost
+	// ErrReservationLost means that a put had no effect because its [Reservation] has ended.
+	ErrReservationLost = lock.ErrReservationLost
 	// ErrSameKey means that a rename's source and destination are equal. It wraps ErrInvalid.
 	ErrSameKey = object.ErrSameKey
 	// ErrSourceRemains means that a rename wrote its destination but may not have deleted its

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/lock"
 )
 
 // A LockMode is how a Client holds the lock of a key. A greater mode excludes more.
@@ -68,3 +69,32 @@ type LockState struct {
 
 // LockState returns the Client's current LockState.
 func (c *Client) LockState() LockState { return LockState(c.locks.State()) }
+
+// A Reservation is the sole right to create a key, for a caller that must know of a conflict before it
+// has the value. It excludes other Reservations of the key, but neither locks nor ordinary writes.
+//
+// The Client renews it like a lock. If the Client is closed or unreachable for the cluster's --lock-ttl,
+// another can take it over. That fails the put for which it was made, and nothing else.
+type Reservation struct{ held *lock.Reservation }
+
+// Reserve reserves a key. It returns [ErrConflict] if the key exists or is reserved, even by this Client.
+// The caller must pass the result to [Reserved], or release it; deferring Release is always safe.
+func (c *Client) Reserve(ctx context.Context, key []byte) (*Reservation, error) {
+	held, err := c.objects.Reserve(ctx, c.fullKey(key))
+	if err != nil {
+		return nil, fmt.Errorf("reserve: %w", err)
+	}
+	return &Reservation{held: held}, nil
+}
+
+// Release ends the Reservation, unless a put has. If ctx is done before the cluster has answered, other
+// Clients see that late.
+func (r *Reservation) Release(ctx context.Context) { r.held.Release(ctx) }
+
+// Reserved is like [IfAbsent] for the put of the key that r reserves. The put ends r if it succeeds, and
+// fails with [ErrReservationLost] if r has ended.
+func Reserved(r *Reservation) WriteOption {
+	o := IfAbsent()
+	o.reservation = r.held
+	return o
+}

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/lock"
 	"github.com/kvd-io/kvd/client/internal/object"
 )
 
@@ -54,6 +55,8 @@ type WriteOption struct {
 	modTime     time.Time
 
 	ifSourceVersion uint64
+	reservation     *lock.Reservation
+	seenAbsent      bool
 }
 
 // copyOptions merges opts. A later option overrides an earlier one.
@@ -64,6 +67,8 @@ func copyOptions(opts []WriteOption) object.CopyOptions {
 		o.IfVersion = cmp.Or(p.ifVersion, o.IfVersion)
 		o.InOrigin = o.InOrigin || p.explicit
 		o.IfSourceVersion = cmp.Or(p.ifSourceVersion, o.IfSourceVersion)
+		o.Reservation = cmp.Or(p.reservation, o.Reservation)
+		o.SeenAbsent = o.SeenAbsent || p.seenAbsent
 		o.Log = cmp.Or(p.log, o.Log)
 		o.TTL = cmp.Or(p.ttl, o.TTL)
 		o.Attributes.ContentType = cmp.Or(p.contentType, o.Attributes.ContentType)
@@ -91,6 +96,15 @@ func writeOptions(op string, opts []WriteOption) (object.WriteOptions, error) {
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists. It is IfVersion(0).
 func IfAbsent() WriteOption { return IfVersion(0) }
+
+// IfStillAbsent is like [IfAbsent] for a caller that has found the key absent, and that waits for the
+// upload if the namespace [Client.WritesBack]. It saves a request to the origin: an object that has
+// appeared there since then makes the upload fail with [ErrOriginConflict], and not the put.
+func IfStillAbsent() WriteOption {
+	o := IfAbsent()
+	o.seenAbsent = true
+	return o
+}
 
 // IfVersion makes a write fail with [ErrConflict] unless the key has the given version, or is absent if
 // that is zero. In a namespace that [Client.WritesBack], the upload has the same condition: if another

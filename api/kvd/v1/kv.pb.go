@@ -808,6 +808,8 @@ type PutRequest struct {
 	// Set by a client that holds locks: the LockResponse.applied of its latest update. The write is
 	// rejected if this is below the shard's fence.
 	LockedAt uint64 `protobuf:"varint,41,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`
+	// The lease that has reserved the key, if any. If the put is applied in the lock shard, it ends the reservation.
+	ReservedBy uint64 `protobuf:"varint,61,opt,name=reserved_by,json=reservedBy,proto3" json:"reserved_by,omitempty"`
 	// If set, the put has no value, and stores that of source_key. If that is the key itself, only the
 	// modification time changes. Otherwise the source must be an origin object or a stub.
 	Source        *CopySource `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
@@ -932,6 +934,13 @@ func (x *PutRequest) GetExpiresUnixMs() int64 {
 func (x *PutRequest) GetLockedAt() uint64 {
 	if x != nil {
 		return x.LockedAt
+	}
+	return 0
+}
+
+func (x *PutRequest) GetReservedBy() uint64 {
+	if x != nil {
+		return x.ReservedBy
 	}
 	return 0
 }
@@ -1941,7 +1950,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\xdd\x03\n" +
+	"ackedBelow\"\xfe\x03\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1959,7 +1968,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
 	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
-	"\tlocked_at\x18) \x01(\x04R\blockedAt\x12*\n" +
+	"\tlocked_at\x18) \x01(\x04R\blockedAt\x12\x1f\n" +
+	"\vreserved_by\x18= \x01(\x04R\n" +
+	"reservedBy\x12*\n" +
 	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\"a\n" +
 	"\n" +
 	"CopySource\x12\x18\n" +

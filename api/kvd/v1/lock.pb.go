@@ -77,11 +77,12 @@ const (
 	LockRequest_ACTION_UNSPECIFIED LockRequest_Action = 0
 	// Opens a lease, whose ID is the response's applied index.
 	LockRequest_ACTION_OPEN LockRequest_Action = 1
-	// Renews a lease and sets the modes of some keys, in order. It stops at the first that is refused.
+	// Renews a lease, ends some reservations, sets the modes of some keys in order, and makes a
+	// reservation. It stops at the first lock that is refused.
 	LockRequest_ACTION_UPDATE LockRequest_Action = 2
-	// Reports whether the first of the locks would be refused, without writing to the log.
+	// Reports the fence, and whether a lock would be refused, without writing to the log.
 	LockRequest_ACTION_TEST LockRequest_Action = 3
-	// Raises the fence of a shard.
+	// Raises the fence of a shard, at most to that of the lock shard.
 	LockRequest_ACTION_FENCE LockRequest_Action = 4
 )
 
@@ -135,7 +136,7 @@ type LockResponse_Outcome int32
 const (
 	LockResponse_OUTCOME_UNSPECIFIED LockResponse_Outcome = 0
 	LockResponse_OUTCOME_GRANTED     LockResponse_Outcome = 1
-	LockResponse_OUTCOME_REFUSED     LockResponse_Outcome = 2 // Another lease holds a key in the mode given by blocker.
+	LockResponse_OUTCOME_REFUSED     LockResponse_Outcome = 2 // Another lease holds a key in the mode given by blocker, or its reservation.
 	LockResponse_OUTCOME_NO_LEASE    LockResponse_Outcome = 3 // The lease has ended.
 	LockResponse_OUTCOME_UNFENCED    LockResponse_Outcome = 4 // The client must first raise all shards' fences to the one given.
 	LockResponse_OUTCOME_SUPERSEDED  LockResponse_Outcome = 5 // An update with a higher sequence number has been applied.
@@ -199,8 +200,12 @@ type LockRequest struct {
 	Sequence uint64              `protobuf:"varint,4,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	Locks    []*LockRequest_Lock `protobuf:"bytes,5,rep,name=locks,proto3" json:"locks,omitempty"`
 	// For ACTION_FENCE, the new fence. For ACTION_UPDATE, one that all shards are known to have.
-	Fence         uint64 `protobuf:"varint,6,opt,name=fence,proto3" json:"fence,omitempty"`
-	Shard         uint32 `protobuf:"varint,7,opt,name=shard,proto3" json:"shard,omitempty"` // Only for ACTION_FENCE.
+	Fence uint64 `protobuf:"varint,6,opt,name=fence,proto3" json:"fence,omitempty"`
+	Shard uint32 `protobuf:"varint,7,opt,name=shard,proto3" json:"shard,omitempty"` // Only for ACTION_FENCE.
+	// A random number that the client chooses for ACTION_OPEN, and repeats in each update. Lease IDs can be guessed.
+	Secret        uint64                   `protobuf:"fixed64,8,opt,name=secret,proto3" json:"secret,omitempty"`
+	Unreserve     [][]byte                 `protobuf:"bytes,9,rep,name=unreserve,proto3" json:"unreserve,omitempty"` // The keys whose reservations end.
+	Reserve       *LockRequest_Reservation `protobuf:"bytes,10,opt,name=reserve,proto3" json:"reserve,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -282,6 +287,27 @@ func (x *LockRequest) GetShard() uint32 {
 		return x.Shard
 	}
 	return 0
+}
+
+func (x *LockRequest) GetSecret() uint64 {
+	if x != nil {
+		return x.Secret
+	}
+	return 0
+}
+
+func (x *LockRequest) GetUnreserve() [][]byte {
+	if x != nil {
+		return x.Unreserve
+	}
+	return nil
+}
+
+func (x *LockRequest) GetReserve() *LockRequest_Reservation {
+	if x != nil {
+		return x.Reserve
+	}
+	return nil
 }
 
 type LockResponse struct {
@@ -475,8 +501,9 @@ type LeaseRecord struct {
 	Sequence      uint64                 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"` // Of the latest update.
 	Changed       uint64                 `protobuf:"varint,3,opt,name=changed,proto3" json:"changed,omitempty"`   // The index of the latest entry that opened, renewed or expired it.
 	Expired       bool                   `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
-	Locks         uint64                 `protobuf:"varint,5,opt,name=locks,proto3" json:"locks,omitempty"`       // The number of keys that it holds.
+	Locks         uint64                 `protobuf:"varint,5,opt,name=locks,proto3" json:"locks,omitempty"`       // The number of its locks and reservations.
 	Releases      uint64                 `protobuf:"varint,6,opt,name=releases,proto3" json:"releases,omitempty"` // The number of its exclusive locks that have ended.
+	Secret        uint64                 `protobuf:"fixed64,7,opt,name=secret,proto3" json:"secret,omitempty"`    // See LockRequest.secret.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -553,10 +580,17 @@ func (x *LeaseRecord) GetReleases() uint64 {
 	return 0
 }
 
+func (x *LeaseRecord) GetSecret() uint64 {
+	if x != nil {
+		return x.Secret
+	}
+	return 0
+}
+
 // LockStateRecord is what a shard knows about all of a namespace's locks.
 type LockStateRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// An index in the lock shard's log at which a lease was revoked.
+	// An index in the lock shard's log at which a lease or a reservation was revoked.
 	Fence uint64 `protobuf:"varint,1,opt,name=fence,proto3" json:"fence,omitempty"`
 	// The other fields are used only in the lock shard.
 	CommonFence   uint64 `protobuf:"varint,2,opt,name=common_fence,json=commonFence,proto3" json:"common_fence,omitempty"` // A fence that all shards have.
@@ -668,6 +702,59 @@ func (x *LockRequest_Lock) GetMode() LockMode {
 	return LockMode_LOCK_MODE_UNSPECIFIED
 }
 
+// Reservation asks for the sole right to create a key.
+type LockRequest_Reservation struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`          // As in PutRequest.
+	Confirm       bool                   `protobuf:"varint,2,opt,name=confirm,proto3" json:"confirm,omitempty"` // It is refused unless the lease already has it.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LockRequest_Reservation) Reset() {
+	*x = LockRequest_Reservation{}
+	mi := &file_kvd_v1_lock_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LockRequest_Reservation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LockRequest_Reservation) ProtoMessage() {}
+
+func (x *LockRequest_Reservation) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_lock_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LockRequest_Reservation.ProtoReflect.Descriptor instead.
+func (*LockRequest_Reservation) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_lock_proto_rawDescGZIP(), []int{0, 1}
+}
+
+func (x *LockRequest_Reservation) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *LockRequest_Reservation) GetConfirm() bool {
+	if x != nil {
+		return x.Confirm
+	}
+	return false
+}
+
 type ExpireLeasesOp_Lease struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -678,7 +765,7 @@ type ExpireLeasesOp_Lease struct {
 
 func (x *ExpireLeasesOp_Lease) Reset() {
 	*x = ExpireLeasesOp_Lease{}
-	mi := &file_kvd_v1_lock_proto_msgTypes[7]
+	mi := &file_kvd_v1_lock_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -690,7 +777,7 @@ func (x *ExpireLeasesOp_Lease) String() string {
 func (*ExpireLeasesOp_Lease) ProtoMessage() {}
 
 func (x *ExpireLeasesOp_Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_lock_proto_msgTypes[7]
+	mi := &file_kvd_v1_lock_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -724,7 +811,7 @@ var File_kvd_v1_lock_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\n" +
-	"\x11kvd/v1/lock.proto\x12\x06kvd.v1\"\x9b\x03\n" +
+	"\x11kvd/v1/lock.proto\x12\x06kvd.v1\"\xc7\x04\n" +
 	"\vLockRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x122\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x1a.kvd.v1.LockRequest.ActionR\x06action\x12\x14\n" +
@@ -732,10 +819,17 @@ const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\bsequence\x18\x04 \x01(\x04R\bsequence\x12.\n" +
 	"\x05locks\x18\x05 \x03(\v2\x18.kvd.v1.LockRequest.LockR\x05locks\x12\x14\n" +
 	"\x05fence\x18\x06 \x01(\x04R\x05fence\x12\x14\n" +
-	"\x05shard\x18\a \x01(\rR\x05shard\x1a>\n" +
+	"\x05shard\x18\a \x01(\rR\x05shard\x12\x16\n" +
+	"\x06secret\x18\b \x01(\x06R\x06secret\x12\x1c\n" +
+	"\tunreserve\x18\t \x03(\fR\tunreserve\x129\n" +
+	"\areserve\x18\n" +
+	" \x01(\v2\x1f.kvd.v1.LockRequest.ReservationR\areserve\x1a>\n" +
 	"\x04Lock\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12$\n" +
-	"\x04mode\x18\x02 \x01(\x0e2\x10.kvd.v1.LockModeR\x04mode\"g\n" +
+	"\x04mode\x18\x02 \x01(\x0e2\x10.kvd.v1.LockModeR\x04mode\x1a9\n" +
+	"\vReservation\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
+	"\aconfirm\x18\x02 \x01(\bR\aconfirm\"g\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vACTION_OPEN\x10\x01\x12\x11\n" +
@@ -763,14 +857,15 @@ const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\x06leases\x18\x01 \x03(\v2\x1c.kvd.v1.ExpireLeasesOp.LeaseR\x06leases\x1a1\n" +
 	"\x05Lease\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\achanged\x18\x02 \x01(\x04R\achanged\"\xb2\x01\n" +
+	"\achanged\x18\x02 \x01(\x04R\achanged\"\xca\x01\n" +
 	"\vLeaseRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
 	"\achanged\x18\x03 \x01(\x04R\achanged\x12\x18\n" +
 	"\aexpired\x18\x04 \x01(\bR\aexpired\x12\x14\n" +
 	"\x05locks\x18\x05 \x01(\x04R\x05locks\x12\x1a\n" +
-	"\breleases\x18\x06 \x01(\x04R\breleases\"f\n" +
+	"\breleases\x18\x06 \x01(\x04R\breleases\x12\x16\n" +
+	"\x06secret\x18\a \x01(\x06R\x06secret\"f\n" +
 	"\x0fLockStateRecord\x12\x14\n" +
 	"\x05fence\x18\x01 \x01(\x04R\x05fence\x12!\n" +
 	"\fcommon_fence\x18\x02 \x01(\x04R\vcommonFence\x12\x1a\n" +
@@ -793,33 +888,35 @@ func file_kvd_v1_lock_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_lock_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_lock_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_kvd_v1_lock_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_kvd_v1_lock_proto_goTypes = []any{
-	(LockMode)(0),                // 0: kvd.v1.LockMode
-	(LockRequest_Action)(0),      // 1: kvd.v1.LockRequest.Action
-	(LockResponse_Outcome)(0),    // 2: kvd.v1.LockResponse.Outcome
-	(*LockRequest)(nil),          // 3: kvd.v1.LockRequest
-	(*LockResponse)(nil),         // 4: kvd.v1.LockResponse
-	(*LockOp)(nil),               // 5: kvd.v1.LockOp
-	(*ExpireLeasesOp)(nil),       // 6: kvd.v1.ExpireLeasesOp
-	(*LeaseRecord)(nil),          // 7: kvd.v1.LeaseRecord
-	(*LockStateRecord)(nil),      // 8: kvd.v1.LockStateRecord
-	(*LockRequest_Lock)(nil),     // 9: kvd.v1.LockRequest.Lock
-	(*ExpireLeasesOp_Lease)(nil), // 10: kvd.v1.ExpireLeasesOp.Lease
+	(LockMode)(0),                   // 0: kvd.v1.LockMode
+	(LockRequest_Action)(0),         // 1: kvd.v1.LockRequest.Action
+	(LockResponse_Outcome)(0),       // 2: kvd.v1.LockResponse.Outcome
+	(*LockRequest)(nil),             // 3: kvd.v1.LockRequest
+	(*LockResponse)(nil),            // 4: kvd.v1.LockResponse
+	(*LockOp)(nil),                  // 5: kvd.v1.LockOp
+	(*ExpireLeasesOp)(nil),          // 6: kvd.v1.ExpireLeasesOp
+	(*LeaseRecord)(nil),             // 7: kvd.v1.LeaseRecord
+	(*LockStateRecord)(nil),         // 8: kvd.v1.LockStateRecord
+	(*LockRequest_Lock)(nil),        // 9: kvd.v1.LockRequest.Lock
+	(*LockRequest_Reservation)(nil), // 10: kvd.v1.LockRequest.Reservation
+	(*ExpireLeasesOp_Lease)(nil),    // 11: kvd.v1.ExpireLeasesOp.Lease
 }
 var file_kvd_v1_lock_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.LockRequest.action:type_name -> kvd.v1.LockRequest.Action
 	9,  // 1: kvd.v1.LockRequest.locks:type_name -> kvd.v1.LockRequest.Lock
-	2,  // 2: kvd.v1.LockResponse.outcome:type_name -> kvd.v1.LockResponse.Outcome
-	0,  // 3: kvd.v1.LockResponse.blocker:type_name -> kvd.v1.LockMode
-	3,  // 4: kvd.v1.LockOp.request:type_name -> kvd.v1.LockRequest
-	10, // 5: kvd.v1.ExpireLeasesOp.leases:type_name -> kvd.v1.ExpireLeasesOp.Lease
-	0,  // 6: kvd.v1.LockRequest.Lock.mode:type_name -> kvd.v1.LockMode
-	7,  // [7:7] is the sub-list for method output_type
-	7,  // [7:7] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	10, // 2: kvd.v1.LockRequest.reserve:type_name -> kvd.v1.LockRequest.Reservation
+	2,  // 3: kvd.v1.LockResponse.outcome:type_name -> kvd.v1.LockResponse.Outcome
+	0,  // 4: kvd.v1.LockResponse.blocker:type_name -> kvd.v1.LockMode
+	3,  // 5: kvd.v1.LockOp.request:type_name -> kvd.v1.LockRequest
+	11, // 6: kvd.v1.ExpireLeasesOp.leases:type_name -> kvd.v1.ExpireLeasesOp.Lease
+	0,  // 7: kvd.v1.LockRequest.Lock.mode:type_name -> kvd.v1.LockMode
+	8,  // [8:8] is the sub-list for method output_type
+	8,  // [8:8] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_lock_proto_init() }
@@ -833,7 +930,7 @@ func file_kvd_v1_lock_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_lock_proto_rawDesc), len(file_kvd_v1_lock_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

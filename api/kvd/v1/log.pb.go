@@ -380,6 +380,7 @@ type PutOp struct {
 	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
 	LockedAt       uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`                     // See PutRequest.locked_at.
+	ReservedBy     uint64                 `protobuf:"varint,61,opt,name=reserved_by,json=reservedBy,proto3" json:"reserved_by,omitempty"`               // See PutRequest.reserved_by.
 	Source         *CopySource            `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                                          // See PutRequest.source.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -516,6 +517,13 @@ func (x *PutOp) GetManifest() bool {
 func (x *PutOp) GetLockedAt() uint64 {
 	if x != nil {
 		return x.LockedAt
+	}
+	return 0
+}
+
+func (x *PutOp) GetReservedBy() uint64 {
+	if x != nil {
+		return x.ReservedBy
 	}
 	return 0
 }
@@ -1707,7 +1715,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
 	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
-	"\x02op\"\xa0\x04\n" +
+	"\x02op\"\xc1\x04\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1727,7 +1735,9 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"source_key\x18\f \x01(\fR\tsourceKey\x12\x10\n" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12\x1b\n" +
-	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12*\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12\x1f\n" +
+	"\vreserved_by\x18= \x01(\x04R\n" +
+	"reservedBy\x12*\n" +
 	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\"\xa2\x02\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +

@@ -1,4 +1,5 @@
-// Package lock holds a client's advisory locks under one lease, and fences its writes with that lease.
+// Package lock holds a client's advisory locks and reservations under one lease, and fences its writes
+// with that lease.
 //
 // Requests state the mode that a key should have, and are numbered, so they can be repeated freely. A
 // key whose request had no certain outcome is unsettled: later requests restate its mode until one is
@@ -9,6 +10,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -46,6 +48,7 @@ type State struct {
 // A Table holds the locks of one client. It is safe for concurrent use.
 type Table struct {
 	cluster *session.Cluster
+	secret  uint64 // proves that a lease is this client's
 
 	// turn is full during an update. It guards sequence and renewing. Renewals need it, so its
 	// holder must wait for no shard but the lock shard.
@@ -63,15 +66,28 @@ type Table struct {
 	unsettled  map[string]bool // keys that the lease may hold in a higher mode than held has
 	lost       bool            // the lease under which the keys in held were locked has ended
 	state      State
+	reserved   map[string]*Reservation
+	unreserved map[string]bool // keys that the lease may have reserved although reserved lacks them
+}
+
+// A change is what an update does besides renewing the lease and settling keys. It sets the mode of
+// one lock, or makes or confirms one reservation, or is empty.
+type change struct {
+	lock        *kvdv1.LockRequest_Lock
+	reservation *Reservation
+	confirm     bool // the reservation has been made before
 }
 
 // NewTable returns a Table without locks.
 func NewTable(cluster *session.Cluster) *Table {
 	return &Table{
-		cluster:   cluster,
-		turn:      make(chan struct{}, 1),
-		held:      map[string]kvdv1.LockMode{},
-		unsettled: map[string]bool{},
+		cluster:    cluster,
+		turn:       make(chan struct{}, 1),
+		held:       map[string]kvdv1.LockMode{},
+		unsettled:  map[string]bool{},
+		secret:     rand.Uint64(),
+		reserved:   map[string]*Reservation{},
+		unreserved: map[string]bool{},
 	}
 }
 
@@ -124,11 +140,11 @@ func (t *Table) Set(ctx context.Context, key []byte, mode kvdv1.LockMode) error 
 	if blocker != unlocked {
 		return ErrLocked
 	}
-	return t.update(ctx, want)
+	return t.update(ctx, change{lock: want})
 }
 
 func (t *Table) lower(ctx context.Context, want *kvdv1.LockRequest_Lock) error {
-	err := t.update(ctx, want)
+	err := t.update(ctx, change{lock: want})
 	if err == nil {
 		return nil
 	}
@@ -158,12 +174,19 @@ func (t *Table) setLocked(l *kvdv1.LockRequest_Lock) {
 func (t *Table) Guard(
 	ctx context.Context, losses *uint64, send func(lockedAt uint64) (*kvdv1.WriteResponse, error),
 ) (*kvdv1.WriteResponse, error) {
+	return t.guard(ctx, losses, nil, send)
+}
+
+// guard implements Guard. Unless r is nil, the write also depends on that reservation.
+func (t *Table) guard(
+	ctx context.Context, losses *uint64, r *Reservation, send func(lockedAt uint64) (*kvdv1.WriteResponse, error),
+) (*kvdv1.WriteResponse, error) {
 	if losses == nil {
 		losses = new(t.State().Losses)
 	}
 	var fence uint64
 	for {
-		lockedAt, err := t.lockedAt(*losses)
+		lockedAt, err := t.lockedAt(*losses, r)
 		if err != nil {
 			return nil, err
 		}
@@ -175,32 +198,35 @@ func (t *Table) Guard(
 			return resp, err
 		}
 		fence = resp.GetVersion()
-		if err := t.update(ctx, nil); err != nil {
+		if err := t.update(ctx, change{reservation: r, confirm: r != nil}); err != nil {
 			return nil, err
 		}
 	}
 }
 
-func (t *Table) lockedAt(losses uint64) (uint64, error) {
+func (t *Table) lockedAt(losses uint64, r *Reservation) (uint64, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	replaced := t.succession != t.cluster.Succession()
 	switch {
-	case t.lost || t.state.Losses != losses:
+	case t.lost, t.state.Losses != losses, replaced && len(t.held) > 0:
 		return 0, ErrLost
+	case r != nil && (replaced || !r.inForceLocked()):
+		return 0, ErrReservationLost
+	case r != nil:
+		return r.confirmed, nil // the lease existed then too
 	case len(t.held) == 0:
 		return 0, nil
-	case t.succession != t.cluster.Succession():
-		return 0, ErrLost
 	}
 	return t.confirmed, nil
 }
 
-// update renews the lease, settles all keys, and then sets the mode of one unless want is nil.
-func (t *Table) update(ctx context.Context, want *kvdv1.LockRequest_Lock) error {
+// update renews the lease, settles all keys, and then makes a change.
+func (t *Table) update(ctx context.Context, c change) error {
 	ctx, cancel := t.cluster.WithDeadline(ctx)
 	defer cancel()
 	for {
-		resp, err := t.tryUpdate(ctx, want)
+		resp, err := t.tryUpdate(ctx, c)
 		if resp == nil || err != nil {
 			return err
 		}
@@ -208,6 +234,9 @@ func (t *Table) update(ctx context.Context, want *kvdv1.LockRequest_Lock) error 
 		case kvdv1.LockResponse_OUTCOME_GRANTED:
 			return nil
 		case kvdv1.LockResponse_OUTCOME_REFUSED:
+			if c.confirm {
+				return ErrReservationLost
+			}
 			return ErrLocked
 		case kvdv1.LockResponse_OUTCOME_NO_LEASE:
 		case kvdv1.LockResponse_OUTCOME_UNFENCED:
@@ -221,7 +250,7 @@ func (t *Table) update(ctx context.Context, want *kvdv1.LockRequest_Lock) error 
 }
 
 // tryUpdate takes the turn and sends one update. The response is nil if there is nothing to send.
-func (t *Table) tryUpdate(ctx context.Context, want *kvdv1.LockRequest_Lock) (*kvdv1.LockResponse, error) {
+func (t *Table) tryUpdate(ctx context.Context, c change) (*kvdv1.LockResponse, error) {
 	select {
 	case t.turn <- struct{}{}:
 		defer func() { <-t.turn }()
@@ -231,12 +260,20 @@ func (t *Table) tryUpdate(ctx context.Context, want *kvdv1.LockRequest_Lock) (*k
 	t.mu.Lock()
 	lease := t.lease
 	lost := t.lost
+	var inForce *Reservation
+	if c.reservation != nil {
+		inForce = t.reserved[string(c.reservation.key)]
+	}
 	t.mu.Unlock()
 	var err error
 	switch {
 	case lost:
 		return nil, ErrLost
-	case lease == 0 && want == nil:
+	case c.confirm && inForce != c.reservation:
+		return nil, ErrReservationLost
+	case !c.confirm && inForce != nil:
+		return nil, ErrLocked
+	case lease == 0 && c == change{}:
 		return nil, nil
 	case lease == 0:
 		lease, err = t.open(ctx)
@@ -244,14 +281,14 @@ func (t *Table) tryUpdate(ctx context.Context, want *kvdv1.LockRequest_Lock) (*k
 	if err != nil {
 		return nil, err
 	}
-	return t.send(ctx, lease, want)
+	return t.send(ctx, lease, c)
 }
 
 // open starts a lease. The caller must have the turn.
 func (t *Table) open(ctx context.Context) (lease uint64, err error) {
 	succession := t.cluster.Succession()
 	resp, err := t.call(ctx, t.shard(), func() *kvdv1.LockRequest {
-		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_OPEN}
+		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_OPEN, Secret: t.secret}
 	})
 	if err != nil {
 		return 0, err
@@ -271,25 +308,37 @@ func (t *Table) open(ctx context.Context) (lease uint64, err error) {
 }
 
 // send makes one update and records its result. The caller must have the turn.
-func (t *Table) send(ctx context.Context, lease uint64, want *kvdv1.LockRequest_Lock) (*kvdv1.LockResponse, error) {
+func (t *Table) send(ctx context.Context, lease uint64, c change) (*kvdv1.LockResponse, error) {
 	var locks []*kvdv1.LockRequest_Lock
 	t.mu.Lock()
 	for key := range t.unsettled {
 		locks = append(locks, &kvdv1.LockRequest_Lock{Key: []byte(key), Mode: t.held[key]})
 	}
 	clear(t.unsettled)
+	var unreserve [][]byte
+	for key := range t.unreserved {
+		unreserve = append(unreserve, []byte(key))
+	}
+	clear(t.unreserved)
 	t.mu.Unlock()
-	if want != nil {
-		locks = append(locks, want)
+	if c.lock != nil {
+		locks = append(locks, c.lock)
+	}
+	var reserve *kvdv1.LockRequest_Reservation
+	if c.reservation != nil {
+		reserve = &kvdv1.LockRequest_Reservation{Key: c.reservation.key, Confirm: c.confirm}
 	}
 	resp, err := t.call(ctx, t.shard(), func() *kvdv1.LockRequest {
 		t.sequence++
 		return &kvdv1.LockRequest{
-			Action:   kvdv1.LockRequest_ACTION_UPDATE,
-			Lease:    lease,
-			Sequence: t.sequence,
-			Locks:    locks,
-			Fence:    t.commonFence.Load(),
+			Action:    kvdv1.LockRequest_ACTION_UPDATE,
+			Lease:     lease,
+			Sequence:  t.sequence,
+			Locks:     locks,
+			Fence:     t.commonFence.Load(),
+			Secret:    t.secret,
+			Unreserve: unreserve,
+			Reserve:   reserve,
 		}
 	})
 
@@ -300,18 +349,42 @@ func (t *Table) send(ctx context.Context, lease uint64, want *kvdv1.LockRequest_
 		for _, l := range locks {
 			t.unsettled[string(l.Key)] = true
 		}
+		if reserve != nil && !c.confirm {
+			unreserve = append(unreserve, reserve.Key)
+		}
+		for _, key := range unreserve {
+			t.unreserved[string(key)] = true
+		}
 	case resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_NO_LEASE:
 		t.lease = 0
 		t.lost = len(t.held) > 0
 		clear(t.unsettled)
+		clear(t.reserved)
+		clear(t.unreserved)
 	default:
 		t.confirmed = resp.GetApplied()
 		t.state.Handovers = resp.GetHandovers()
-		if want != nil && resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_GRANTED {
-			t.setLocked(want)
+		if resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_GRANTED {
+			t.recordLocked(c)
 		}
 	}
 	return resp, err
+}
+
+// recordLocked records that the latest update has made a change.
+func (t *Table) recordLocked(c change) {
+	if c.lock != nil {
+		t.setLocked(c.lock)
+	}
+	r := c.reservation
+	if r == nil {
+		return
+	}
+	r.confirmed = t.confirmed
+	if !c.confirm {
+		r.lease = t.lease
+		t.reserved[string(r.key)] = r
+	}
 }
 
 // raiseFences makes all shards reject the writes of revoked leases. The caller must not have the
@@ -335,15 +408,15 @@ func (t *Table) raiseFences(ctx context.Context, fence uint64) error {
 	return nil
 }
 
-// renew keeps the lease alive whenever it may hold locks, until the client is closed.
+// renew keeps the lease alive whenever it may hold locks or reservations, until the client is closed.
 func (t *Table) renew(interval time.Duration) {
 	ctx := t.cluster.Context()
 	for syncutil.Sleep(ctx, interval) {
 		t.mu.Lock()
-		needed := len(t.held) > 0 || len(t.unsettled) > 0
+		needed := len(t.held)+len(t.unsettled)+len(t.reserved)+len(t.unreserved) > 0
 		t.mu.Unlock()
 		if needed {
-			_ = t.update(ctx, nil) // the next round tries again, and writes report a loss
+			_ = t.update(ctx, change{}) // the next round tries again, and writes report a loss
 		}
 	}
 }

@@ -1,13 +1,17 @@
 package object
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/lock"
+	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -23,6 +27,10 @@ type WriteOptions struct {
 	ModTime   time.Time
 	// Attributes that are zero are not set, so a copy or append inherits them.
 	Attributes layout.Attributes
+	// Reservation, if set, is that of the key. It requires IfAbsent.
+	Reservation *lock.Reservation
+	// SeenAbsent means that the caller has looked the key up, so that IfAbsent need not.
+	SeenAbsent bool
 
 	expires time.Time // inherited from an existing value; replaces TTL
 }
@@ -156,10 +164,7 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
 	}
-	resp, err := ns.layers.Locks.Guard(ctx, p.lockLosses, func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
-		req.LockedAt = lockedAt
-		return ns.layers.Writes.Put(ctx, req, p.bulk)
-	})
+	resp, err := ns.send(ctx, p, req)
 	switch {
 	case err != nil:
 		return 0, err
@@ -169,6 +174,45 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 		return 0, fmt.Errorf("put: %w: the source was replaced", conn.ErrChanged)
 	}
 	return 0, fmt.Errorf("put: %w: it was replaced while the upload was being completed", upload.ErrInvalidPart)
+}
+
+// send sends the request for a put, fenced by the client's locks and the put's reservation.
+func (ns *Namespace) send(ctx context.Context, p *put, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	send := func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
+		req.LockedAt = lockedAt
+		return ns.layers.Writes.Put(ctx, req, p.bulk)
+	}
+	if p.Reservation == nil {
+		return ns.layers.Locks.Guard(ctx, p.lockLosses, send)
+	}
+	if !p.Reservation.IsFor(ns.layers.Locks, req.GetKey()) {
+		return nil, fmt.Errorf("put: %w: the reservation is of another key or client", conn.ErrInvalid)
+	}
+	req.ReservedBy = p.Reservation.Lease()
+	return p.Reservation.Guard(ctx, p.lockLosses, send)
+}
+
+// Reserve reserves a key that is absent. It returns write.ErrConflict if the key exists or is reserved.
+func (ns *Namespace) Reserve(ctx context.Context, key []byte) (*lock.Reservation, error) {
+	if err := ns.CheckPut(key); err != nil {
+		return nil, err
+	}
+	r, err := ns.layers.Locks.Reserve(ctx, bytes.Clone(ns.layers.Cluster.Namespace().StoredKey(key)))
+	if errors.Is(err, lock.ErrLocked) {
+		return nil, fmt.Errorf("%w: the key is being created", write.ErrConflict)
+	}
+	if err != nil {
+		return nil, err
+	}
+	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})
+	if errors.Is(err, conn.ErrNotFound) {
+		return r, nil
+	}
+	r.Release(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return nil, &write.ConflictError{Current: o.Version}
 }
 
 func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRequest {
@@ -187,8 +231,8 @@ func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRe
 
 // putCondition returns the complete condition of a put, or nil.
 func (ns *Namespace) putCondition(ctx context.Context, p *put) (*kvdv1.Precondition, error) {
-	if !p.conditional() {
-		return nil, nil
+	if !p.conditional() || p.SeenAbsent {
+		return p.precondition(), nil
 	}
 	return ns.withUnwrittenVersion(ctx, p.key, p.precondition())
 }
@@ -256,7 +300,7 @@ func (ns *Namespace) PutMany(ctx context.Context, entries []write.Entry, opts Wr
 		return ns.putValue(ctx, put{key: e.Key, WriteOptions: opts, bulk: true}, e.Value)
 	}
 	// Only putValue reports invalid options, and writes under a lock or to a namespace with an origin.
-	if opts.check() == nil && ns.origin == nil && !ns.layers.Locks.HoldsAny() {
+	if opts.check() == nil && ns.origin == nil && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil {
 		batch.Request = func(e write.Entry) *kvdv1.PutRequest { return ns.putRequest(e.Key, e.Value, &opts) }
 		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return ns.outcome("put", resp, &opts) }
 	}

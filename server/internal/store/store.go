@@ -288,6 +288,7 @@ func (s *Store) OpenKV(cfg KVConfig) {
 		LockTTL:        cfg.LockTTL,
 		Stores:         cfg.Stores,
 		Namespaces:     s.cluster.Meta,
+		Router:         s.cluster.Router,
 		Limiter:        cfg.Limiter,
 		Quotas:         s.Quotas,
 		Permits:        cfg.Permits,

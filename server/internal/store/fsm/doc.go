@@ -40,4 +40,5 @@
 //   - servercopy.go: copying and renaming a value that only the bucket has.
 //   - pieces.go: the records of the files that hold the chunks of queued values.
 //   - locks.go: file locks, with their leases and fencing.
+//   - reservations.go: the exclusive creation of files, under the same leases.
 package fsm

@@ -39,7 +39,8 @@ import (
 //     the index of that entry.
 //  7. A namespace without an origin has keys in all shards, so the new fence must reach them all
 //     before any lock is granted. The update is answered with UNFENCED. The client then sends the
-//     fence to every shard and repeats its update, which records the fence as CommonFence. A
+//     fence to every shard and repeats its update, which records the fence as CommonFence. Each
+//     shard's leader first checks the fence with the lock shard (kv.Service.checkFence). A
 //     namespace with an origin skips this step, because all its writes go to the lock shard.
 //
 // # Example
@@ -105,7 +106,7 @@ func lockPrefix(namespace uint32, key []byte) []byte {
 // leaseIDOf returns the lease ID in the key of an auxLock record.
 func leaseIDOf(lockKey []byte) uint64 { return binary.BigEndian.Uint64(lockKey[len(lockKey)-8:]) }
 
-// checkLockItem validates a snapshot item of kind auxLease, auxLock or auxLockState.
+// checkLockItem validates a snapshot item of kind auxLease, auxLock, auxLockState or auxReservation.
 func checkLockItem(it engine.Item) error {
 	var valid bool
 	switch it.Aux {
@@ -115,6 +116,8 @@ func checkLockItem(it engine.Item) error {
 		valid = len(it.Key) > 16 && len(it.Value) == 1
 	case auxLockState:
 		valid = len(it.Key) == 4 && proto.Unmarshal(it.Value, &kvdv1.LockStateRecord{}) == nil
+	case auxReservation:
+		valid = len(it.Key) > 4 && len(it.Value) == 8
 	}
 	if !valid {
 		return fmt.Errorf("%w: malformed lock record of kind %q", engine.ErrCorrupt, it.Aux)
@@ -235,6 +238,12 @@ func (s *Shard) LockBlocker(req *kvdv1.LockRequest) (kvdv1.LockMode, error) {
 	return c.blocker, err
 }
 
+// LockFence returns this shard's fence for a namespace.
+func (s *Shard) LockFence(namespace uint32) (uint64, error) {
+	state, err := loadLockState(s.Store, namespace)
+	return state.GetFence(), err
+}
+
 // Leases calls f for each lease under which a client can hold file locks in this shard.
 func (s *Shard) Leases(f func(id uint64, lease *kvdv1.LeaseRecord)) error {
 	return s.Store.ScanAux(auxLease, nil, nil, func(key, value []byte) (bool, error) {
@@ -276,7 +285,7 @@ func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResp
 	return resp, editLocks(b, index, req.GetNamespaceId(), func(e *lockEditor) error {
 		switch req.GetAction() {
 		case kvdv1.LockRequest_ACTION_OPEN:
-			lease := &kvdv1.LeaseRecord{NamespaceId: e.namespace, Changed: index}
+			lease := &kvdv1.LeaseRecord{NamespaceId: e.namespace, Changed: index, Secret: req.GetSecret()}
 			return putRecord(b, auxLease, leaseKey(index), lease)
 		case kvdv1.LockRequest_ACTION_UPDATE:
 			return e.update(op, resp)
@@ -288,16 +297,16 @@ func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResp
 	})
 }
 
-// update renews the lease that op names, and then takes or releases the requested locks in order.
-// It stops at the first lock that cannot be granted, keeps the changes before it, and records the
-// outcome in resp.
+// update renews the lease that op names, ends the given reservations, takes or releases the
+// requested locks in order, and makes the requested reservation. It stops at the first that cannot
+// be granted, keeps the changes before it, and records the outcome in resp.
 func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 	req := op.GetRequest()
 	lease, err := loadLease(e.b, req.GetLease())
 	switch {
 	case err != nil:
 		return err
-	case lease == nil || lease.NamespaceId != e.namespace:
+	case lease == nil || lease.NamespaceId != e.namespace || lease.Secret != req.GetSecret():
 		resp.Outcome = kvdv1.LockResponse_OUTCOME_NO_LEASE
 		return nil
 	case req.GetSequence() <= lease.Sequence:
@@ -309,6 +318,11 @@ func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 	lease.Expired = false
 	e.state.CommonFence = max(e.state.CommonFence, min(req.GetFence(), e.state.Fence))
 
+	for _, key := range req.GetUnreserve() {
+		if err := e.unreserve(lease, req.GetLease(), key); err != nil {
+			return err
+		}
+	}
 	for _, want := range req.GetLocks() {
 		c, err := inspectLock(e.b, req, want)
 		if err != nil {
@@ -324,9 +338,7 @@ func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 				return err
 			}
 		}
-		if want.GetMode() > c.held && !op.GetOneShard() && e.state.CommonFence < e.state.Fence {
-			resp.Outcome = kvdv1.LockResponse_OUTCOME_UNFENCED
-			resp.Fence = e.state.Fence
+		if want.GetMode() > c.held && !e.checkFenced(op, resp) {
 			break
 		}
 		key := binary.BigEndian.AppendUint64(lockPrefix(e.namespace, want.GetKey()), req.GetLease())
@@ -334,8 +346,24 @@ func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 			return err
 		}
 	}
+	if req.GetReserve() != nil && resp.Outcome == kvdv1.LockResponse_OUTCOME_GRANTED {
+		if err := e.reserve(op, lease, resp); err != nil {
+			return err
+		}
+	}
 	resp.Handovers = e.state.Releases - lease.Releases
 	return putRecord(e.b, auxLease, leaseKey(req.GetLease()), lease)
+}
+
+// checkFenced reports whether all shards that the namespace writes to have the latest fence. If not,
+// it makes resp ask the client to raise their fences.
+func (e *lockEditor) checkFenced(op *kvdv1.LockOp, resp *kvdv1.LockResponse) bool {
+	if op.GetOneShard() || e.state.CommonFence >= e.state.Fence {
+		return true
+	}
+	resp.Outcome = kvdv1.LockResponse_OUTCOME_UNFENCED
+	resp.Fence = e.state.Fence
+	return false
 }
 
 // setMode changes the mode of the lock whose auxLock record has the given key, and updates the
@@ -358,10 +386,10 @@ func (e *lockEditor) setMode(lease *kvdv1.LeaseRecord, key []byte, from, to kvdv
 	return e.b.DeleteAux(auxLock, key)
 }
 
-// revoke deletes a client's lease with all its file locks. It also raises the namespace's fence to
-// the current Raft log index, so that delayed writes that the client sent under those locks are
-// rejected. It scans all locks of the namespace, because revocation is too rare to justify an index
-// by lease.
+// revoke deletes a client's lease with all its file locks and reservations. It also raises the
+// namespace's fence to the current Raft log index, so that delayed writes that the client sent under
+// those are rejected. It scans all locks of the namespace, because revocation is too rare to justify
+// an index by lease.
 func (e *lockEditor) revoke(id uint64) error {
 	e.state.Fence = e.index
 	err := e.b.ScanAux(auxLock, lockStateKey(e.namespace), nil, func(key, value []byte) (bool, error) {
@@ -373,7 +401,7 @@ func (e *lockEditor) revoke(id uint64) error {
 		}
 		return true, e.b.DeleteAux(auxLock, key)
 	})
-	return errors.Join(err, e.b.DeleteAux(auxLease, leaseKey(id)))
+	return errors.Join(err, e.deleteReservations(id), e.b.DeleteAux(auxLease, leaseKey(id)))
 }
 
 // expireLeases handles the leases for file locks that the leader has found not to be renewed. A

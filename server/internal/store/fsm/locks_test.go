@@ -103,6 +103,9 @@ func TestLockUpdateIsIgnoredIfDelayedOrForeign(t *testing.T) {
 	a.op.Request.Sequence = 2
 	a.op.Request.NamespaceId = 2
 	require.Equal(t, noLease, a.set("k", unlocked))
+	a.op.Request.NamespaceId = 1
+	a.op.Request.Secret++
+	require.Equal(t, noLease, a.set("k", unlocked))
 	require.Equal(t, refused, r.newLocker().set("k", shared))
 }
 
@@ -171,12 +174,13 @@ func TestAbandonedLeasesAreDeleted(t *testing.T) {
 	require.Equal(t, granted, idle.set("k", exclusive))
 	require.Equal(t, granted, idle.set("k", unlocked))
 	require.Equal(t, granted, lockHolder.set("k", exclusive))
+	require.Equal(t, granted, lockHolder.reserve("k"))
 	r.applyOne(idle.expiry())
 	require.True(t, lockHolder.writes(r), "a lease without locks needs no fence")
 	r.applyOne(lockHolder.expiry())
 	r.applyOne(lockHolder.expiry())
 	require.False(t, lockHolder.writes(r))
-	for _, kind := range []byte{auxLease, auxLock} {
+	for _, kind := range []byte{auxLease, auxLock, auxReservation} {
 		require.NoError(t, r.shard.Store.ScanAux(kind, nil, nil, func(key, _ []byte) (bool, error) {
 			t.Errorf("record %q of kind %q remains", key, kind)
 			return true, nil

@@ -206,7 +206,7 @@ func (s *Shard) Validate(it engine.Item) error {
 		return checkPieceItem(it)
 	case auxChange, auxClean:
 		return checkQueueItem(it)
-	case auxLease, auxLock, auxLockState:
+	case auxLease, auxLock, auxLockState, auxReservation:
 		return checkLockItem(it)
 	}
 	return nil
@@ -360,6 +360,9 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		}
 		// Rewriting an immutable key with the same value is a successful no-op.
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: old.Version}, nil
+	}
+	if err := endReservation(b, op.GetNamespaceId(), op.GetKey(), op.GetReservedBy()); err != nil {
+		return WriteResult{}, err
 	}
 	v := newValue(op, index, now)
 	if layout.IsWriteBackKey(op.GetKey()) {

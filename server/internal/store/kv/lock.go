@@ -1,15 +1,20 @@
 package kv
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"sync"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -19,14 +24,14 @@ import (
 // no other client asks for them.
 const expiredLeaseTTL = 24 * time.Hour
 
-// Lock takes, renews, releases or tests advisory locks. A refusal is an outcome, not an error.
-// Package fsm has the rules.
+// fenceCheckTimeout is how long a node looks for the lock shard's leader before it lets the client
+// try again.
+const fenceCheckTimeout = 3 * time.Second
+
+// Lock takes, renews, releases or tests advisory locks and reservations. A refusal is an outcome,
+// not an error. Package fsm has the rules.
 func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockRequest) (*kvdv1.LockResponse, error) {
-	size := 0
-	for _, l := range req.GetLocks() {
-		size += len(l.GetKey())
-	}
-	release, err := s.admit(p, size)
+	release, err := s.admit(p, proto.Size(req))
 	if err != nil {
 		return nil, err
 	}
@@ -35,22 +40,27 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	if err != nil {
 		return nil, err
 	}
-	if err := checkLockRequest(ns, req); err != nil {
+	if err := s.checkLockRequest(ns, req); err != nil {
 		return nil, err
 	}
-	shard := s.ShardOf(layout.WatermarkKey(ns.GetId()))
-	if req.GetAction() == kvdv1.LockRequest_ACTION_FENCE {
-		shard = req.GetShard()
+	if req.GetAction() == kvdv1.LockRequest_ACTION_TEST {
+		return s.testLock(ctx, req)
 	}
+	shard := cmp.Or(req.GetShard(), s.lockShard(ns.GetId()))
 	r, err := s.replica(shard)
 	if err != nil {
 		return nil, err
 	}
-	if req.GetAction() == kvdv1.LockRequest_ACTION_TEST {
-		return testLock(ctx, r, req)
+	if req.GetAction() == kvdv1.LockRequest_ACTION_FENCE {
+		if err := s.checkFence(ctx, req); err != nil {
+			return nil, err
+		}
 	}
 	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != ""}
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
+	if req.GetSecret() != 0 || req.GetReserve() != nil || len(req.GetUnreserve()) > 0 {
+		cmd.Format = fsm.ReservationFormat
+	}
 	// Skip the check for disk space that other writes undergo. A client's lease on its file locks
 	// expires even when the disk is full, so the client must still be able to renew it.
 	result, _, err := proposal.Submit(ctx, s.life, shard, r.Raft, cmd)
@@ -65,35 +75,94 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	return resp, nil
 }
 
-func checkLockRequest(ns *kvdv1.NamespaceInfo, req *kvdv1.LockRequest) error {
+// lockShard returns the shard that has a namespace's locks.
+func (s *Service) lockShard(namespace uint32) uint32 {
+	return s.ShardOf(layout.WatermarkKey(namespace))
+}
+
+// checkLockRequest returns an error unless req has the fields that its action needs, and no others.
+func (s *Service) checkLockRequest(ns *kvdv1.NamespaceInfo, req *kvdv1.LockRequest) error {
 	if ns.GetOrigin() != "" && !ns.GetWritable() {
 		return errReadOnlyCache(ns)
 	}
+	allowed := &kvdv1.LockRequest{NamespaceId: req.GetNamespaceId(), Action: req.GetAction()}
 	switch req.GetAction() {
-	case kvdv1.LockRequest_ACTION_OPEN, kvdv1.LockRequest_ACTION_UPDATE, kvdv1.LockRequest_ACTION_FENCE:
-	case kvdv1.LockRequest_ACTION_TEST:
-		if len(req.GetLocks()) != 1 {
-			return rpcerr.Invalid("a request tests %d locks; it must test one", len(req.GetLocks()))
+	case kvdv1.LockRequest_ACTION_OPEN:
+		allowed.Secret = req.GetSecret()
+	case kvdv1.LockRequest_ACTION_UPDATE:
+		if req.GetLease() == 0 || req.GetSequence() == 0 || req.GetShard() != 0 {
+			return rpcerr.Invalid("an update of locks must have a lease and a sequence number, and no shard")
 		}
+		return checkLockKeys(req)
+	case kvdv1.LockRequest_ACTION_TEST:
+		if len(req.GetLocks()) > 1 {
+			return rpcerr.Invalid("a request tests %d locks; it can test one", len(req.GetLocks()))
+		}
+		allowed.Lease = req.GetLease()
+		allowed.Locks = req.GetLocks()
+	case kvdv1.LockRequest_ACTION_FENCE:
+		if shards := s.spec.GetShards(); req.GetShard() == 0 || req.GetShard() > shards {
+			return rpcerr.Invalid("cannot fence shard %d; the shards are numbered 1 to %d", req.GetShard(), shards)
+		}
+		allowed.Shard = req.GetShard()
+		allowed.Fence = req.GetFence()
 	default:
 		return rpcerr.Invalid("unknown lock action %v", req.GetAction())
 	}
+	if !proto.Equal(req, allowed) {
+		return rpcerr.Invalid("a lock request has fields that do not belong to %v", req.GetAction())
+	}
+	return checkLockKeys(req)
+}
+
+// checkLockKeys validates the keys and modes of a request.
+func checkLockKeys(req *kvdv1.LockRequest) error {
+	keys := slices.Clone(req.GetUnreserve())
+	if req.GetReserve() != nil {
+		keys = append(keys, req.GetReserve().GetKey())
+	}
 	for _, l := range req.GetLocks() {
-		if n := len(l.GetKey()); n == 0 || n > layout.MaxKeySize {
-			return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
-				"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
-		}
 		if l.GetMode() < 0 || l.GetMode() > kvdv1.LockMode_LOCK_MODE_EXCLUSIVE {
 			return rpcerr.Invalid("unknown lock mode %v", l.GetMode())
+		}
+		keys = append(keys, l.GetKey())
+	}
+	for _, key := range keys {
+		if len(key) == 0 || len(key) > layout.MaxKeySize {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+				"key is %d bytes long; it must be 1 to %d bytes", len(key), layout.MaxKeySize)
 		}
 	}
 	return nil
 }
 
-func testLock(ctx context.Context, r *replica.Replica, req *kvdv1.LockRequest) (*kvdv1.LockResponse, error) {
+// checkFence returns an error if req would raise a shard's fence above that of the lock shard. A
+// fence never falls, so one that no renewal can reach would reject every write under a lock for good.
+func (s *Service) checkFence(ctx context.Context, req *kvdv1.LockRequest) error {
+	route := router.Route{Shard: s.lockShard(req.GetNamespaceId()), Timeout: fenceCheckTimeout}
+	test := &kvdv1.LockRequest{NamespaceId: req.GetNamespaceId(), Action: kvdv1.LockRequest_ACTION_TEST}
+	current, err := router.Call(ctx, s.cfg.Router, route, kvdv1.KV_Lock_FullMethodName, test, s.testLock)
+	if err != nil {
+		return err
+	}
+	if req.GetFence() > current.GetFence() {
+		return rpcerr.Invalid("cannot raise a fence to %d, because the lock shard's is %d",
+			req.GetFence(), current.GetFence())
+	}
+	return nil
+}
+
+func (s *Service) testLock(ctx context.Context, req *kvdv1.LockRequest) (*kvdv1.LockResponse, error) {
+	r, err := s.replica(s.lockShard(req.GetNamespaceId()))
+	if err != nil {
+		return nil, err
+	}
 	resp := &kvdv1.LockResponse{Outcome: kvdv1.LockResponse_OUTCOME_GRANTED}
-	err := readLinearizable(ctx, r, func() (err error) {
-		resp.Blocker, err = r.LockBlocker(req)
+	err = readLinearizable(ctx, r, func() (err error) {
+		resp.Fence, err = r.LockFence(req.GetNamespaceId())
+		if err == nil && len(req.GetLocks()) > 0 {
+			resp.Blocker, err = r.LockBlocker(req)
+		}
 		return err
 	})
 	if err != nil {

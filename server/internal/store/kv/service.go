@@ -44,6 +44,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -101,6 +102,7 @@ type Config struct {
 	Stores []origin.Store
 
 	Namespaces auth.Namespaces
+	Router     *router.Router
 	Limiter    *admission.Limiter
 	Quotas     Quotas
 	Permits    Permits

@@ -105,6 +105,7 @@ func (s *Service) checkPut(
 		ModifiedUnixMs: req.GetModifiedUnixMs(),
 	}
 	op.LockedAt = req.GetLockedAt()
+	op.ReservedBy = req.GetReservedBy()
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
 		op.ExpiresUnixMs = s.deadlineMs(int64(min(ttl, maxTTLMs)))
 	}
@@ -133,6 +134,9 @@ func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
 	}
 	if layout.IsWriteBackKey(op.GetKey()) {
 		cmd.Format = fsm.WriteBackFormat
+	}
+	if op.GetReservedBy() != 0 {
+		cmd.Format = fsm.ReservationFormat
 	}
 	return cmd
 }
