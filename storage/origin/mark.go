@@ -23,6 +23,10 @@ const (
 
 	// markInterval is how long a node goes on writing after it has last seen the mark.
 	markInterval = 5 * time.Second
+	// overwriteInterval is how long a node relies on its test of whether a store enforces conditions.
+	overwriteInterval = 10 * time.Minute
+
+	markContents = "kvd recognizes this location by this object.\n"
 )
 
 // SeenMarks is a node's durable set of the marks that it has seen in buckets. An element stands for a
@@ -37,6 +41,13 @@ type mark struct {
 	id        string // empty if none is required
 	seenMarks SeenMarks
 	seen      atomic.Pointer[time.Time]
+	overwrite atomic.Pointer[overwriteTest] // the latest, or nil
+}
+
+// An overwriteTest is an attempt to create a mark that exists.
+type overwriteTest struct {
+	began   time.Time
+	refused bool
 }
 
 func markKey(id string) string { return MarkDir + "/" + id }
@@ -49,7 +60,7 @@ func (o *Origin) Mark(ctx context.Context, id string) error {
 // putMark needs none of the precautions of other writes, because only the existence of a mark counts.
 func (o *Origin) putMark(ctx context.Context, id string) error {
 	put := func(ctx context.Context) error {
-		payload := newPayload(ctx, []byte("kvd recognizes this location by this object.\n"))
+		payload := newPayload(ctx, []byte(markContents))
 		defer payload.revoke()
 		_, err := o.driver.Put(ctx, Write{Key: markKey(id), ID: id}, payload)
 		if errors.Is(err, ErrChanged) {
@@ -100,6 +111,32 @@ func (o *Origin) checkMark(ctx context.Context) error {
 		o.mark.seen.Store(&began)
 	}
 	return err
+}
+
+// refusesOverwrites reports whether the origin is a bucket that is known to refuse the creation of an object
+// that exists. Some stores ignore that condition, so it is tested on the mark, which may be replaced freely.
+func (o *Origin) refusesOverwrites(ctx context.Context) bool {
+	last := o.mark.overwrite.Load()
+	if last != nil && time.Since(last.began) < overwriteInterval {
+		return last.refused
+	}
+	if o.mark.id == "" || o.location.Bucket == "" || o.checkMark(ctx) != nil {
+		return false
+	}
+	// Until the test has a result, concurrent writes take the safe way instead of waiting.
+	began := time.Now()
+	if !o.mark.overwrite.CompareAndSwap(last, &overwriteTest{began: began}) {
+		return false
+	}
+	create := func(ctx context.Context) error {
+		payload := newPayload(ctx, []byte(markContents))
+		defer payload.revoke()
+		_, err := o.driver.Put(ctx, Write{Key: markKey(o.mark.id), ID: o.mark.id, Exclusive: true}, payload)
+		return err
+	}
+	refused := errors.Is(o.attemptWrite(ctx, operation{create, writeTimeout}), ErrChanged)
+	o.mark.overwrite.Store(&overwriteTest{began: began, refused: refused})
+	return refused
 }
 
 // markAtLocation identifies the required mark at the origin's location.

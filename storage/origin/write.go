@@ -53,6 +53,9 @@ type Write struct {
 	// Exclusive is set by [Origin.Create]. A driver that cannot check atomically that the key does not
 	// exist then fails with [ErrNotAtomic].
 	Exclusive bool
+	// ProbablyNew tells [Origin.Put] that the key is expected not to exist, and that this is the first
+	// attempt. If the store enforces conditions, Put then inspects the key only after a refusal.
+	ProbablyNew bool
 	// Approve, if set, takes the place of Replaces. It is called before each request with what the key
 	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
 	// nil, the request is conditional on that version. Otherwise the write fails with its error.
@@ -212,9 +215,10 @@ func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) 
 
 func (o *Origin) put(ctx context.Context, w Write, data []byte) (Object, error) {
 	return o.publish(ctx, change{
-		Write:   w,
-		timeout: writeTimeout,
-		done:    w.made,
+		Write:        w,
+		timeout:      writeTimeout,
+		done:         w.made,
+		assumeAbsent: w.ProbablyNew && o.refusesOverwrites(ctx),
 		send: func(ctx context.Context, w Write) (string, error) {
 			payload := newPayload(ctx, data)
 			defer payload.revoke()
@@ -268,6 +272,8 @@ type change struct {
 	Write
 	timeout time.Duration
 	deletes bool
+	// assumeAbsent makes the first attempt skip the inspection, and rely on its condition alone.
+	assumeAbsent bool
 	// done reports whether the key's current state is the result of the change.
 	done func(current Object, writeID string) bool
 	send func(context.Context, Write) (version string, err error)
@@ -290,11 +296,18 @@ var errRaced = fmt.Errorf("%w: the store rejects a condition that appears to hol
 
 // publish makes a change. Each attempt inspects the key first. That recognizes an earlier attempt
 // whose response was lost, and protects other writers in a store that ignores conditions, except for
-// the moment between the two requests.
+// the moment between the two requests. Neither reason applies to a change with assumeAbsent.
 func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 	result := Object{Key: c.Key}
+	inspect := func() (Object, string, error) {
+		if c.assumeAbsent {
+			c.assumeAbsent = false
+			return Object{}, "", o.checkMark(ctx)
+		}
+		return o.inspect(ctx, c.Key)
+	}
 	attempt := func() error {
-		current, writeID, err := o.inspect(ctx, c.Key)
+		current, writeID, err := inspect()
 		if errors.Is(err, ErrNotFound) && (c.deletes || c.Replaces != "") {
 			// S3 answers the same if the whole bucket is missing, except in a listing.
 			_, err = o.requestPage(ctx, func(ctx context.Context) (Page, error) {

@@ -3,6 +3,7 @@ package cloud
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -105,6 +106,42 @@ func TestWriteIsRepeatedAfterAnInternalError(t *testing.T) {
 		require.NoError(t, err)
 		assert.Equal(t, content, string(readAll(t, o, "key")))
 		assert.EqualValues(t, 1, s.Counts().Puts)
+	}
+}
+
+type noMarks struct{}
+
+func (noMarks) Contains(string) bool { return false }
+func (noMarks) Add(string)           {}
+
+func TestNewKeyIsInspectedUnlessTheStoreEnforcesConditions(t *testing.T) {
+	for name, c := range map[string]struct {
+		faults   s3test.Faults
+		inspects int64
+	}{
+		"enforced": {},
+		"ignored":  {s3test.Faults{IgnoreConditions: true}, 1},
+		"rejected": {s3test.Faults{RejectConditions: true}, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, bucket := startWritableS3(t)
+			s.SetFaults(c.faults)
+			o := openWritable(t, s.BucketURL("bucket"))
+			require.NoError(t, o.Mark(t.Context(), "id"))
+			o.RequireMark("id", noMarks{})
+			bucket.Put("runs/taken", []byte("theirs"))
+			_, err := o.Put(t.Context(), origin.Write{Key: "taken", ID: "1", ProbablyNew: true}, []byte("ours"))
+			require.ErrorIs(t, err, origin.ErrConflict)
+			require.Equal(t, "theirs", string(readAll(t, o, "taken")))
+
+			const keys = 10 // so that a periodic check of the mark does not count
+			before := s.Counts().Heads
+			for i := range keys {
+				_, err = o.Put(t.Context(), origin.Write{Key: fmt.Sprint(i), ID: "2", ProbablyNew: true}, nil)
+				require.NoError(t, err)
+			}
+			require.Equal(t, c.inspects, (s.Counts().Heads-before)/keys)
+		})
 	}
 }
 

@@ -32,15 +32,15 @@
 // completion of a multipart upload.
 //
 //  1. A task sends a visible request only after the earlier changes of its key, and every change
-//     that was committed before its own arrived, have left the queue. Only deletes wait for the
+//     that was acknowledged before its own arrived, have left the queue. Only deletes wait for the
 //     logs of other keys. A completion marker thus never appears without its files.
 //  2. A change leaves the queue only once the origin has it, when it is merged into an earlier
 //     change, or when an operator or a write-through client discards it. An empty queue therefore
 //     means that nothing is left to upload.
 //  3. A visible request is conditional on the version that the task has just found in the origin,
-//     so it cannot replace an object that was not checked for a conflict. It is recorded in the
-//     Raft log before it is sent, which only the leader of the current term can do, so a deposed
-//     leader starts no new request.
+//     or on the key's absence, so it cannot replace an object that was not checked for a conflict.
+//     It is recorded in the Raft log before it is sent, which only the leader of the current term
+//     can do, so a deposed leader starts no new request.
 //  4. If a request may still be in flight when its change leaves the queue, the key's next change
 //     waits for Config.RequestLifetime. The request's condition alone would not stop it, because a
 //     key can return to an earlier state.

@@ -325,10 +325,11 @@ func (t *task) uploadParts(ctx context.Context) error {
 	// limits how many such copies run at once. Other uploads need no semaphore, because
 	// Cluster.SendPart limits the parts in flight.
 	if t.change.SourceIndex != 0 {
-		if err := t.serverSideCopies.Acquire(ctx, 1); err != nil {
+		weight := min(1+t.change.Size/origin.PartSize(t.change.Size), maxCopyWeight)
+		if err := t.serverSideCopies.Acquire(ctx, weight); err != nil {
 			return err
 		}
-		defer t.serverSideCopies.Release(1)
+		defer t.serverSideCopies.Release(weight)
 	}
 	if t.upload.ID == "" {
 		if err := t.createUpload(ctx); err != nil {
@@ -572,10 +573,19 @@ func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 		return origin.Object{}, err
 	}
 	err = t.attempt(ctx, func(w origin.Write) (err error) {
+		w.ProbablyNew = t.isProbablyNew()
 		obj, err = t.origin.Put(ctx, w, data)
 		return err
 	})
 	return obj, err
+}
+
+// isProbablyNew reports whether the origin lacked the task's key when the cluster or the writer last
+// looked, and nothing has been tried since.
+func (t *task) isProbablyNew() bool {
+	known, err := t.queue.OriginState(t.storedKey)
+	absent := err == nil && known != nil && known.Seen == 0 && len(known.Version) == 0
+	return absent && t.change.Attempts == 0 && t.failure.Load() == nil
 }
 
 func (t *task) readValue(ctx context.Context) ([]byte, error) {

@@ -42,7 +42,8 @@ import (
 //  4. awaitEarlier waits for the changes that were committed before this one arrived (order.go). A
 //     change without parts does that before step 2 as well.
 //  5. publish inspects the key in the origin, checks for a conflict (conflict.go), records the
-//     attempt, and sends the conditional request that makes the change visible.
+//     attempt, and sends the conditional request that makes the change visible. The first put of a
+//     new key needs no inspection if the store enforces the condition that the key is absent.
 //  6. finish removes the change from the queue, which advances the watermark.
 //
 // A step that fails is retried indefinitely, and the namespace's backlog reports the error
@@ -63,8 +64,10 @@ const (
 	// Writes to files that grow by appends do not count, because their uploads are deferred, and
 	// they would keep other uploads from starting while they wait.
 	maxTasks = 256
-	// maxServerSideCopies limits the number of values that the origin is copying at a time.
-	maxServerSideCopies = 16
+	// maxServerSideCopies limits the number of values that the origin is copying at a time. A value
+	// counts once for each of its parts, but at most maxCopyWeight times.
+	maxServerSideCopies = 128
+	maxCopyWeight       = 8
 	// maxParts limits the number of one value's parts that are in flight or waiting for a node.
 	maxParts = 256
 
@@ -213,7 +216,7 @@ func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 		case <-ctx.Done():
 		}
 	}
-	var turns order
+	turns := order{writeThrough: u.writeThrough}
 	slots := semaphore.NewWeighted(maxTasks)
 	for next := uint64(0); ctx.Err() == nil; {
 		applied := u.shard.AppliedIndex()

@@ -35,7 +35,8 @@ import (
 //     key's last one if canMerge allows it. Otherwise it adds the change to the key's list.
 //  2. Just before the uploader reads the value of a key's first change, it commits a step that
 //     freezes the change. Shard.freeze first merges the later changes that have become mergeable,
-//     because the changes between them have left the queue.
+//     because the changes between them have left the queue. A small value that was put on the
+//     condition of absence is frozen from the start.
 //  3. Nothing is merged into a frozen change. The key's next write starts a new change, so a file
 //     that is rewritten without pause is still uploaded.
 //

@@ -160,6 +160,9 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	case last != nil:
 		return s.enqueueAfter(b, namespace, last, c, data)
 	}
+	// A small file that is created exclusively is rarely rewritten at once, and programs such as tar
+	// create many. Freezing it now saves the uploader a log entry, and costs at most one upload.
+	c.Frozen = op.GetPrecondition().GetIfAbsent() && isInline(c) && !c.Log
 	return errors.Join(
 		s.dropClean(b, namespace, old.Version),
 		putRecord(b, auxKeyChanges, c.Key, &kvdv1.KeyChanges{First: c.Index, Last: c.Index}),
