@@ -56,7 +56,7 @@ type WriteOption struct {
 
 	ifSourceVersion uint64
 	reservation     *lock.Reservation
-	seenAbsent      bool
+	seen            bool
 }
 
 // copyOptions merges opts. A later option overrides an earlier one.
@@ -68,7 +68,7 @@ func copyOptions(opts []WriteOption) object.CopyOptions {
 		o.InOrigin = o.InOrigin || p.explicit
 		o.IfSourceVersion = cmp.Or(p.ifSourceVersion, o.IfSourceVersion)
 		o.Reservation = cmp.Or(p.reservation, o.Reservation)
-		o.SeenAbsent = o.SeenAbsent || p.seenAbsent
+		o.Seen = o.Seen || p.seen
 		o.Log = cmp.Or(p.log, o.Log)
 		o.TTL = cmp.Or(p.ttl, o.TTL)
 		o.Attributes.ContentType = cmp.Or(p.contentType, o.Attributes.ContentType)
@@ -97,21 +97,21 @@ func writeOptions(op string, opts []WriteOption) (object.WriteOptions, error) {
 // IfAbsent makes a put fail with [ErrConflict] if the key exists. It is IfVersion(0).
 func IfAbsent() WriteOption { return IfVersion(0) }
 
-// IfStillAbsent is like [IfAbsent] for a caller that has found the key absent, and that waits for the
-// upload if the namespace [Client.WritesBack]. It saves a request to the origin: an object that has
-// appeared there since then makes the upload fail with [ErrOriginConflict], and not the put.
-func IfStillAbsent() WriteOption {
-	o := IfAbsent()
-	o.seenAbsent = true
-	return o
-}
-
 // IfVersion makes a write fail with [ErrConflict] unless the key has the given version, or is absent if
 // that is zero. In a namespace that [Client.WritesBack], the upload has the same condition: if another
 // program has changed or deleted the object in the origin, uploads stop until [Client.Resolve].
 func IfVersion(version uint64) WriteOption {
 	o := IfUnchanged(version)
 	o.explicit = true
+	return o
+}
+
+// IfSeenVersion is like [IfVersion] for a caller that has looked the version up, and that waits for the
+// upload if the namespace [Client.WritesBack]. It saves a request to the origin: a change that has been
+// made there since then fails the upload with [ErrOriginConflict], instead of failing the write.
+func IfSeenVersion(version uint64) WriteOption {
+	o := IfVersion(version)
+	o.seen = true
 	return o
 }
 

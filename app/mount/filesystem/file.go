@@ -88,6 +88,9 @@ type file struct {
 	// with O_APPEND), and otherwise in writeBuf. At most one of the two is set.
 	writeBuf  *writeBuffer
 	appendBuf *appendBuffer
+	// reservation keeps other hosts from creating the file with O_EXCL too. It is set from such an open
+	// until the file is committed, discarded or removed.
+	reservation *client.Reservation
 
 	writers       int           // the number of handles that are open for writing
 	appenders     int           // the number of writable handles whose appends are committed periodically
@@ -155,11 +158,14 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 // file has uncommitted changes. It returns errReplaced if the file was replaced or removed in the
 // cluster. As an exception, it accepts a longer version that starts with the contents that were
 // hashed before a restart of the mount. It leaves updating the inode's size to file.follow.
-func (f *file) loadLocked() error {
+func (f *file) loadLocked() error { return f.loadFromLocked(f.tree) }
+
+// loadFromLocked is like loadLocked, but looks the file up in source.
+func (f *file) loadFromLocked(source tree) error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err
 	}
-	r, err := f.tree.open(f.inodes.key(f.node))
+	r, err := source.open(f.inodes.key(f.node))
 	if errors.Is(err, client.ErrNotFound) {
 		return errReplaced
 	}
@@ -229,8 +235,9 @@ func (f *file) readBaseLocked(p []byte, off int64) ([]byte, error) {
 // of the given size.
 func clip(p []byte, off, size int64) []byte { return p[:max(0, min(int64(len(p)), size-off))] }
 
-// create starts the empty write buffer of a new file. flags are those of the call to open.
-func (f *file) create(flags uint32) {
+// create starts the empty write buffer of a new file. flags are those of the call to open. The file
+// takes ownership of reservation, which may be nil.
+func (f *file) create(flags uint32, reservation *client.Reservation) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	c := always
@@ -242,6 +249,8 @@ func (f *file) create(flags uint32) {
 		f.scheduleCommitLocked()
 	}
 	f.writeBuf = newWriteBuffer(f.tree, f.spool, f.inodes.key(f.node), nil, c)
+	f.writeBuf.reservation = reservation
+	f.reservation = reservation
 	f.inodes.markDirty(f.node, 0)
 }
 
@@ -376,7 +385,7 @@ func (f *file) commitWritesLocked(unixMS int64) error {
 	f.inodes.markCommitted(f.node, tagOf(info.ETag))
 	// Open the committed version now, so that it stays readable if another host replaces it. If
 	// that fails, the next use of the file tries again.
-	_ = f.loadLocked()
+	_ = f.loadFromLocked(f.tree.cached())
 	return nil
 }
 
@@ -454,7 +463,19 @@ func (f *file) removeWriter(log bool) error {
 	return f.commitLocked()
 }
 
+// unreserveLocked lets other hosts create the file's name.
+func (f *file) unreserveLocked() {
+	if f.reservation == nil {
+		return
+	}
+	ctx, cancel := f.tree.context()
+	defer cancel()
+	f.reservation.Release(ctx)
+	f.reservation = nil
+}
+
 func (f *file) closeLocked() {
+	f.unreserveLocked()
 	if f.writeBuf != nil {
 		f.writeBuf.close()
 		f.writeBuf = nil
@@ -566,7 +587,8 @@ func (t *fileTable) releaseLater(f *file) {
 }
 
 // lock locks the mutexes of files, which must be distinct and acquired. It does so in the order of
-// their node IDs, to avoid deadlocks. The returned function unlocks and releases the files.
+// their node IDs, to avoid deadlocks. The returned function unlocks and releases the files, and
+// first ends the reservations of those that the caller has removed or replaced.
 func (t *fileTable) lock(files []*file) (unlock func()) {
 	slices.SortFunc(files, func(a, b *file) int { return cmp.Compare(a.node.id, b.node.id) })
 	for _, f := range files {
@@ -574,6 +596,9 @@ func (t *fileTable) lock(files []*file) (unlock func()) {
 	}
 	return func() {
 		for _, f := range files {
+			if t.env.inodes.copyOf(f.node).unlinked {
+				f.unreserveLocked()
+			}
 			f.mu.Unlock()
 			t.release(f)
 		}

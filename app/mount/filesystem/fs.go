@@ -26,6 +26,8 @@ const (
 	// the cluster that the revision is in use. It is well below the hours after which the cluster
 	// may delete an unused revision.
 	revisionUseInterval = 10 * time.Minute
+	// largeDirEntries is the size from which a directory is not listed to look up one name.
+	largeDirEntries = 4096
 )
 
 // An FS presents a namespace as a file system. It is safe for concurrent use.
@@ -56,9 +58,7 @@ type FS struct {
 	lockCalls registry[lockCall]
 	nameCheck nameCheck
 
-	// renameMu is held exclusively while a directory is renamed, which moves its keys one by one.
-	// Requests that could add a key or an uncommitted file to a directory hold renameMu shared.
-	renameMu sync.RWMutex
+	renames *renameLock
 }
 
 // New returns a file system for cfg. Call Restore before serving any request.
@@ -96,6 +96,7 @@ func New(cfg Config, kernel Kernel) *FS {
 		fs.tree = fs.tree.revalidating()
 	}
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
+	fs.renames = newRenameLock(fs.inodes)
 	var service lockService = noopLockService{}
 	if sharesLocks(cfg) {
 		service = cfg.Client
@@ -152,7 +153,7 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	started := fs.inodes.currentSeq()
-	found, err := fs.find(fuseconn.Thread(in.Pid), key)
+	found, err := fs.find(fuseconn.Thread(in.Pid), key, fs.lookupFor(l))
 	if err != nil {
 		return fs.status("look up a name", l.parent, err)
 	}
@@ -174,6 +175,35 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 	return fuse.OK
 }
 
+// lookupFor returns the cheaper way to look up l. Each file's creation begins with the lookup of a
+// missing name, which takes tree.lookup three requests to the bucket on a write-through mount. A
+// listing takes one, but costs more than a lookup that finds a file, and some stores read the whole
+// directory for it. It is therefore used only for unknown names in small directories that this mount
+// is filling.
+func (fs *FS) lookupFor(l dentry) func(path string) (attr, error) {
+	entries := fs.inodes.copyOf(l.parent).entries
+	if entries > 0 && entries < largeDirEntries && fs.inodes.at(l) == nil {
+		return fs.tree.lookupByListing
+	}
+	return fs.tree.lookup
+}
+
+// countNewFile updates the estimate of a directory's size on which lookupFor relies.
+func (fs *FS) countNewFile(dir *inode) {
+	if !fs.cfg.WriteThrough {
+		return
+	}
+	added := 1
+	if n := fs.inodes.copyOf(dir); n.entries == 0 && !n.hasMarker {
+		items, err := fs.tree.list(fs.inodes.key(dir), "", pageSize)
+		added += len(items)
+		if err != nil || len(items) == pageSize {
+			added = largeDirEntries
+		}
+	}
+	fs.inodes.addEntries(dir, added)
+}
+
 // prefetchDirAttr fetches a directory's attributes ahead of need if the cluster accepts writes
 // before it uploads them to the bucket. Jobs should be able to save checkpoints there while the
 // bucket is unavailable, but they first stat the directory, as os.makedirs does, and that requires
@@ -187,8 +217,8 @@ func (fs *FS) prefetchDirAttr(n *inode) {
 
 // find returns the attributes of the file, directory or symbolic link whose path is key, or nil if
 // there is none. If the kernel is repeating caller's open after ESTALE, find returns the version
-// that the repeated open will get.
-func (fs *FS) find(caller fuseconn.Thread, key string) (*attr, error) {
+// that the repeated open will get. Otherwise it calls lookup.
+func (fs *FS) find(caller fuseconn.Thread, key string, lookup func(path string) (attr, error)) (*attr, error) {
 	if fs.retries.takeAbsent(caller, key) {
 		// The calling thread tried to open a file that had been removed, and the mount answered
 		// ESTALE. The kernel retries such an open only once, starting with this lookup. If the file
@@ -202,7 +232,7 @@ func (fs *FS) find(caller fuseconn.Thread, key string) (*attr, error) {
 	if info, ok := fs.retries.peek(caller, key); ok {
 		return new(fileAttr(info)), nil
 	}
-	found, err := fs.tree.lookup(key)
+	found, err := lookup(key)
 	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrInvalid) {
 		return nil, nil
 	}
@@ -321,8 +351,8 @@ func (fs *FS) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 	if id, ok := in.GetFh(); ok {
 		return fs.handles.get(id).resize(fuseconn.Thread(in.Pid), func(int64) int64 { return size })
 	}
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(n)
+	defer unshare()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
 	if err := fs.revalidate(fs.tree.revalidating(), f, fuseconn.Thread(in.Pid)); err != nil {
@@ -336,8 +366,8 @@ func (fs *FS) setModTime(n *inode, unixMS int64) error {
 		fs.inodes.setModTime(n, unixMS)
 		return nil
 	}
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(n)
+	defer unshare()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
 	return f.setModTime(unixMS)

@@ -172,8 +172,8 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 }
 
 func (fs *FS) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+	defer unshare()
 	l, key := fs.locate(in.NodeId, name)
 	if len(key) >= client.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
@@ -187,8 +187,8 @@ func (fs *FS) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.
 }
 
 func (fs *FS) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+	defer unshare()
 	l := dentry{fs.inodes.get(in.NodeId), name}
 	err := fs.checkEmpty(l)
 	if err == nil {
@@ -227,8 +227,8 @@ func (fs *FS) checkEmpty(l dentry) error {
 }
 
 func (fs *FS) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+	defer unshare()
 	l := dentry{fs.inodes.get(in.NodeId), name}
 	// Lock the file while its key is removed, so that a concurrent commit cannot bring the key
 	// back.
@@ -292,8 +292,8 @@ func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName stri
 // they are bound to the old key, and committing them later would recreate the file under its old
 // name.
 func (fs *FS) renameFile(n *inode, from, to dentry, opts []client.WriteOption) error {
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(from.parent, to.parent)
+	defer unshare()
 	f := fs.files.acquire(n)
 	unlock := fs.files.lock(append(fs.acquireAt(to), f))
 	defer unlock()
@@ -305,10 +305,18 @@ func (fs *FS) renameFile(n *inode, from, to dentry, opts []client.WriteOption) e
 }
 
 func (fs *FS) renameDir(n *inode, from, to dentry) error {
-	fs.renameMu.Lock()
-	defer fs.renameMu.Unlock()
-	if err := fs.checkEmpty(to); err != nil {
-		return err
+	dirs := []*inode{n}
+	replaced := fs.inodes.at(to)
+	if replaced != nil {
+		dirs = append(dirs, replaced)
+	}
+	unlockDirs := fs.renames.lock(to.parent, dirs...)
+	defer unlockDirs()
+	// Without an inode, the kernel's lookup has just found that the new name does not exist.
+	if replaced != nil {
+		if err := fs.checkEmpty(to); err != nil {
+			return err
+		}
 	}
 	files := fs.files.acquireBelow(n)
 	unlock := fs.files.lock(files)

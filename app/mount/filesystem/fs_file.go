@@ -30,8 +30,8 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 		return fuse.ENOSYS
 	}
 	if wantsWrite(in.Flags) {
-		fs.renameMu.RLock()
-		defer fs.renameMu.RUnlock()
+		unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+		defer unshare()
 	}
 	caller := fuseconn.Thread(in.Pid)
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
@@ -108,8 +108,8 @@ func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 }
 
 func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+	defer unshare()
 	l, key := fs.locate(in.NodeId, name)
 	if len(name) > maxName {
 		return fuse.Status(syscall.ENAMETOOLONG)
@@ -122,8 +122,20 @@ func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fus
 	if err := fs.tree.client.CheckKey([]byte(key)); err != nil {
 		return fs.status("create a file", l.parent, err)
 	}
+	var reservation *client.Reservation
+	if in.Flags&syscall.O_EXCL != 0 && sharesLocks(fs.cfg) {
+		var err error
+		reservation, err = fs.tree.reserve(key)
+		if errors.Is(err, client.ErrConflict) {
+			return fuse.Status(syscall.EEXIST) // Programs poll for lock files, so this is not logged.
+		}
+		if err != nil {
+			return fs.status("create a file", l.parent, err)
+		}
+	}
+	fs.countNewFile(l.parent)
 	f := fs.files.acquire(fs.inodes.create(l, false))
-	f.create(in.Flags)
+	f.create(in.Flags, reservation)
 	h := newHandle(f, in.Flags|syscall.O_CREAT, fuseconn.Thread(in.Pid))
 	fs.fillEntry(&out.EntryOut, f.node)
 	fs.fillOpen(&out.OpenOut, h)

@@ -113,7 +113,8 @@ type lockCall struct {
 }
 
 // setLock acquires, changes or releases a lock. While another owner has a conflicting lock, setLock
-// waits. It fails with EAGAIN when giveUp is ready, and with EINTR when ctx is done.
+// waits. It fails with EAGAIN when giveUp is ready, and with EINTR when ctx is done. A call that
+// fails leaves the owner's locks as they were, except for the upgrade of a flock.
 func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
 	want := fs.lockOf(in)
 	unlocksAll := want.mode == client.Unlocked && want.start == 0 && want.end == lastByte
@@ -132,7 +133,8 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 		f.markContended()
 	}
 	var err error
-	switch held := fs.locks.superseded(want); {
+	held := fs.locks.superseded(want)
+	switch {
 	case held > want.mode:
 		err = fs.commitBeforeUnlock(f.node, held)
 	case held == client.Shared && want.mode == client.Exclusive && want.owner.flock:
@@ -140,6 +142,7 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 		// would otherwise wait for each other.
 		err = fs.unlock(want)
 	}
+	previous := fs.locks.all()
 	if err == nil {
 		err = fs.awaitLock(ctx, want, giveUp)
 	}
@@ -151,15 +154,16 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 	case err != nil:
 		return fs.status("lock", f.node, err)
 	}
-	if sharesLocks(fs.cfg) {
+	// A downgrade needs no refresh, because no other host has had the lock in between. It could not be
+	// undone after an error either, since another host may share the lock by then.
+	if sharesLocks(fs.cfg) && held <= want.mode {
 		err = errors.Join(f.refresh(), fs.refreshNames(f.node))
 	}
 	switch {
 	case call.released.Load():
 		err = fs.locks.drop(in.Fh)
 	case err != nil:
-		want.mode = client.Unlocked
-		err = errors.Join(err, fs.locks.set(context.Background(), want))
+		err = errors.Join(err, fs.locks.undo(want, previous))
 	}
 	return fs.status("lock", f.node, err)
 }
@@ -377,7 +381,7 @@ func (fs *FS) refreshNames(locked *inode) error {
 // that name. Invalidating all names without checking would drop the page cache and break getcwd.
 func (fs *FS) checkName(node *inode) error {
 	n := fs.inodes.copyOf(node)
-	found, err := fs.find(0, fs.inodes.key(n.parent)+n.name)
+	found, err := fs.find(0, fs.inodes.key(n.parent)+n.name, fs.tree.lookup)
 	if err != nil {
 		return err
 	}

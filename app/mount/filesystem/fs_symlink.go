@@ -18,8 +18,8 @@ var errSymlinkName = fmt.Errorf("keys that end in %s stand for symbolic links; c
 func (fs *FS) Symlink(
 	_ <-chan struct{}, in *fuse.InHeader, target, name string, out *fuse.EntryOut,
 ) fuse.Status {
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+	defer unshare()
 	l := dentry{fs.inodes.get(in.NodeId), name}
 	key := fs.keyOf(l, attr{isSymlink: true})
 	if len(key) > client.MaxKeySize {

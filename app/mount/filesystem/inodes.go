@@ -36,6 +36,9 @@ type inode struct {
 	changed   seqNum // when the file, or the directory's entries, last changed through this mount
 	unlinked  bool   // the file was removed, but may still be open
 	hasMarker bool   // this mount wrote a key that keeps this empty directory in existence
+	// entries estimates the size of a directory. It is zero unless a write-through mount has created a
+	// file there.
+	entries int
 	// modTimeCheckedAt is when a directory's modification time was last derived from its keys or
 	// changed through this mount.
 	modTimeCheckedAt time.Time
@@ -430,6 +433,12 @@ func (t *inodeTable) isDirty(n *inode) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.dirty[n]
+}
+
+func (t *inodeTable) addEntries(dir *inode, count int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	dir.entries += count
 }
 
 // setHasMarker records whether this mount has written a directory marker for dir, and returns the

@@ -246,14 +246,7 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 	if want.mode != client.Unlocked && t.handles.full() {
 		return errTooManyLocks
 	}
-	var next []lock
-	for _, l := range old {
-		if t.supersedes(want, l) {
-			next = append(next, l.without(want)...)
-		} else {
-			next = append(next, l)
-		}
-	}
+	next := t.withoutRange(old, want)
 	if want.mode != client.Unlocked {
 		next = append(next, want)
 	}
@@ -262,6 +255,43 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 	if !weakens {
 		if err := t.service.Lock(ctx, []byte(want.key), mode); err != nil {
 			return err
+		}
+	}
+	return t.releaseUnneeded(old, next)
+}
+
+// withoutRange returns locks without the parts that the request want supersedes.
+func (t *lockTable) withoutRange(locks []lock, want lock) (rest []lock) {
+	for _, l := range locks {
+		if t.supersedes(want, l) {
+			rest = append(rest, l.without(want)...)
+		} else {
+			rest = append(rest, l)
+		}
+	}
+	return rest
+}
+
+// undo takes back the granted request want, which must have weakened no lock. It gives the owner the
+// locks in want's range that it had in previous, an earlier result of all.
+func (t *lockTable) undo(want lock, previous []lock) error {
+	t.updateSem <- struct{}{}
+	defer t.endUpdate()
+	want.key = t.inodes.key(want.node)
+	old := t.all()
+	next := t.withoutRange(old, want)
+	// Another thread of the owner may have unlocked a part of the range, so only what is still locked
+	// is restored. The result thus needs no lock in the cluster that the mount lacks.
+	for _, current := range old {
+		for _, l := range previous {
+			if !t.supersedes(want, current) || !t.supersedes(want, l) || !l.overlaps(current) {
+				continue
+			}
+			restored := current
+			restored.start = max(want.start, current.start, l.start)
+			restored.end = min(want.end, current.end, l.end)
+			restored.mode = min(current.mode, l.mode)
+			next = append(next, restored)
 		}
 	}
 	return t.releaseUnneeded(old, next)

@@ -24,7 +24,7 @@ const (
 	// pageSize is the number of names that are listed at a time.
 	pageSize = 1000
 	// parallelRenames is the number of keys of a directory that are renamed at a time.
-	parallelRenames = 32
+	parallelRenames = 128
 	// dirTimeKeys is the number of a directory's keys that are listed to derive its modification
 	// time.
 	dirTimeKeys = 256
@@ -149,6 +149,12 @@ func (t tree) revalidating() tree {
 	return t
 }
 
+// cached is the opposite of revalidating. It is for a version that the mount has just written.
+func (t tree) cached() tree {
+	t.revalidates = false
+	return t
+}
+
 // lookupClient returns the client with which to look up single keys. If t.revalidates is set and
 // the mount runs its own kvd node, that client checks the bucket instead of trusting the node's
 // cache.
@@ -191,6 +197,37 @@ func (t tree) lookup(path string) (attr, error) {
 		if found, err := t.hasDir(strings.TrimSuffix(path, name) + first + "/"); found || err != nil {
 			return attr{isDir: true, isAlias: true}, err
 		}
+	}
+	return attr{}, client.ErrNotFound
+}
+
+// lookupByListing is like lookup, but lists the keys that start with path.
+func (t tree) lookupByListing(path string) (attr, error) {
+	name := path[strings.LastIndexByte(path, '/')+1:]
+	if _, isAlias := cutAlias(name); isAlias || t.client.CheckKey([]byte(path)) != nil {
+		return t.lookup(path)
+	}
+	items, err := t.list(path, "", pageSize)
+	if err != nil {
+		return attr{}, err
+	}
+	if len(items) == pageSize {
+		return t.lookup(path)
+	}
+	bySuffix := map[string]client.Item{}
+	for _, item := range items {
+		bySuffix[string(item.Key[len(path):])] = item
+	}
+	if item, ok := bySuffix[""]; ok {
+		return itemAttr(item), nil
+	}
+	if _, ok := bySuffix["/"]; ok {
+		return attr{isDir: true}, nil
+	}
+	if item, ok := bySuffix[symlinkSuffix]; ok && validSymlink(name, item.Size) {
+		link := itemAttr(item)
+		link.isSymlink = true
+		return link, nil
 	}
 	return attr{}, client.ErrNotFound
 }
@@ -306,6 +343,14 @@ func (t tree) remove(key string) (found bool, err error) {
 	return err == nil, err
 }
 
+// reserve claims the right to create key. It returns client.ErrConflict if the key exists or is being
+// created.
+func (t tree) reserve(key string) (*client.Reservation, error) {
+	ctx, cancel := t.context()
+	defer cancel()
+	return t.client.Reserve(ctx, []byte(key))
+}
+
 // writeSymlink stores a symbolic link under key. It returns client.ErrConflict if the key exists.
 func (t tree) writeSymlink(key, target string) (attr, error) {
 	w, err := t.create(key, false, t.ifUnchanged(0))
@@ -384,11 +429,8 @@ func (t tree) renameDir(from, to string) error {
 	return g.Wait()
 }
 
-// renameDirInOrder renames a directory in a namespace whose writes are uploaded to the bucket in
-// the background. Programs that read the bucket may take the file that was written last, such as a
-// checkpoint's completion file, as proof that the others exist. renameDirInOrder therefore copies
-// the files in the order in which they were written, and deletes the originals in reverse order.
-// Neither directory then has that last file without the others.
+// renameDirInOrder renames a directory in a namespace whose writes are uploaded to a bucket, so that
+// neither directory has a completion marker without its files. stages.go describes the order.
 func (t tree) renameDirInOrder(from, to string) error {
 	items, err := t.client.ListInWriteOrder(context.Background(), []byte(from))
 	if err != nil {
@@ -397,19 +439,28 @@ func (t tree) renameDirInOrder(from, to string) error {
 	if len(items) == 0 {
 		return client.ErrNotFound // Another host has removed or renamed the directory.
 	}
-	var copied []client.Item
-	for _, item := range items {
-		err := t.copyItem(&item, to+string(item.Key[len(from):]))
+	copyItem := func(item *client.Item) error {
+		err := t.copyItem(item, to+string(item.Key[len(from):]))
 		if errors.Is(err, client.ErrNotFound) {
-			continue // Another client has deleted the key since it was listed.
+			item.Version = 0 // Another client has deleted the key since it was listed.
+			return nil
 		}
-		if err != nil {
+		return err
+	}
+	removeCopied := func(item *client.Item) error {
+		if item.Version == 0 {
+			return nil
+		}
+		return t.removeItem(*item)
+	}
+	stages := t.renameStages(from, items)
+	for _, stage := range stages {
+		if err := inParallel(stage, copyItem); err != nil {
 			return err
 		}
-		copied = append(copied, item)
 	}
-	for _, item := range slices.Backward(copied) {
-		if err := t.removeItem(item); err != nil {
+	for _, stage := range slices.Backward(stages) {
+		if err := inParallel(stage, removeCopied); err != nil {
 			return err
 		}
 	}
@@ -444,7 +495,7 @@ func (t tree) removeItem(item client.Item) error {
 	ctx, cancel := t.context()
 	defer cancel()
 	err := t.change(string(item.Key), func() error {
-		_, err := t.client.Delete(ctx, item.Key, t.ifUnchanged(item.Version))
+		_, err := t.client.Delete(ctx, item.Key, t.ifAsSeen(item.Version))
 		return err
 	})
 	changed := errors.Is(err, client.ErrConflict) || errors.Is(err, client.ErrOriginConflict)

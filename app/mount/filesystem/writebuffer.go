@@ -52,6 +52,8 @@ type writeBuffer struct {
 	log        bool        // the file was written with O_APPEND
 	original   client.Info // describes the opened version; zero for a new file or after truncation to zero
 	lockLosses uint64      // how often the mount had lost its file locks when the buffer was created
+	// reservation, if set, is that of a new file's name, and ends with the commit. The file owns it.
+	reservation *client.Reservation
 
 	size    int64
 	spooled spoolFile
@@ -120,7 +122,7 @@ func (b *writeBuffer) begin(appending bool) error {
 	}
 	switch b.condition {
 	case ifAbsent:
-		opts = append(opts, client.IfAbsent())
+		opts = append(opts, b.ifAbsent())
 	case ifUnchanged:
 		// The commit must fail if another client has changed the file's contents since the open.
 		// The version number from the open is too strict a condition, because a rename or a new
@@ -138,6 +140,17 @@ func (b *writeBuffer) begin(appending bool) error {
 	var err error
 	b.writer, err = b.tree.create(b.key, appending, opts...)
 	return b.translateError(err)
+}
+
+// ifAbsent returns the write option that keeps a new file from replacing another.
+func (b *writeBuffer) ifAbsent() client.WriteOption {
+	switch {
+	case b.reservation != nil:
+		return client.Reserved(b.reservation)
+	case b.tree.uploads != nil:
+		return b.tree.ifAsSeen(0)
+	}
+	return client.IfAbsent()
 }
 
 // translateError converts an error that means that the buffer's commit condition has failed to the

@@ -48,6 +48,15 @@ func (t tree) ifUnchanged(version uint64) client.WriteOption {
 	return client.IfUnchanged(version)
 }
 
+// ifAsSeen is like ifUnchanged for a version that the mount has looked up. A write-through mount
+// does not look it up again, since it learns of a conflict from the upload.
+func (t tree) ifAsSeen(version uint64) client.WriteOption {
+	if t.uploads != nil {
+		return client.IfSeenVersion(version)
+	}
+	return client.IfUnchanged(version)
+}
+
 // renameThrough renames a file on a write-through mount. It copies the file, waits until the origin
 // has the copy, and only then deletes the old key, so the file survives if the origin refuses the
 // new name. If another host writes the old key between the two steps, that write is kept.

@@ -61,6 +61,15 @@ func (a *answer) find(name string) *answer {
 	return nil
 }
 
+// lacks reports whether a listing, which may be nil, shows that a key or subdirectory does not exist.
+func (a *answer) lacks(name string) bool {
+	if a == nil {
+		return false
+	}
+	found := a.find(name)
+	return found != nil && len(found.items) == 0
+}
+
 // A listingCache holds the origin's latest answers. Write-back keys and revisions are not part of them, so
 // using one hides only what others have changed directly in the origin. It is safe for concurrent use.
 type listingCache struct {
@@ -157,7 +166,7 @@ func (c *listingCache) latest(q question) *answer {
 // implyLocked returns what the nearest listed directory above q says about it, or nil.
 func (c *listingCache) implyLocked(q question) *answer {
 	for child := q.name; child != ""; {
-		parent := child[:strings.LastIndexByte(strings.TrimSuffix(child, "/"), '/')+1]
+		parent := parentOf(child)
 		if listing := c.getLocked(question{aboutDirectory, parent, q.invalidations}); listing != nil {
 			a := listing.find(child)
 			if a != nil && len(a.items) > 0 && a.items[0].IsPrefix {
@@ -168,6 +177,11 @@ func (c *listingCache) implyLocked(q question) *answer {
 		child = parent
 	}
 	return nil
+}
+
+// parentOf returns the prefix of the directory that contains a key or a subdirectory.
+func parentOf(name string) string {
+	return name[:strings.LastIndexByte(strings.TrimSuffix(name, "/"), '/')+1]
 }
 
 // describeUnlisted is like chunk.Reader.Describe, but uses the listing cache for a single key.
@@ -274,9 +288,9 @@ func (f *originFinder) firstPage(ctx context.Context, q Query, asked question, l
 	if f.seen.isFresh(last) {
 		return last, nil
 	}
-	ask := func(ctx context.Context) (*answer, error) { return f.fetchFirstPage(ctx, asked) }
+	ask := func(ctx context.Context) (*answer, error) { return f.renewFirstPage(ctx, asked) }
 	if last == nil {
-		return ask(ctx)
+		return f.fetchFirstPage(ctx, asked)
 	}
 	first, err := askBriefly(ctx, f, ask)
 	if !errors.Is(err, conn.ErrOriginUnavailable) {
@@ -286,6 +300,24 @@ func (f *originFinder) firstPage(ctx context.Context, q Query, asked question, l
 		*q.recalled = true
 	}
 	return last, nil
+}
+
+// renewFirstPage is like fetchFirstPage for a listing whose cached answer has expired. If the listing of the
+// parent directory lacked the name, it renews that one instead. A program that looks for one missing name
+// tends to look for more beside it, as it does before each file that it creates.
+func (f *originFinder) renewFirstPage(ctx context.Context, asked question) (*answer, error) {
+	parent := question{aboutDirectory, parentOf(asked.name), asked.invalidations}
+	if asked.name == "" || f.seen.maxAge == 0 || !f.seen.latest(parent).lacks(asked.name) {
+		return f.fetchFirstPage(ctx, asked)
+	}
+	listing, err := f.fetchFirstPage(ctx, parent)
+	if err != nil {
+		return nil, err
+	}
+	if listing.lacks(asked.name) {
+		return listing.find(asked.name), nil
+	}
+	return f.fetchFirstPage(ctx, asked)
 }
 
 // fetchFirstPage asks the origin for the start of a listing, and caches it.

@@ -29,8 +29,8 @@ type WriteOptions struct {
 	Attributes layout.Attributes
 	// Reservation, if set, is that of the key. It requires IfAbsent.
 	Reservation *lock.Reservation
-	// SeenAbsent means that the caller has looked the key up, so that IfAbsent need not.
-	SeenAbsent bool
+	// Seen means that the condition describes what the caller has found, so the key is not looked up.
+	Seen bool
 
 	expires time.Time // inherited from an existing value; replaces TTL
 }
@@ -164,7 +164,12 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
 	}
+	sent := ns.layers.Cluster.Nanos()
 	resp, err := ns.send(ctx, p, req)
+	if ns.WritesBack() && resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED && p.source == nil {
+		// A lookup would confirm the value while it is dirty, so its upload need not race with one.
+		ns.origin.follower.confirm(p.key, resp.GetVersion(), sent)
+	}
 	switch {
 	case err != nil:
 		return 0, err
@@ -231,10 +236,10 @@ func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRe
 
 // putCondition returns the complete condition of a put, or nil.
 func (ns *Namespace) putCondition(ctx context.Context, p *put) (*kvdv1.Precondition, error) {
-	if !p.conditional() || p.SeenAbsent {
-		return p.precondition(), nil
+	if !p.conditional() {
+		return nil, nil
 	}
-	return ns.withUnwrittenVersion(ctx, p.key, p.precondition())
+	return ns.withUnwrittenVersion(ctx, p.key, &p.WriteOptions)
 }
 
 // Delete removes a key and returns the version of the deletion.
@@ -257,7 +262,7 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 	req := &kvdv1.DeleteRequest{
 		NamespaceId: ns.layers.Cluster.Namespace().ID, Key: ns.layers.Cluster.Namespace().StoredKey(key),
 	}
-	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, opts.precondition())
+	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, &opts)
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}

@@ -206,12 +206,17 @@ func (ns *Namespace) callQueue(
 	return cmp.Or(err, originErr)
 }
 
-// withUnwrittenVersion completes the condition, which may be nil, of a write that depends on the key's
+// withUnwrittenVersion returns the condition, which may be nil, of a write that depends on the key's
 // current value. A shard knows nothing of the keys that only the origin has.
 func (ns *Namespace) withUnwrittenVersion(
-	ctx context.Context, key []byte, p *kvdv1.Precondition,
+	ctx context.Context, key []byte, opts *WriteOptions,
 ) (*kvdv1.Precondition, error) {
+	p := opts.precondition()
 	if !ns.WritesBack() {
+		return p, nil
+	}
+	if opts.Seen {
+		p.UnwrittenVersion = opts.IfVersion
 		return p, nil
 	}
 	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})

@@ -18,7 +18,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -89,6 +91,96 @@ func TestFlockExcludesOtherHosts(t *testing.T) {
 	require.NoError(t, flock(ns.mount("--read-only").open("renamed", os.O_RDONLY), unix.LOCK_EX|unix.LOCK_NB))
 	require.NoError(t, remote.Close())
 	require.Equal(t, []string{"lock", "renamed"}, ns.keys())
+}
+
+func TestExclusiveCreateExcludesOtherHosts(t *testing.T) {
+	const exclusive = os.O_WRONLY | os.O_CREATE | os.O_EXCL
+	for kind, spec := range kindsOfNamespace {
+		t.Run(kind, func(t *testing.T) {
+			ns := ownCluster(t, 1).namespace(t, spec)
+			holder, rival := ns.mount(), ns.mount()
+			for name, end := range map[string]func(f *os.File) error{
+				"closed":  func(f *os.File) error { return errors.Join(f.Close(), os.Remove(f.Name())) },
+				"removed": func(f *os.File) error { return os.Remove(f.Name()) },
+				"renamed": func(f *os.File) error { return os.Rename(f.Name(), f.Name()+"2") },
+				"locked": func(f *os.File) error {
+					return errors.Join(flock(f, unix.LOCK_EX), f.Close(), os.Remove(f.Name()))
+				},
+			} {
+				f := holder.open(name, exclusive)
+				_, err := os.OpenFile(rival.path(name), exclusive, 0o644)
+				require.ErrorIs(t, err, syscall.EEXIST, name)
+				require.NoError(t, end(f), name)
+				require.NoError(t, rival.open(name, exclusive).Close(), name)
+			}
+
+			killed := exec.Command("bash", "-c", "set -C; exec 3>killed; echo half >&3; kill -9 $$")
+			killed.Dir = holder.dir
+			require.Error(t, killed.Run())
+			testutil.Eventually(t, "the name is free", func() bool {
+				f, err := os.OpenFile(rival.path("killed"), exclusive, 0o644)
+				return err == nil && f.Close() == nil
+			})
+		})
+	}
+}
+
+func TestLostReservationFailsOnlyItsFile(t *testing.T) {
+	testutil.Slow(t)
+	const exclusive = os.O_WRONLY | os.O_CREATE | os.O_EXCL
+	for kind, spec := range kindsOfNamespace {
+		t.Run(kind, func(t *testing.T) {
+			t.Parallel()
+			ns := ownCluster(t, 3, "--lock-ttl", lockTTL.String()).namespace(t, spec)
+			paused, rival := ns.mount(), ns.mount()
+			lock := paused.locked("lock")
+			lost := paused.open("lost", exclusive)
+			kept := paused.open("kept", exclusive)
+
+			paused.signalHost(syscall.SIGSTOP)
+			var taken *os.File
+			testutil.Eventually(t, "the reservation expires", func() bool {
+				var err error
+				taken, err = os.OpenFile(rival.path("lost"), exclusive, 0o644)
+				return err == nil
+			})
+			paused.signalHost(syscall.SIGCONT)
+
+			require.ErrorIs(t, lost.Close(), syscall.EIO)
+			require.NoError(t, kept.Close())
+			require.NoError(t, taken.Close())
+			writeFile(t, paused.path("other"), "written")
+			require.NoError(t, flock(lock, unix.LOCK_UN))
+		})
+	}
+}
+
+func TestFailedLockCallChangesNoLock(t *testing.T) {
+	b := newBucket(t)
+	b.Put("dir/guarded", nil)
+	ns := b.namespace()
+	ns.put("f", "data")
+	m := ns.mount("--ttl=1h")
+	owner := m.open("f", os.O_RDWR)
+	rival := m.open("f", os.O_RDWR)
+	require.NoError(t, lockRange(owner, unix.F_RDLCK, 0, 10))
+	require.DirExists(t, m.path("dir"))
+
+	// After another host has held a lock, a new one checks the known names, which the bucket now prevents.
+	require.NoError(t, ns.Lock(t.Context(), []byte("other"), client.Exclusive))
+	require.NoError(t, ns.Lock(t.Context(), []byte("other"), client.Unlocked))
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Denied})
+	time.Sleep(time.Second) // for which the mount reuses a listing
+	require.ErrorIs(t, lockRange(owner, unix.F_WRLCK, 5, 10), syscall.EACCES)
+
+	for start, want := range map[int64]int16{0: unix.F_RDLCK, 9: unix.F_RDLCK, 10: unix.F_UNLCK} {
+		probe := &unix.Flock_t{Type: unix.F_WRLCK, Start: start, Len: 1}
+		require.NoError(t, unix.FcntlFlock(rival.Fd(), unix.F_OFD_GETLK, probe))
+		require.Equal(t, want, probe.Type, "at %d", start)
+	}
+	held, err := ns.ConflictingLock(t.Context(), []byte("f"), client.Exclusive)
+	require.NoError(t, err)
+	require.Equal(t, client.Shared, held)
 }
 
 func TestRangeLocksCoverTheFileBetweenHosts(t *testing.T) {

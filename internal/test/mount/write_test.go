@@ -226,8 +226,9 @@ func TestWritersOnTwoMounts(t *testing.T) {
 		require.NoError(t, files[0].Close())
 		return files[1].Close()
 	}
-	require.ErrorIs(t, race("f", os.O_CREATE|os.O_EXCL), syscall.EEXIST)
-	require.Equal(t, "0", readFile(t, b.path("f")))
+	exclusive := a.open("f", os.O_WRONLY|os.O_CREATE|os.O_EXCL)
+	writeFile(t, b.path("f"), "0")
+	require.ErrorIs(t, exclusive.Close(), syscall.EEXIST)
 	require.NoError(t, race("f", os.O_APPEND))
 	require.Equal(t, "001", readFile(t, b.path("f")))
 	writeFile(t, a.path("f"), "xx")
