@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
 const (
@@ -24,7 +25,7 @@ const (
 	mountSampleBytes = 110 << 10
 )
 
-var mountScenarios = []string{"read", "write"}
+var mountScenarios = []string{"read", "write", "untar", "rename"}
 
 // mountBench compares kvd mount with local files and with other FUSE clients of S3.
 type mountBench struct {
@@ -42,6 +43,9 @@ func newMount() *cobra.Command {
 		Long: `Four processes read shuffled 110 KiB files with the system calls that Python makes, and then a
 quarter each of one large file. The data is in each system's cache, and the kernel's copy is dropped
 before each round. Writing is compared with kvctl put.
+
+The scenario untar extracts 500 files of 4 KiB into a mount of a bucket, with and without a cluster,
+and rename renames a directory of 100 files. Their bucket is in memory, and counts the requests.
 
 JuiceFS is measured if juicefs is on PATH. Needs FUSE. Run it under unshare --mount, so that no
 mount can be left behind.`,
@@ -83,10 +87,14 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 			Seed:    o.seed,
 		}
 		large := largeFile{Key: "large", Size: int64(o.readSize)}
-		if err := errors.Join(samples.init().write(bed.origin), large.write(bed.origin)); err != nil {
+		if err := samples.init().write(bed.origin); err != nil {
 			return err
 		}
-		c, err := o.start(ctx, r.dir, kvdNodes, mountShards, "--memory", "2GiB", "--store", "local=file://"+bed.origin)
+		bed.objects = &s3test.Memory{}
+		bed.bucket = s3test.Start(map[string]s3test.Bucket{smallFileStore: bed.objects})
+		defer bed.bucket.Close()
+		c, err := o.start(ctx, r.dir, kvdNodes, mountShards, "--memory", "2GiB", "--store", "local=file://"+bed.origin,
+			"--store", smallFileStore+"="+bed.bucket.BucketURL(smallFileStore))
 		if err != nil {
 			return err
 		}
@@ -107,11 +115,20 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 		if slices.Contains(o.scenarios, "write") {
 			r.recordFailure("write", o.write(ctx, bed))
 		}
+		if slices.Contains(o.scenarios, "untar") {
+			r.recordFailure("untar", o.untar(ctx, bed))
+		}
+		if slices.Contains(o.scenarios, "rename") {
+			r.recordFailure("rename", o.rename(ctx, bed))
+		}
 		return nil
 	})
 }
 
 func (o *mountBench) read(ctx context.Context, bed *mountTestbed, samples *dataset, large largeFile) error {
+	if err := large.write(bed.origin); err != nil {
+		return err
+	}
 	systems, err := bed.mountAll(ctx)
 	if err != nil {
 		return err

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
 // The names of the systems that the results compare.
@@ -59,6 +60,9 @@ type mountTestbed struct {
 	kvd       string // path of the binary
 	origin    string // directory that holds the data
 	endpoints []string
+	// bucket serves objects, to which small files are written.
+	bucket  *s3test.Server
+	objects *s3test.Memory
 
 	processes []*process
 	mounts    []string
