@@ -6,6 +6,7 @@ import (
 	"maps"
 	"time"
 
+	"github.com/kvd-io/kvd/client/internal/lock"
 	"github.com/kvd-io/kvd/client/internal/object"
 )
 
@@ -44,7 +45,7 @@ func WithConsistency(l Consistency) ReadOption { return ReadOption{consistency: 
 type WriteOption struct {
 	ifAbsent  bool
 	ifVersion uint64
-	explicit  bool  // the condition also applies to an origin
+	explicit  bool  // an origin must meet the condition exactly
 	log       *bool // nil selects the call's default
 	ttl       time.Duration
 
@@ -54,6 +55,8 @@ type WriteOption struct {
 	modTime     time.Time
 
 	ifSourceVersion uint64
+	reservation     *lock.Reservation
+	seen            bool
 }
 
 // copyOptions merges opts. A later option overrides an earlier one.
@@ -64,6 +67,8 @@ func copyOptions(opts []WriteOption) object.CopyOptions {
 		o.IfVersion = cmp.Or(p.ifVersion, o.IfVersion)
 		o.InOrigin = o.InOrigin || p.explicit
 		o.IfSourceVersion = cmp.Or(p.ifSourceVersion, o.IfSourceVersion)
+		o.Reservation = cmp.Or(p.reservation, o.Reservation)
+		o.Seen = o.Seen || p.seen
 		o.Log = cmp.Or(p.log, o.Log)
 		o.TTL = cmp.Or(p.ttl, o.TTL)
 		o.Attributes.ContentType = cmp.Or(p.contentType, o.Attributes.ContentType)
@@ -101,8 +106,19 @@ func IfVersion(version uint64) WriteOption {
 	return o
 }
 
-// IfUnchanged is like [IfVersion], but only guards against the cluster's other clients. An origin gets
-// the write as if it had no condition. Use it for the steps of a read-modify-write.
+// IfSeenVersion is like [IfVersion] for a caller that has looked the version up, and that waits for the
+// upload if the namespace [Client.WritesBack]. It saves a request to the origin: a change that has been
+// made there since then fails the upload with [ErrOriginConflict], instead of failing the write.
+func IfSeenVersion(version uint64) WriteOption {
+	o := IfVersion(version)
+	o.seen = true
+	return o
+}
+
+// IfUnchanged is like [IfVersion], but stops uploads only to save another program's bytes from a put that
+// derives from the given version. A put succeeds if the origin's object is gone, and a delete leaves a newer
+// object in place. Version zero guards only against the cluster's other clients. Use IfUnchanged for the steps
+// of a read-modify-write.
 func IfUnchanged(version uint64) WriteOption {
 	return WriteOption{ifVersion: version, ifAbsent: version == 0}
 }

@@ -672,8 +672,8 @@ type Precondition struct {
 	// For a layout.WriteBackKey, the version that the client saw. It applies if the key has no record, in
 	// which case it is that of the origin's object. Zero means that there is none.
 	UnwrittenVersion uint64 `protobuf:"varint,3,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
-	// The condition only guards against the cluster's other clients. An origin is not asked to meet it.
-	ClusterOnly   bool `protobuf:"varint,4,opt,name=cluster_only,json=clusterOnly,proto3" json:"cluster_only,omitempty"`
+	// The condition is that of a step in a read-modify-write, which an origin need not meet exactly.
+	Implicit      bool `protobuf:"varint,4,opt,name=implicit,proto3" json:"implicit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -729,9 +729,9 @@ func (x *Precondition) GetUnwrittenVersion() uint64 {
 	return 0
 }
 
-func (x *Precondition) GetClusterOnly() bool {
+func (x *Precondition) GetImplicit() bool {
 	if x != nil {
-		return x.ClusterOnly
+		return x.Implicit
 	}
 	return false
 }
@@ -886,6 +886,8 @@ type PutRequest struct {
 	// Set by a client that holds locks: the LockResponse.applied of its latest update. The write is
 	// rejected if this is below the shard's fence.
 	LockedAt uint64 `protobuf:"varint,41,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`
+	// The lease that has reserved the key, if any. If the put is applied in the lock shard, it ends the reservation.
+	ReservedBy uint64 `protobuf:"varint,61,opt,name=reserved_by,json=reservedBy,proto3" json:"reserved_by,omitempty"`
 	// If set, the put has no value, and stores that of source_key. If that is the key itself, only the
 	// modification time changes. Otherwise the source must be an origin object or a stub.
 	Source        *CopySource `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
@@ -1011,6 +1013,13 @@ func (x *PutRequest) GetExpiresUnixMs() int64 {
 func (x *PutRequest) GetLockedAt() uint64 {
 	if x != nil {
 		return x.LockedAt
+	}
+	return 0
+}
+
+func (x *PutRequest) GetReservedBy() uint64 {
+	if x != nil {
+		return x.ReservedBy
 	}
 	return 0
 }
@@ -2024,13 +2033,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"layout_gen\x18\x02 \x01(\x04R\tlayoutGen\x12\x16\n" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x16\n" +
-	"\x06length\x18\x05 \x01(\rR\x06length\"\x9a\x01\n" +
+	"\x06length\x18\x05 \x01(\rR\x06length\"\x93\x01\n" +
 	"\fPrecondition\x12\x1b\n" +
 	"\tif_absent\x18\x01 \x01(\bR\bifAbsent\x12\x1d\n" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04R\tifVersion\x12+\n" +
-	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\x12!\n" +
-	"\fcluster_only\x18\x04 \x01(\bR\vclusterOnly\"g\n" +
+	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\x12\x1a\n" +
+	"\bimplicit\x18\x04 \x01(\bR\bimplicit\"g\n" +
 	"\vWriterStamp\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
@@ -2043,7 +2052,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12#\n" +
-	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\"\x8b\x04\n" +
+	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\"\xac\x04\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -2061,7 +2070,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
 	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
-	"\tlocked_at\x18) \x01(\x04R\blockedAt\x12*\n" +
+	"\tlocked_at\x18) \x01(\x04R\blockedAt\x12\x1f\n" +
+	"\vreserved_by\x18= \x01(\x04R\n" +
+	"reservedBy\x12*\n" +
 	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"a\n" +
 	"\n" +

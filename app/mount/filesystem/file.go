@@ -69,11 +69,8 @@ func (e *fileEnv) preserveDir(dir *inode, key string) {
 // concurrent use.
 type file struct {
 	*fileEnv
-	node *inode
-	// pendingClosers is the set of processes whose close did not commit the file because they had
-	// another writable descriptor for it. The set is not guarded by mu, so that closing an
-	// inherited descriptor never waits for a write.
-	pendingClosers sync.Map
+	node    *inode
+	openers openerSet
 
 	// versionMu is held while the inode switches to a version that another host has written. It
 	// also guards followedAt and divergedTag.
@@ -91,11 +88,17 @@ type file struct {
 	// with O_APPEND), and otherwise in writeBuf. At most one of the two is set.
 	writeBuf  *writeBuffer
 	appendBuf *appendBuffer
+	// reservation keeps other hosts from creating the file with O_EXCL too. It is set from such an open
+	// until the file is committed, discarded or removed.
+	reservation *client.Reservation
 
 	writers       int           // the number of handles that are open for writing
 	appenders     int           // the number of writable handles whose appends are committed periodically
 	logTimer      *time.Timer   // set while a periodic commit of appended bytes is scheduled
 	logCommitTime time.Duration // how long the last periodic commit took
+	// truncated is set if a program has truncated the file although it was empty. That changes
+	// nothing, but shows that the writes which follow are meant to replace the whole file.
+	truncated bool
 	// sharedAppend is set if the file was created with O_APPEND but without O_EXCL. Other hosts may
 	// be creating and appending to the same file.
 	sharedAppend bool
@@ -155,11 +158,14 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 // file has uncommitted changes. It returns errReplaced if the file was replaced or removed in the
 // cluster. As an exception, it accepts a longer version that starts with the contents that were
 // hashed before a restart of the mount. It leaves updating the inode's size to file.follow.
-func (f *file) loadLocked() error {
+func (f *file) loadLocked() error { return f.loadFromLocked(f.tree) }
+
+// loadFromLocked is like loadLocked, but looks the file up in source.
+func (f *file) loadFromLocked(source tree) error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err
 	}
-	r, err := f.tree.open(f.inodes.key(f.node))
+	r, err := source.open(f.inodes.key(f.node))
 	if errors.Is(err, client.ErrNotFound) {
 		return errReplaced
 	}
@@ -229,8 +235,9 @@ func (f *file) readBaseLocked(p []byte, off int64) ([]byte, error) {
 // of the given size.
 func clip(p []byte, off, size int64) []byte { return p[:max(0, min(int64(len(p)), size-off))] }
 
-// create starts the empty write buffer of a new file. flags are those of the call to open.
-func (f *file) create(flags uint32) {
+// create starts the empty write buffer of a new file. flags are those of the call to open. The file
+// takes ownership of reservation, which may be nil.
+func (f *file) create(flags uint32, reservation *client.Reservation) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	c := always
@@ -242,6 +249,8 @@ func (f *file) create(flags uint32) {
 		f.scheduleCommitLocked()
 	}
 	f.writeBuf = newWriteBuffer(f.tree, f.spool, f.inodes.key(f.node), nil, c)
+	f.writeBuf.reservation = reservation
+	f.reservation = reservation
 	f.inodes.markDirty(f.node, 0)
 }
 
@@ -282,6 +291,7 @@ func (f *file) resizeLocked(newSize func(current int64) int64) error {
 	current := f.inodes.copyOf(f.node).size
 	size := newSize(current)
 	if size == current {
+		f.truncated = size == 0
 		return f.err
 	}
 	return f.modifyLocked(false, func(b *writeBuffer) error { return b.truncate(size) })
@@ -304,9 +314,9 @@ func (f *file) modifyLocked(appending bool, modify func(*writeBuffer) error) err
 		return f.discardLocked(err)
 	}
 	if f.writeBuf == nil {
-		c := always
-		if appending || f.base.Size() > 0 {
-			c = ifUnchanged
+		c := ifUnchanged
+		if f.truncated && !appending {
+			c = always
 		}
 		f.writeBuf = newWriteBuffer(f.tree, f.spool, f.inodes.key(f.node), f.base, c)
 	}
@@ -375,27 +385,30 @@ func (f *file) commitWritesLocked(unixMS int64) error {
 	f.inodes.markCommitted(f.node, tagOf(info.ETag))
 	// Open the committed version now, so that it stays readable if another host replaces it. If
 	// that fails, the next use of the file tries again.
-	_ = f.loadLocked()
+	_ = f.loadFromLocked(f.tree.cached())
 	return nil
 }
 
-// postponeCommit records that process p has closed a writable descriptor of the file but still has
-// another. A later close by p then commits the file, even if that descriptor comes from a different
-// open. postponeCommit returns f.err, which is set if the changes were already discarded.
-func (f *file) postponeCommit(p fuseconn.Process) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.dirtyLocked() {
-		f.pendingClosers.Store(p, nil)
+// endOpener records that p, which has opened the file, is done with it. If the file was changed
+// through p's handles, endOpener commits it.
+func (f *file) endOpener(p fuseconn.Process) error {
+	if changed := f.openers.remove(p); !changed {
+		return nil
 	}
+	return f.commit()
+}
+
+// failure returns the reason why the file's changes were discarded, or nil.
+func (f *file) failure() error {
+	f.mu.RLock()
+	defer f.mu.RUnlock()
 	return f.err
 }
 
-// isPendingCloser reports whether an earlier close by p has postponed the commit of the file until
-// p's next close.
-func (f *file) isPendingCloser(p fuseconn.Process) bool {
-	_, ok := f.pendingClosers.Load(p)
-	return ok
+// identity returns what identifies the file among the descriptors of processes.
+func (f *file) identity() fuseconn.File {
+	n := f.inodes.copyOf(f.node)
+	return fuseconn.File{Name: n.name, Number: n.number}
 }
 
 // discard drops the file's write buffer, and returns an error that wraps reason. If there is no
@@ -408,6 +421,13 @@ func (f *file) discard(reason error) error {
 		// an incomplete append cannot damage the existing contents.
 		return f.err
 	}
+	return f.discardLocked(reason)
+}
+
+// fail is like discard, but makes the open file fail whether or not it has a write buffer.
+func (f *file) fail(reason error) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 	return f.discardLocked(reason)
 }
 
@@ -443,13 +463,25 @@ func (f *file) removeWriter(log bool) error {
 	return f.commitLocked()
 }
 
+// unreserveLocked lets other hosts create the file's name.
+func (f *file) unreserveLocked() {
+	if f.reservation == nil {
+		return
+	}
+	ctx, cancel := f.tree.context()
+	defer cancel()
+	f.reservation.Release(ctx)
+	f.reservation = nil
+}
+
 func (f *file) closeLocked() {
+	f.unreserveLocked()
 	if f.writeBuf != nil {
 		f.writeBuf.close()
 		f.writeBuf = nil
 	}
 	f.appendBuf = nil
-	f.pendingClosers.Clear()
+	f.truncated = false
 	if f.base != nil {
 		_ = f.base.Close()
 		f.base = nil
@@ -555,7 +587,8 @@ func (t *fileTable) releaseLater(f *file) {
 }
 
 // lock locks the mutexes of files, which must be distinct and acquired. It does so in the order of
-// their node IDs, to avoid deadlocks. The returned function unlocks and releases the files.
+// their node IDs, to avoid deadlocks. The returned function unlocks and releases the files, and
+// first ends the reservations of those that the caller has removed or replaced.
 func (t *fileTable) lock(files []*file) (unlock func()) {
 	slices.SortFunc(files, func(a, b *file) int { return cmp.Compare(a.node.id, b.node.id) })
 	for _, f := range files {
@@ -563,6 +596,9 @@ func (t *fileTable) lock(files []*file) (unlock func()) {
 	}
 	return func() {
 		for _, f := range files {
+			if t.env.inodes.copyOf(f.node).unlinked {
+				f.unreserveLocked()
+			}
 			f.mu.Unlock()
 			t.release(f)
 		}

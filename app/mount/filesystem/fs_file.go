@@ -30,8 +30,8 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 		return fuse.ENOSYS
 	}
 	if wantsWrite(in.Flags) {
-		fs.renameMu.RLock()
-		defer fs.renameMu.RUnlock()
+		unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+		defer unshare()
 	}
 	caller := fuseconn.Thread(in.Pid)
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
@@ -45,7 +45,6 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	}
 	h := newHandle(f, in.Flags, caller)
 	if in.Flags&syscall.O_TRUNC != 0 {
-		h.noteChange(caller)
 		if err := f.resize(func(int64) int64 { return 0 }); err != nil {
 			fs.release(h)
 			return fs.status("truncate", f.node, err)
@@ -100,11 +99,17 @@ func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	if !h.writable {
 		out.OpenFlags |= fuse.FOPEN_NOFLUSH
 	}
+	if h.writable && h.opener == fuseconn.UnknownProcess {
+		fs.hiddenWarning.Do(func() {
+			fs.cfg.Logger.Warn("cannot see a process that is writing, so it can leave half a file if it is killed; " +
+				"run the mount in that process's PID namespace or in the host's")
+		})
+	}
 }
 
 func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
-	fs.renameMu.RLock()
-	defer fs.renameMu.RUnlock()
+	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+	defer unshare()
 	l, key := fs.locate(in.NodeId, name)
 	if len(name) > maxName {
 		return fuse.Status(syscall.ENAMETOOLONG)
@@ -117,10 +122,21 @@ func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fus
 	if err := fs.tree.client.CheckKey([]byte(key)); err != nil {
 		return fs.status("create a file", l.parent, err)
 	}
+	var reservation *client.Reservation
+	if in.Flags&syscall.O_EXCL != 0 && sharesLocks(fs.cfg) {
+		var err error
+		reservation, err = fs.tree.reserve(key)
+		if errors.Is(err, client.ErrConflict) {
+			return fuse.Status(syscall.EEXIST) // Programs poll for lock files, so this is not logged.
+		}
+		if err != nil {
+			return fs.status("create a file", l.parent, err)
+		}
+	}
+	fs.countNewFile(l.parent)
 	f := fs.files.acquire(fs.inodes.create(l, false))
-	f.create(in.Flags)
+	f.create(in.Flags, reservation)
 	h := newHandle(f, in.Flags|syscall.O_CREAT, fuseconn.Thread(in.Pid))
-	h.noteChange(fuseconn.Thread(in.Pid))
 	fs.fillEntry(&out.EntryOut, f.node)
 	fs.fillOpen(&out.OpenOut, h)
 	return fuse.OK
@@ -162,7 +178,6 @@ func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, f
 		return 0, fuse.Status(syscall.EFBIG)
 	}
 	h := fs.handles.get(in.Fh)
-	h.noteChange(fuseconn.Thread(in.Pid))
 	if err := h.write(in, data); err != nil {
 		return 0, fs.status("write", h.file.node, err)
 	}
@@ -170,6 +185,9 @@ func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, f
 }
 
 func (h *handle) write(in *fuse.WriteIn, data []byte) error {
+	if err := h.beginChange(fuseconn.Thread(in.Pid)); err != nil {
+		return err
+	}
 	f := h.file
 	if in.WriteFlags&fuse.WRITE_CACHE != 0 || !h.log {
 		return f.write(data, int64(in.Offset), h.appending)
@@ -201,9 +219,15 @@ func (fs *FS) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
 		return fuse.Status(syscall.EFBIG)
 	}
 	h := fs.handles.get(in.Fh)
-	h.noteChange(fuseconn.Thread(in.Pid))
-	err := h.file.resize(func(size int64) int64 { return max(size, end) })
+	err := h.resize(fuseconn.Thread(in.Pid), func(size int64) int64 { return max(size, end) })
 	return fs.status("allocate", h.file.node, err)
+}
+
+func (h *handle) resize(by fuseconn.Thread, newSize func(current int64) int64) error {
+	if err := h.beginChange(by); err != nil {
+		return err
+	}
+	return h.file.resize(newSize)
 }
 
 func (fs *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
@@ -325,7 +349,7 @@ func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
 // releasing the handle would otherwise commit an empty file.
 func (fs *FS) AbortOpen(id uint64) {
 	h := fs.handles.remove(id)
-	if h.modified {
+	if h.hasChanged() {
 		// The error is ignored, because no program is waiting for a result.
 		_ = h.file.discard(errKilled)
 	}

@@ -1,13 +1,17 @@
 package object
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/lock"
+	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -17,12 +21,16 @@ import (
 type WriteOptions struct {
 	IfAbsent  bool
 	IfVersion uint64 // zero means no condition
-	InOrigin  bool   // the condition also applies to an origin
+	InOrigin  bool   // an origin must meet the condition exactly
 	Log       *bool  // nil selects the call's default
 	TTL       time.Duration
 	ModTime   time.Time
 	// Attributes that are zero are not set, so a copy or append inherits them.
 	Attributes layout.Attributes
+	// Reservation, if set, is that of the key. It requires IfAbsent.
+	Reservation *lock.Reservation
+	// Seen means that the condition describes what the caller has found, so the key is not looked up.
+	Seen bool
 
 	expires time.Time // inherited from an existing value; replaces TTL
 }
@@ -78,7 +86,7 @@ func (o *WriteOptions) precondition() *kvdv1.Precondition {
 	if !o.conditional() {
 		return nil
 	}
-	return &kvdv1.Precondition{IfAbsent: o.IfAbsent, IfVersion: o.IfVersion, ClusterOnly: !o.InOrigin}
+	return &kvdv1.Precondition{IfAbsent: o.IfAbsent, IfVersion: o.IfVersion, Implicit: !o.InOrigin}
 }
 
 // CheckPut fails early for a put that a node would reject because of its key or namespace.
@@ -156,10 +164,12 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
 	}
-	resp, err := ns.layers.Locks.Guard(ctx, p.lockLosses, func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
-		req.LockedAt = lockedAt
-		return ns.layers.Writes.Put(ctx, req, p.bulk)
-	})
+	sent := ns.layers.Cluster.Nanos()
+	resp, err := ns.send(ctx, p, req)
+	if ns.WritesBack() && resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED && p.source == nil {
+		// A lookup would confirm the value while it is dirty, so its upload need not race with one.
+		ns.origin.follower.confirm(p.key, resp.GetVersion(), sent)
+	}
 	switch {
 	case err != nil:
 		return 0, err
@@ -169,6 +179,45 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 		return 0, fmt.Errorf("put: %w: the source was replaced", conn.ErrChanged)
 	}
 	return 0, fmt.Errorf("put: %w: it was replaced while the upload was being completed", upload.ErrInvalidPart)
+}
+
+// send sends the request for a put, fenced by the client's locks and the put's reservation.
+func (ns *Namespace) send(ctx context.Context, p *put, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	send := func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
+		req.LockedAt = lockedAt
+		return ns.layers.Writes.Put(ctx, req, p.bulk)
+	}
+	if p.Reservation == nil {
+		return ns.layers.Locks.Guard(ctx, p.lockLosses, send)
+	}
+	if !p.Reservation.IsFor(ns.layers.Locks, req.GetKey()) {
+		return nil, fmt.Errorf("put: %w: the reservation is of another key or client", conn.ErrInvalid)
+	}
+	req.ReservedBy = p.Reservation.Lease()
+	return p.Reservation.Guard(ctx, p.lockLosses, send)
+}
+
+// Reserve reserves a key that is absent. It returns write.ErrConflict if the key exists or is reserved.
+func (ns *Namespace) Reserve(ctx context.Context, key []byte) (*lock.Reservation, error) {
+	if err := ns.CheckPut(key); err != nil {
+		return nil, err
+	}
+	r, err := ns.layers.Locks.Reserve(ctx, bytes.Clone(ns.layers.Cluster.Namespace().StoredKey(key)))
+	if errors.Is(err, lock.ErrLocked) {
+		return nil, fmt.Errorf("%w: the key is being created", write.ErrConflict)
+	}
+	if err != nil {
+		return nil, err
+	}
+	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})
+	if errors.Is(err, conn.ErrNotFound) {
+		return r, nil
+	}
+	r.Release(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return nil, &write.ConflictError{Current: o.Version}
 }
 
 func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRequest {
@@ -191,7 +240,7 @@ func (ns *Namespace) putCondition(ctx context.Context, p *put) (*kvdv1.Precondit
 	if !p.conditional() {
 		return nil, nil
 	}
-	return ns.withUnwrittenVersion(ctx, p.key, p.precondition())
+	return ns.withUnwrittenVersion(ctx, p.key, &p.WriteOptions)
 }
 
 // Delete removes a key and returns the version of the deletion.
@@ -216,7 +265,7 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 		Key:         ns.layers.Cluster.Namespace().StoredKey(key),
 		Timeline:    ns.layers.Cluster.Namespace().Timeline,
 	}
-	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, opts.precondition())
+	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, &opts)
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
@@ -259,7 +308,7 @@ func (ns *Namespace) PutMany(ctx context.Context, entries []write.Entry, opts Wr
 		return ns.putValue(ctx, put{key: e.Key, WriteOptions: opts, bulk: true}, e.Value)
 	}
 	// Only putValue reports invalid options, and writes under a lock or to a namespace with an origin.
-	if opts.check() == nil && ns.origin == nil && !ns.layers.Locks.HoldsAny() {
+	if opts.check() == nil && ns.origin == nil && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil {
 		batch.Request = func(e write.Entry) *kvdv1.PutRequest { return ns.putRequest(e.Key, e.Value, &opts) }
 		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return ns.outcome("put", resp, &opts) }
 	}

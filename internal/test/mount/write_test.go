@@ -226,8 +226,9 @@ func TestWritersOnTwoMounts(t *testing.T) {
 		require.NoError(t, files[0].Close())
 		return files[1].Close()
 	}
-	require.ErrorIs(t, race("f", os.O_CREATE|os.O_EXCL), syscall.EEXIST)
-	require.Equal(t, "0", readFile(t, b.path("f")))
+	exclusive := a.open("f", os.O_WRONLY|os.O_CREATE|os.O_EXCL)
+	writeFile(t, b.path("f"), "0")
+	require.ErrorIs(t, exclusive.Close(), syscall.EEXIST)
 	require.NoError(t, race("f", os.O_APPEND))
 	require.Equal(t, "001", readFile(t, b.path("f")))
 	writeFile(t, a.path("f"), "xx")
@@ -235,6 +236,12 @@ func TestWritersOnTwoMounts(t *testing.T) {
 	require.Equal(t, "0x", readFile(t, b.path("f")))
 	require.NoError(t, race("f", os.O_TRUNC))
 	require.Equal(t, "1", readFile(t, a.path("f")))
+
+	// Ranks that fill in their parts of an empty file must not erase each other's.
+	writeFile(t, a.path("f"), "")
+	require.ErrorIs(t, race("f", 0), syscall.ESTALE)
+	writeFile(t, a.path("f"), "")
+	require.NoError(t, race("f", os.O_TRUNC))
 }
 
 func TestErrorNumbers(t *testing.T) {

@@ -329,10 +329,11 @@ func (t *task) uploadParts(ctx context.Context) error {
 	// limits how many such copies run at once. Other uploads need no semaphore, because
 	// Cluster.SendPart limits the parts in flight.
 	if t.change.SourceIndex != 0 {
-		if err := t.serverSideCopies.Acquire(ctx, 1); err != nil {
+		weight := min(1+t.change.Size/origin.PartSize(t.change.Size), maxCopyWeight)
+		if err := t.serverSideCopies.Acquire(ctx, weight); err != nil {
 			return err
 		}
-		defer t.serverSideCopies.Release(1)
+		defer t.serverSideCopies.Release(weight)
 	}
 	if t.upload.ID == "" {
 		if err := t.createUpload(ctx); err != nil {
@@ -492,7 +493,7 @@ func (t *task) publish(ctx context.Context) error {
 	var obj origin.Object
 	switch {
 	case c.Delete:
-		err = t.attempt(ctx, func(w origin.Write) error { return t.origin.Delete(ctx, w) })
+		return t.delete(ctx)
 	case t.multipart():
 		obj, err = t.complete(ctx)
 	default:
@@ -502,6 +503,26 @@ func (t *task) publish(ctx context.Context) error {
 		return err
 	}
 	return t.finish(ctx, obj.Version)
+}
+
+// delete applies the task's delete to the origin, and removes it from the upload queue.
+//
+// The delete that ends a rename is meant only for the version that was moved. If another program
+// has replaced that version, its object stays, and no operator is needed: the result is that of a
+// write just after the rename. The key is recorded as absent, as it would be then, so that its next
+// conditional change does not take the other program's object for one that its writer has seen.
+func (t *task) delete(ctx context.Context) error {
+	err := t.attempt(ctx, func(w origin.Write) error { return t.origin.Delete(ctx, w) })
+	_, replaced := errors.AsType[*origin.ConflictError](err)
+	if replaced && t.change.Condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE {
+		t.log.Warn("keeping an object that another program has replaced since kvd renamed the earlier version",
+			"key", t.key())
+		return t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Origin: &kvdv1.OriginState{}})
+	}
+	if err != nil {
+		return err
+	}
+	return t.finish(ctx, "")
 }
 
 // checkLateRequests returns an error while a request for an earlier write or delete of the key got
@@ -565,10 +586,19 @@ func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 		return origin.Object{}, err
 	}
 	err = t.attempt(ctx, func(w origin.Write) (err error) {
+		w.ProbablyNew = t.isProbablyNew()
 		obj, err = t.origin.Put(ctx, w, data)
 		return err
 	})
 	return obj, err
+}
+
+// isProbablyNew reports whether the origin lacked the task's key when the cluster or the writer last
+// looked, and nothing has been tried since.
+func (t *task) isProbablyNew() bool {
+	known, err := t.queue.OriginState(t.storedKey)
+	absent := err == nil && known != nil && known.Seen == 0 && len(known.Version) == 0
+	return absent && t.change.Attempts == 0 && t.failure.Load() == nil
 }
 
 func (t *task) readValue(ctx context.Context) ([]byte, error) {
