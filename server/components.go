@@ -93,6 +93,7 @@ func (n *Node) newCluster(sim simulation) *cluster.Cluster {
 			Rack:             cfg.Rack,
 			Host:             cfg.Host,
 			HostID:           cfg.HostID,
+			HasWriteDir:      cfg.hasWriteDir(),
 			NoZone:           cfg.NoZone,
 			NoRack:           cfg.NoRack,
 			State:            cfg.State,

@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"math"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -64,4 +65,13 @@ func (c *Config) logReserve() uint64 {
 		return 0
 	}
 	return cmp.Or(c.LogReserveBytes, uint64(c.Shards)*c.LogRetainBytes)
+}
+
+// hasWriteDir reports whether the node keeps all pieces outside the directory of its Raft log.
+func (c *Config) hasWriteDir() bool {
+	inDataDir := func(dir string) bool {
+		relative, err := filepath.Rel(c.DataDir, dir)
+		return err == nil && filepath.IsLocal(relative)
+	}
+	return len(c.WriteDirs) > 0 && !slices.ContainsFunc(c.WriteDirs, inDataDir)
 }

@@ -17,7 +17,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// withCacheHolders runs f with one server and three cache nodes. The nodes at indexes 1 and 3 are partners.
+// withCacheHolders runs f with one server and three cache nodes. The node at index 1 has the
+// partner at index 3.
 func withCacheHolders(t *testing.T, f func(*testing.T, placedFixture)) {
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
 		w.addCacheNodes(3, func(cfg *Config) {

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -326,6 +327,9 @@ func TestCacheNodesHoldPieces(t *testing.T) {
 		writer := w.nodes[1].cluster.Members.NodeID()
 		partner := w.nodes[3].cluster.Members.NodeID()
 		require.Equal(t, []uint64{writer, partner}, holdersOf(w.records()[0]))
+		report, err := w.admin.Report(w.ctx)
+		require.NoError(t, err)
+		require.EqualValues(t, 4, health.Pairs(report).GetSameZone(), "a cycle of three, and the server's partner")
 
 		// While they have the only copies, silent nodes are not forgotten.
 		w.stopNode(1)

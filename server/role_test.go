@@ -22,9 +22,19 @@ import (
 )
 
 // addCacheNodes starts cache nodes with the stores and credentials of the first node, and returns
-// their indexes once every node lists them.
-func (c *testCluster) addCacheNodes(count int, change ...func(*Config)) (added []int) {
+// their indexes once every node lists them. They join in order, which decides their partners.
+func (c *testCluster) addCacheNodes(count int, change ...func(*Config)) []int {
 	c.t.Helper()
+	added := c.configureCacheNodes(count, change...)
+	for _, i := range added {
+		c.mustStart(i)
+	}
+	c.awaitListed(added...)
+	return added
+}
+
+// configureCacheNodes is like addCacheNodes, but does not start the nodes.
+func (c *testCluster) configureCacheNodes(count int, change ...func(*Config)) (added []int) {
 	for range count {
 		i := c.grow(c.cfgs[0].Join...)
 		cfg := &c.cfgs[i]
@@ -36,8 +46,6 @@ func (c *testCluster) addCacheNodes(count int, change ...func(*Config)) (added [
 		}
 		added = append(added, i)
 	}
-	c.mustStart(added...)
-	c.awaitListed(added...)
 	return added
 }
 
@@ -142,7 +150,9 @@ func TestGrowingWithCacheNodesMovesNoReplica(t *testing.T) {
 		}
 		before := configurations()
 		keys, _ := c.writeSamples(300)
-		added := c.addCacheNodes(29)
+		added := c.configureCacheNodes(29)
+		c.mustStart(added...)
+		c.awaitListed(added...)
 		time.Sleep(5 * time.Second)
 		require.Len(t, c.members(0).GetMembers(), 32)
 		c.epoch(c.sdk, keys...)

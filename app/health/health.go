@@ -88,6 +88,7 @@ const (
 	WritersWaiting      Code = "writers_waiting"
 	ValueLost           Code = "value_lost"
 	LackingCopies       Code = "lacking_copies"
+	CopiesShareHost     Code = "copies_share_host"
 	PossibleLoss        Code = "possible_loss"
 	FencedClients       Code = "fenced_clients"
 	StateFailing        Code = "state_failing"

@@ -623,6 +623,14 @@ func TestCheck(t *testing.T) {
 			{Degraded, PossibleLoss, nil, nil, []string{"the cause"}},
 			{Info, DirtyLimitReached, nil, nil, []string{"slow", "--dirty-limit"}},
 		}},
+		{"all copies share a host", func(s *fixture) {
+			s.node(1).Backlogs = []*kvdv1.Backlog{{Namespace: "runs"}}
+			s.node(1).Status.Pairs = &kvdv1.PairCounts{Total: 3, SameZone: 3, SameHost: 3}
+		}, Healthy, []want{{Info, CopiesShareHost, nil, nil, []string{"one host"}}}},
+		{"all copies share a zone", func(s *fixture) {
+			s.node(1).Backlogs = []*kvdv1.Backlog{{Namespace: "runs"}}
+			s.node(1).Status.Pairs = &kvdv1.PairCounts{Total: 3, SameZone: 3}
+		}, Healthy, nil},
 		{"a node has lost a transport", func(s *fixture) { s.node(3).Status.Transports = []string{"tcp"} }, Healthy,
 			[]want{{Info, TransportMissing, nil, nil, []string{"shm on node 3", "kvctl doctor"}}}},
 	} {

@@ -19,6 +19,25 @@ func (c *checker) checkBacklogs() {
 	for _, b := range Backlogs(c.cluster) {
 		c.report.Reasons = append(c.report.Reasons, CheckBacklog(b)...)
 	}
+	if pairs := Pairs(c.cluster); pairs.GetTotal() > 0 && pairs.GetSameHost() == pairs.GetTotal() {
+		c.report.Reasons = append(c.report.Reasons, Reason{
+			Level: Info,
+			Code:  CopiesShareHost,
+			Text: "all nodes are on one host, so losing it loses every copy of the writes that await upload; " +
+				"start a node on another host, or correct --host",
+		})
+	}
+}
+
+// Pairs describes the pairs of nodes that store the two copies of large written values. It returns
+// nil if the report shows no writable namespace.
+func Pairs(cluster admin.ClusterReport) *kvdv1.PairCounts {
+	for _, n := range cluster.Nodes {
+		if len(n.Backlogs) > 0 {
+			return n.Status.GetPairs()
+		}
+	}
+	return nil
 }
 
 // namedClients is the number of fenced clients that a reason names.

@@ -22,6 +22,8 @@ func newStatus(s *settings) *cobra.Command {
 		Use:   "status",
 		Short: "Show node status",
 		Long: `Show the status of each node, and warn of writes that lack copies or are not reaching their origin.
+If a namespace is writable, also show how many pairs of partners, which hold the two copies of a
+large write, share a zone.
 The exit code is 5 if no node responds, and 6 if the endpoints belong to different clusters or do
 not match --cluster-id.`,
 		Example: `  kvctl status
@@ -42,9 +44,18 @@ not match --cluster-id.`,
 					return printStatusJSON(cmd, nodes)
 				}
 				printNodes(cmd, nodes)
+				printPairs(cmd, health.Pairs(report))
 				return nil
 			})
 		},
+	}
+}
+
+// printPairs says how exposed the writes that await upload are to the loss of a zone.
+func printPairs(cmd *cobra.Command, pairs *kvdv1.PairCounts) {
+	if pairs.GetTotal() > 0 {
+		fmt.Fprintf(cmd.OutOrStdout(), "pairs of partners that share a zone: %d of %d\n",
+			pairs.GetSameZone(), pairs.GetTotal())
 	}
 }
 

@@ -1678,8 +1678,10 @@ type NamespaceInfo struct {
 	// One more than the generation of the cluster that last began a rollback of the namespace, or zero.
 	// A successor fences the clients of lower generations.
 	MinGeneration uint64 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// How long a write may count as lost before the namespace rolls back by itself; zero means never.
+	RollbackAfterMs uint64 `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *NamespaceInfo) Reset() {
@@ -1831,6 +1833,13 @@ func (x *NamespaceInfo) GetMinGeneration() uint64 {
 	return 0
 }
 
+func (x *NamespaceInfo) GetRollbackAfterMs() uint64 {
+	if x != nil {
+		return x.RollbackAfterMs
+	}
+	return 0
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
@@ -1978,7 +1987,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xd0\x04\n" +
+	"intervalMs\"\xfc\x04\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
@@ -1998,7 +2007,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12#\n" +
 	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss\x12&\n" +
 	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs\x12%\n" +
-	"\x0emin_generation\x18< \x01(\x04R\rminGeneration*'\n" +
+	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12*\n" +
+	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs*'\n" +
 	"\x04Role\x12\x0f\n" +
 	"\vROLE_SERVER\x10\x00\x12\x0e\n" +
 	"\n" +

@@ -102,7 +102,10 @@ type NodeRecord struct {
 	Role        Role   `protobuf:"varint,21,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	CacheId     uint64 `protobuf:"fixed64,22,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"` // The Member.cache_id that a cache node asks for.
 	// See SessionOpened.host_id. With it, a client finds the node on its host without asking each one.
-	HostId        string `protobuf:"bytes,23,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"`
+	HostId string `protobuf:"bytes,23,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"`
+	// The node of the same role that the registry has paired this one with, or zero. See meta.Partners.
+	PairedWith    uint64 `protobuf:"varint,30,opt,name=paired_with,json=pairedWith,proto3" json:"paired_with,omitempty"`
+	HasWriteDir   bool   `protobuf:"varint,31,opt,name=has_write_dir,json=hasWriteDir,proto3" json:"has_write_dir,omitempty"` // The node stores pieces apart from its data directory.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -254,6 +257,20 @@ func (x *NodeRecord) GetHostId() string {
 		return x.HostId
 	}
 	return ""
+}
+
+func (x *NodeRecord) GetPairedWith() uint64 {
+	if x != nil {
+		return x.PairedWith
+	}
+	return 0
+}
+
+func (x *NodeRecord) GetHasWriteDir() bool {
+	if x != nil {
+		return x.HasWriteDir
+	}
+	return false
 }
 
 type MembersRequest struct {
@@ -897,6 +914,7 @@ type StatusResponse struct {
 	IssuerFault   string       `protobuf:"bytes,44,opt,name=issuer_fault,json=issuerFault,proto3" json:"issuer_fault,omitempty"`
 	State         *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`       // Unset if the cluster keeps no state.
 	Timeline      *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // That of a namespace which has not been rolled back.
+	Pairs         *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1162,6 +1180,75 @@ func (x *StatusResponse) GetTimeline() *Timeline {
 	return nil
 }
 
+func (x *StatusResponse) GetPairs() *PairCounts {
+	if x != nil {
+		return x.Pairs
+	}
+	return nil
+}
+
+// PairCounts describes the cluster's pairs of partners. Such a pair has the two copies of the large
+// values that are written on one host.
+type PairCounts struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Total         uint32                 `protobuf:"varint,1,opt,name=total,proto3" json:"total,omitempty"`
+	SameZone      uint32                 `protobuf:"varint,2,opt,name=same_zone,json=sameZone,proto3" json:"same_zone,omitempty"` // Includes the pairs of nodes without a zone.
+	SameHost      uint32                 `protobuf:"varint,3,opt,name=same_host,json=sameHost,proto3" json:"same_host,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PairCounts) Reset() {
+	*x = PairCounts{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PairCounts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PairCounts) ProtoMessage() {}
+
+func (x *PairCounts) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PairCounts.ProtoReflect.Descriptor instead.
+func (*PairCounts) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *PairCounts) GetTotal() uint32 {
+	if x != nil {
+		return x.Total
+	}
+	return 0
+}
+
+func (x *PairCounts) GetSameZone() uint32 {
+	if x != nil {
+		return x.SameZone
+	}
+	return 0
+}
+
+func (x *PairCounts) GetSameHost() uint32 {
+	if x != nil {
+		return x.SameHost
+	}
+	return 0
+}
+
 // OriginFault describes an origin that a node cannot use at present.
 type OriginFault struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1175,7 +1262,7 @@ type OriginFault struct {
 
 func (x *OriginFault) Reset() {
 	*x = OriginFault{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1187,7 +1274,7 @@ func (x *OriginFault) String() string {
 func (*OriginFault) ProtoMessage() {}
 
 func (x *OriginFault) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1200,7 +1287,7 @@ func (x *OriginFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginFault.ProtoReflect.Descriptor instead.
 func (*OriginFault) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OriginFault) GetNamespace() string {
@@ -1246,7 +1333,7 @@ type CacheDrive struct {
 
 func (x *CacheDrive) Reset() {
 	*x = CacheDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1345,7 @@ func (x *CacheDrive) String() string {
 func (*CacheDrive) ProtoMessage() {}
 
 func (x *CacheDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1358,7 @@ func (x *CacheDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheDrive.ProtoReflect.Descriptor instead.
 func (*CacheDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CacheDrive) GetDir() string {
@@ -1323,7 +1410,7 @@ type WriteDrive struct {
 
 func (x *WriteDrive) Reset() {
 	*x = WriteDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1335,7 +1422,7 @@ func (x *WriteDrive) String() string {
 func (*WriteDrive) ProtoMessage() {}
 
 func (x *WriteDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1348,7 +1435,7 @@ func (x *WriteDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive.ProtoReflect.Descriptor instead.
 func (*WriteDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WriteDrive) GetDir() string {
@@ -1401,7 +1488,7 @@ type ArenaStatus struct {
 
 func (x *ArenaStatus) Reset() {
 	*x = ArenaStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1500,7 @@ func (x *ArenaStatus) String() string {
 func (*ArenaStatus) ProtoMessage() {}
 
 func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,7 +1513,7 @@ func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArenaStatus.ProtoReflect.Descriptor instead.
 func (*ArenaStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ArenaStatus) GetLimitBytes() uint64 {
@@ -1493,13 +1580,14 @@ type CreateNamespaceRequest struct {
 	RefreshEveryMs    uint64                 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"`
 	Writable          bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`
 	DirtyLimitBytes   uint64                 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"`
+	RollbackAfterMs   uint64                 `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
 
 func (x *CreateNamespaceRequest) Reset() {
 	*x = CreateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1599,7 @@ func (x *CreateNamespaceRequest) String() string {
 func (*CreateNamespaceRequest) ProtoMessage() {}
 
 func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1612,7 @@ func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CreateNamespaceRequest) GetName() string {
@@ -1618,6 +1706,13 @@ func (x *CreateNamespaceRequest) GetDirtyLimitBytes() uint64 {
 	return 0
 }
 
+func (x *CreateNamespaceRequest) GetRollbackAfterMs() uint64 {
+	if x != nil {
+		return x.RollbackAfterMs
+	}
+	return 0
+}
+
 type CreateNamespaceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Namespace     *NamespaceInfo         `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
@@ -1627,7 +1722,7 @@ type CreateNamespaceResponse struct {
 
 func (x *CreateNamespaceResponse) Reset() {
 	*x = CreateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1639,7 +1734,7 @@ func (x *CreateNamespaceResponse) String() string {
 func (*CreateNamespaceResponse) ProtoMessage() {}
 
 func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1652,7 +1747,7 @@ func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1673,13 +1768,14 @@ type UpdateNamespaceRequest struct {
 	DirtyLimitBytes   *uint64                `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3,oneof" json:"dirty_limit_bytes,omitempty"`
 	PossibleLoss      *string                `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3,oneof" json:"possible_loss,omitempty"` // Empty to acknowledge the loss.
 	MinGeneration     uint64                 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`   // Ignored unless it is higher than the namespace's.
+	RollbackAfterMs   *uint64                `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3,oneof" json:"rollback_after_ms,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
 
 func (x *UpdateNamespaceRequest) Reset() {
 	*x = UpdateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1691,7 +1787,7 @@ func (x *UpdateNamespaceRequest) String() string {
 func (*UpdateNamespaceRequest) ProtoMessage() {}
 
 func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1704,7 +1800,7 @@ func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
@@ -1763,6 +1859,13 @@ func (x *UpdateNamespaceRequest) GetMinGeneration() uint64 {
 	return 0
 }
 
+func (x *UpdateNamespaceRequest) GetRollbackAfterMs() uint64 {
+	if x != nil && x.RollbackAfterMs != nil {
+		return *x.RollbackAfterMs
+	}
+	return 0
+}
+
 type UpdateNamespaceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Namespace     *NamespaceInfo         `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
@@ -1772,7 +1875,7 @@ type UpdateNamespaceResponse struct {
 
 func (x *UpdateNamespaceResponse) Reset() {
 	*x = UpdateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1784,7 +1887,7 @@ func (x *UpdateNamespaceResponse) String() string {
 func (*UpdateNamespaceResponse) ProtoMessage() {}
 
 func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1797,7 +1900,7 @@ func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1818,7 +1921,7 @@ type DropNamespaceRequest struct {
 
 func (x *DropNamespaceRequest) Reset() {
 	*x = DropNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1830,7 +1933,7 @@ func (x *DropNamespaceRequest) String() string {
 func (*DropNamespaceRequest) ProtoMessage() {}
 
 func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1843,7 +1946,7 @@ func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
@@ -1868,7 +1971,7 @@ type DropNamespaceResponse struct {
 
 func (x *DropNamespaceResponse) Reset() {
 	*x = DropNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +1983,7 @@ func (x *DropNamespaceResponse) String() string {
 func (*DropNamespaceResponse) ProtoMessage() {}
 
 func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +1996,7 @@ func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 type UsageRequest struct {
@@ -1904,7 +2007,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1916,7 +2019,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1929,7 +2032,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 type UsageResponse struct {
@@ -1941,7 +2044,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1953,7 +2056,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1966,7 +2069,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -2000,7 +2103,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2012,7 +2115,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2025,7 +2128,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -2127,7 +2230,7 @@ type ListingStatus struct {
 
 func (x *ListingStatus) Reset() {
 	*x = ListingStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2139,7 +2242,7 @@ func (x *ListingStatus) String() string {
 func (*ListingStatus) ProtoMessage() {}
 
 func (x *ListingStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2152,7 +2255,7 @@ func (x *ListingStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListingStatus.ProtoReflect.Descriptor instead.
 func (*ListingStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListingStatus) GetNamespace() string {
@@ -2198,7 +2301,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2210,7 +2313,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2223,7 +2326,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 type ListNamespacesResponse struct {
@@ -2235,7 +2338,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2247,7 +2350,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2260,7 +2363,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2280,7 +2383,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2292,7 +2395,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2305,7 +2408,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2330,7 +2433,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2342,7 +2445,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2355,7 +2458,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2372,7 +2475,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2384,7 +2487,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2397,7 +2500,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2442,7 +2545,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2454,7 +2557,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2467,7 +2570,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -2518,7 +2621,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2530,7 +2633,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2543,7 +2646,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -2590,7 +2693,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2602,7 +2705,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2615,7 +2718,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -2636,7 +2739,7 @@ type GrantAccountRequest struct {
 
 func (x *GrantAccountRequest) Reset() {
 	*x = GrantAccountRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2648,7 +2751,7 @@ func (x *GrantAccountRequest) String() string {
 func (*GrantAccountRequest) ProtoMessage() {}
 
 func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2661,7 +2764,7 @@ func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountRequest.ProtoReflect.Descriptor instead.
 func (*GrantAccountRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GrantAccountRequest) GetAccount() string {
@@ -2688,7 +2791,7 @@ type GrantAccountResponse struct {
 
 func (x *GrantAccountResponse) Reset() {
 	*x = GrantAccountResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2700,7 +2803,7 @@ func (x *GrantAccountResponse) String() string {
 func (*GrantAccountResponse) ProtoMessage() {}
 
 func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2713,7 +2816,7 @@ func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountResponse.ProtoReflect.Descriptor instead.
 func (*GrantAccountResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GrantAccountResponse) GetToken() *TokenInfo {
@@ -2738,7 +2841,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2750,7 +2853,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2763,7 +2866,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 type ListTokensResponse struct {
@@ -2775,7 +2878,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2787,7 +2890,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2800,7 +2903,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -2819,7 +2922,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2831,7 +2934,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2844,7 +2947,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -2862,7 +2965,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2874,7 +2977,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2887,7 +2990,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 type RotateKeysRequest struct {
@@ -2899,7 +3002,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2911,7 +3014,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2924,7 +3027,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -2943,7 +3046,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2955,7 +3058,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2968,7 +3071,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -2990,7 +3093,7 @@ type WriteDrive_Leftovers struct {
 
 func (x *WriteDrive_Leftovers) Reset() {
 	*x = WriteDrive_Leftovers{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3002,7 +3105,7 @@ func (x *WriteDrive_Leftovers) String() string {
 func (*WriteDrive_Leftovers) ProtoMessage() {}
 
 func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3015,7 +3118,7 @@ func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive_Leftovers.ProtoReflect.Descriptor instead.
 func (*WriteDrive_Leftovers) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16, 0}
 }
 
 func (x *WriteDrive_Leftovers) GetDir() string {
@@ -3043,7 +3146,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\x1a\x15kvd/v1/operator.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xfd\x03\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\x1a\x15kvd/v1/operator.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xc2\x04\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -3065,7 +3168,10 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"cacheBytes\x12 \n" +
 	"\x04role\x18\x15 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12\x19\n" +
 	"\bcache_id\x18\x16 \x01(\x06R\acacheId\x12\x17\n" +
-	"\ahost_id\x18\x17 \x01(\tR\x06hostId\"\x10\n" +
+	"\ahost_id\x18\x17 \x01(\tR\x06hostId\x12\x1f\n" +
+	"\vpaired_with\x18\x1e \x01(\x04R\n" +
+	"pairedWith\x12\"\n" +
+	"\rhas_write_dir\x18\x1f \x01(\bR\vhasWriteDir\"\x10\n" +
 	"\x0eMembersRequest\"b\n" +
 	"\x0fMembersResponse\x12.\n" +
 	"\amembers\x18\x01 \x03(\v2\x14.kvd.v1.MemberStatusR\amembers\x12\x1f\n" +
@@ -3103,7 +3209,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\x8f\v\n" +
+	"\rStatusRequest\"\xb9\v\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3142,10 +3248,16 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x1ctokens_trusted_until_unix_ms\x18+ \x01(\x03R\x18tokensTrustedUntilUnixMs\x12!\n" +
 	"\fissuer_fault\x18, \x01(\tR\vissuerFault\x12)\n" +
 	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x1aA\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12(\n" +
+	"\x05pairs\x182 \x01(\v2\x12.kvd.v1.PairCountsR\x05pairs\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"z\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\\\n" +
+	"\n" +
+	"PairCounts\x12\x14\n" +
+	"\x05total\x18\x01 \x01(\rR\x05total\x12\x1b\n" +
+	"\tsame_zone\x18\x02 \x01(\rR\bsameZone\x12\x1b\n" +
+	"\tsame_host\x18\x03 \x01(\rR\bsameHost\"z\n" +
 	"\vOriginFault\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06origin\x18\x02 \x01(\tR\x06origin\x12\x14\n" +
@@ -3182,7 +3294,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vindex_bytes\x18\x05 \x01(\x04R\n" +
 	"indexBytes\x12\x18\n" +
 	"\aobjects\x18\x06 \x01(\x04R\aobjects\x12\x1c\n" +
-	"\tevictions\x18\a \x01(\x04R\tevictions\"\xde\x03\n" +
+	"\tevictions\x18\a \x01(\x04R\tevictions\"\x8a\x04\n" +
 	"\x16CreateNamespaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x02 \x01(\bR\timmutable\x12$\n" +
@@ -3198,9 +3310,10 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	" \x01(\bR\x05evict\x12(\n" +
 	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
-	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\"N\n" +
+	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12*\n" +
+	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xfe\x03\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xc5\x04\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
 	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
@@ -3209,13 +3322,15 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x10refresh_every_ms\x18\x14 \x01(\x04H\x03R\x0erefreshEveryMs\x88\x01\x01\x12/\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x04R\x0fdirtyLimitBytes\x88\x01\x01\x12(\n" +
 	"\rpossible_loss\x18\x1e \x01(\tH\x05R\fpossibleLoss\x88\x01\x01\x12%\n" +
-	"\x0emin_generation\x18< \x01(\x04R\rminGenerationB\x11\n" +
+	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12/\n" +
+	"\x11rollback_after_ms\x182 \x01(\x04H\x06R\x0frollbackAfterMs\x88\x01\x01B\x11\n" +
 	"\x0f_default_ttl_msB\x15\n" +
 	"\x13_memory_quota_bytesB\x16\n" +
 	"\x14_storage_quota_bytesB\x13\n" +
 	"\x11_refresh_every_msB\x14\n" +
 	"\x12_dirty_limit_bytesB\x10\n" +
-	"\x0e_possible_loss\"N\n" +
+	"\x0e_possible_lossB\x14\n" +
+	"\x12_rollback_after_ms\"N\n" +
 	"\x17UpdateNamespaceResponse\x123\n" +
 	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"O\n" +
 	"\x14DropNamespaceRequest\x12!\n" +
@@ -3331,7 +3446,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
@@ -3347,112 +3462,114 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*PlannedMove)(nil),             // 11: kvd.v1.PlannedMove
 	(*StatusRequest)(nil),           // 12: kvd.v1.StatusRequest
 	(*StatusResponse)(nil),          // 13: kvd.v1.StatusResponse
-	(*OriginFault)(nil),             // 14: kvd.v1.OriginFault
-	(*CacheDrive)(nil),              // 15: kvd.v1.CacheDrive
-	(*WriteDrive)(nil),              // 16: kvd.v1.WriteDrive
-	(*ArenaStatus)(nil),             // 17: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),  // 18: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil), // 19: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),  // 20: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil), // 21: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),    // 22: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),   // 23: kvd.v1.DropNamespaceResponse
-	(*UsageRequest)(nil),            // 24: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),           // 25: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),          // 26: kvd.v1.NamespaceUsage
-	(*ListingStatus)(nil),           // 27: kvd.v1.ListingStatus
-	(*ListNamespacesRequest)(nil),   // 28: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 29: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 30: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 31: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 32: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 33: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 34: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 35: kvd.v1.CreateTokenResponse
-	(*GrantAccountRequest)(nil),     // 36: kvd.v1.GrantAccountRequest
-	(*GrantAccountResponse)(nil),    // 37: kvd.v1.GrantAccountResponse
-	(*ListTokensRequest)(nil),       // 38: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 39: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 40: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 41: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 42: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 43: kvd.v1.RotateKeysResponse
-	nil,                             // 44: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*WriteDrive_Leftovers)(nil),    // 45: kvd.v1.WriteDrive.Leftovers
-	(Role)(0),                       // 46: kvd.v1.Role
-	(*Member)(nil),                  // 47: kvd.v1.Member
-	(*ShardReplica)(nil),            // 48: kvd.v1.ShardReplica
-	(*StateStatus)(nil),             // 49: kvd.v1.StateStatus
-	(*Timeline)(nil),                // 50: kvd.v1.Timeline
-	(*NamespaceInfo)(nil),           // 51: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 52: kvd.v1.Backlog
+	(*PairCounts)(nil),              // 14: kvd.v1.PairCounts
+	(*OriginFault)(nil),             // 15: kvd.v1.OriginFault
+	(*CacheDrive)(nil),              // 16: kvd.v1.CacheDrive
+	(*WriteDrive)(nil),              // 17: kvd.v1.WriteDrive
+	(*ArenaStatus)(nil),             // 18: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),  // 19: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil), // 20: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),  // 21: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil), // 22: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),    // 23: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),   // 24: kvd.v1.DropNamespaceResponse
+	(*UsageRequest)(nil),            // 25: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),           // 26: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),          // 27: kvd.v1.NamespaceUsage
+	(*ListingStatus)(nil),           // 28: kvd.v1.ListingStatus
+	(*ListNamespacesRequest)(nil),   // 29: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 30: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 31: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 32: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 33: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 34: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 35: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 36: kvd.v1.CreateTokenResponse
+	(*GrantAccountRequest)(nil),     // 37: kvd.v1.GrantAccountRequest
+	(*GrantAccountResponse)(nil),    // 38: kvd.v1.GrantAccountResponse
+	(*ListTokensRequest)(nil),       // 39: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 40: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 41: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 42: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 43: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 44: kvd.v1.RotateKeysResponse
+	nil,                             // 45: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*WriteDrive_Leftovers)(nil),    // 46: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                       // 47: kvd.v1.Role
+	(*Member)(nil),                  // 48: kvd.v1.Member
+	(*ShardReplica)(nil),            // 49: kvd.v1.ShardReplica
+	(*StateStatus)(nil),             // 50: kvd.v1.StateStatus
+	(*Timeline)(nil),                // 51: kvd.v1.Timeline
+	(*NamespaceInfo)(nil),           // 52: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 53: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	46, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	47, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
 	4,  // 2: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	1,  // 3: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	11, // 4: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	47, // 5: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	48, // 6: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
-	17, // 7: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	44, // 8: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
-	15, // 9: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	16, // 10: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
-	14, // 11: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	46, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	49, // 13: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
-	50, // 14: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
-	45, // 15: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	51, // 16: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	51, // 17: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	26, // 18: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	27, // 19: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	52, // 20: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	51, // 21: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	32, // 22: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	32, // 23: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	33, // 24: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	32, // 25: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	33, // 26: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 27: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 28: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	18, // 29: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	28, // 30: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	20, // 31: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	22, // 32: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	24, // 33: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	30, // 34: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	34, // 35: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	36, // 36: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	38, // 37: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	40, // 38: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	42, // 39: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 40: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 41: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 42: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 43: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 44: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	19, // 45: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	29, // 46: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	21, // 47: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	23, // 48: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	25, // 49: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	31, // 50: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	35, // 51: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	37, // 52: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	39, // 53: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	41, // 54: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	43, // 55: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 56: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 57: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 58: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 59: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	44, // [44:60] is the sub-list for method output_type
-	28, // [28:44] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	48, // 5: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	49, // 6: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	18, // 7: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	45, // 8: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	16, // 9: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
+	17, // 10: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
+	15, // 11: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	47, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	50, // 13: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	51, // 14: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
+	14, // 15: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
+	46, // 16: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	52, // 17: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	52, // 18: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	27, // 19: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	28, // 20: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	53, // 21: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	52, // 22: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	33, // 23: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	33, // 24: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	34, // 25: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 26: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	34, // 27: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	34, // 28: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 29: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	19, // 30: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	29, // 31: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	21, // 32: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	23, // 33: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	25, // 34: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	31, // 35: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	35, // 36: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	37, // 37: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	39, // 38: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	41, // 39: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	43, // 40: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 41: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 42: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 43: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 44: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 45: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	20, // 46: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	30, // 47: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	22, // 48: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	24, // 49: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	26, // 50: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	32, // 51: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	36, // 52: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	38, // 53: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	40, // 54: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	42, // 55: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	44, // 56: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 57: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 58: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 59: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 60: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	45, // [45:61] is the sub-list for method output_type
+	29, // [29:45] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3466,14 +3583,14 @@ func file_kvd_v1_cluster_proto_init() {
 	file_kvd_v1_state_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
-	file_kvd_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[20].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   45,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -64,6 +64,8 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.NoRoomReason = s.cfg.Disk.FullReason()
 	resp.CacheDrives = s.backend().Cache.Drives()
 	resp.WriteDrives = s.backend().Holder.Drives()
+	nodes, _ := s.cfg.Members.Nodes()
+	resp.Pairs = meta.CountPairs(nodes)
 	resp.OriginFaults = s.backend().Cache.OriginFaults()
 	resp.ReadWithoutQuorum = s.backend().Revisions.ReadWithoutQuorum()
 	if a := s.cfg.Auth; a.Config.Mode == auth.ModeTokens {

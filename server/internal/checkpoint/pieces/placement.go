@@ -14,10 +14,10 @@ import (
 // and the nodes' health.
 //
 // The first copy goes to a node on the writer's host, so that the writer can use shared memory and
-// the data crosses the network only once. The second goes to that node's partner, a fixed node in
-// another zone, rack or host; see pair for the reason. If one of those nodes is unsuitable, choose
-// ranks all members by the fields of rank. Rendezvous hashing of the piece's ID breaks ties, which
-// spreads the load of a failed partner over the cluster.
+// the data crosses the network only once. The second goes to that node's fixed partner (see
+// meta.Partners). If one of those nodes is unsuitable, choose ranks all members by the fields of
+// rank. Rendezvous hashing of the piece's ID breaks ties, which spreads the load of a failed partner
+// over the cluster.
 
 // A member is a node of the cluster that can store the data of large written values.
 type member struct {
@@ -30,27 +30,7 @@ type member struct {
 
 // leaving reports whether the member is being decommissioned or drained, so that its copies must
 // move to other nodes.
-func (m *member) leaving() bool {
-	return m.GetState() == meta.Decommissioning || (m.GetState() == meta.Draining && !m.GetLeadersOnly())
-}
-
-// sharedDomains returns how many of zone, rack and host two members have in common.
-func sharedDomains(a, b *member) int {
-	switch {
-	case sameHost(a, b):
-		return 3
-	case a.GetZone() != b.GetZone():
-		return 0
-	case a.GetRack() != b.GetRack():
-		return 1
-	}
-	return 2
-}
-
-func sameHost(a, b *member) bool {
-	return a == b ||
-		(a.GetHost() != "" && a.GetHost() == b.GetHost() && a.GetRack() == b.GetRack() && a.GetZone() == b.GetZone())
-}
+func (m *member) leaving() bool { return meta.Leaving(m.NodeRecord) }
 
 // members is an immutable summary of the nodes in one version of the node registry.
 type members struct {
@@ -63,7 +43,6 @@ type members struct {
 func newMembers(records []*kvdv1.NodeRecord, version uint64) *members {
 	ms := &members{version: version, byID: map[uint64]*member{}}
 	shares := meta.CacheShares(records)
-	var staying []*member
 	for _, r := range records {
 		if r.GetState() == meta.Removed || r.GetReplacedBy() != 0 {
 			continue
@@ -72,38 +51,13 @@ func newMembers(records []*kvdv1.NodeRecord, version uint64) *members {
 		ms.all = append(ms.all, m)
 		ms.byID[r.GetNodeId()] = m
 		if r.GetState() != meta.Joining && !m.leaving() {
-			staying = append(staying, m)
+			ms.staying++
 		}
 	}
-	ms.staying = len(staying)
-	pair(staying)
+	for id, partner := range meta.Partners(records) {
+		ms.byID[id].partner = ms.byID[partner.GetNodeId()]
+	}
 	return ms
-}
-
-// pair gives each node a partner, which stores the second copy of the data written to that node. A
-// checkpoint has pieces on all hosts, so if second copies were placed at random, almost any two
-// node failures would lose a piece. With fixed partners, only the failure of a node and its partner
-// does (Cidon et al., "Copysets", USENIX ATC 2013).
-//
-// pair sorts the nodes by zone, rack and host, and pairs each node in the first half with the
-// corresponding one in the second. That separates partners, unless one zone, rack or host has more
-// than half of the nodes. If the number of nodes is odd, three of them form a cycle, so that every
-// node is still the partner of exactly one other.
-func pair(ms []*member) {
-	slices.SortFunc(ms, func(a, b *member) int {
-		return cmp.Or(cmp.Compare(a.GetZone(), b.GetZone()), cmp.Compare(a.GetRack(), b.GetRack()),
-			cmp.Compare(a.GetHost(), b.GetHost()), cmp.Compare(a.share.ID, b.share.ID))
-	})
-	half := len(ms) / 2
-	for i := range half {
-		ms[i].partner = ms[i+half]
-		ms[i+half].partner = ms[i]
-	}
-	if half > 0 && len(ms)%2 == 1 {
-		last := ms[len(ms)-1]
-		ms[half].partner = last
-		last.partner = ms[0]
-	}
 }
 
 // A view is what a Directory knows about the nodes at one moment.
@@ -124,7 +78,7 @@ func (v view) ready(m *member) bool {
 }
 
 func sharesHost(m *member, others []*member) bool {
-	return slices.ContainsFunc(others, func(other *member) bool { return sameHost(m, other) })
+	return slices.ContainsFunc(others, func(other *member) bool { return meta.SameHost(m.NodeRecord, other.NodeRecord) })
 }
 
 // A choice describes the search for one more node to store a piece.
@@ -166,8 +120,11 @@ type rank struct {
 	unready    bool
 	// notPreferred is false for the nodes that are normally chosen. For the first copy of a piece,
 	// those are the nodes on the writing client's host. For a further copy, they are the partners
-	// (see pair) of the nodes that already store the piece.
+	// of the nodes that already store the piece.
 	notPreferred bool
+	// serverForCache means that the candidate is a server, and that a cache node stores the piece.
+	// Servers are few and small, so they take such copies only if no cache node can.
+	serverForCache bool
 	// domains counts the zones, racks and hosts that the candidate shares with the other holders.
 	domains int
 	score   float64
@@ -184,7 +141,8 @@ func (v view) rank(c choice, m *member) rank {
 	}
 	for _, other := range c.holders {
 		r.notPreferred = r.notPreferred && other.partner != m
-		r.domains += sharedDomains(m, other)
+		r.domains += meta.SharedDomains(m.NodeRecord, other.NodeRecord)
+		r.serverForCache = r.serverForCache || (meta.IsCache(other.NodeRecord) && !meta.IsCache(m.NodeRecord))
 	}
 	return r
 }
@@ -195,7 +153,7 @@ func (a rank) compare(b rank) int {
 	return cmp.Or(compareBool(a.failing, b.failing), compareBool(a.departing, b.departing),
 		compareBool(a.sharesHost, b.sharesHost),
 		compareBool(a.unready, b.unready), compareBool(a.notPreferred, b.notPreferred),
-		cmp.Compare(a.domains, b.domains), cmp.Compare(b.score, a.score))
+		compareBool(a.serverForCache, b.serverForCache), cmp.Compare(a.domains, b.domains), cmp.Compare(b.score, a.score))
 }
 
 func compareBool(a, b bool) int {

@@ -90,6 +90,22 @@ func TestChoiceOfHolders(t *testing.T) {
 	require.Len(t, substitutes, 3, "the other nodes of the other rack share the load")
 }
 
+func TestServersTakeCopiesOnlyIfNoCacheNodeCan(t *testing.T) {
+	records := testRecords(6, 1)
+	for _, r := range records[3:] {
+		r.Role = kvdv1.Role_ROLE_CACHE
+		r.Zone = "spot"
+	}
+	v := testView(records, map[uint64]health.HolderState{})
+	c := choice{holders: []*member{v.byID[4]}, eligible: anyMember}
+	for range 2 {
+		second := v.choose(c)
+		require.Equal(t, "spot", second.GetZone())
+		v.health[second.GetNodeId()] = health.Down
+	}
+	require.False(t, meta.IsCache(v.choose(c).NodeRecord))
+}
+
 // From any state, repair ends with the best copies that the cluster allows, and never drops one too early.
 func TestRepairConverges(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(testutil.Seed(t), 0))

@@ -49,6 +49,7 @@ type Config struct {
 	Shards, Replication uint32
 	Zone, Rack, Host    string
 	HostID              string
+	HasWriteDir         bool
 	NoZone, NoRack      bool
 	BootstrapTimeout    time.Duration
 	BootstrapDelay      time.Duration
@@ -221,6 +222,7 @@ func (m *Manager) record() *kvdv1.NodeRecord {
 		CacheBytes:  cmp.Or(m.cacheBytes.Load(), registered.GetCacheBytes()),
 		Role:        m.cfg.Role,
 		CacheId:     m.cfg.CacheID,
+		HasWriteDir: m.cfg.HasWriteDir,
 	}
 	if !m.cfg.NoZone {
 		r.Zone = cmp.Or(m.cfg.Zone, registered.GetZone())

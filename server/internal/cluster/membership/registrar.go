@@ -338,7 +338,7 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	have := m.Node(m.NodeID())
 	current := have.GetAddress() == want.GetAddress() && have.GetVersion() == want.GetVersion() &&
 		have.GetCacheBytes() == want.GetCacheBytes() && have.GetHostId() == want.GetHostId() &&
-		sameFailureDomains(have, want)
+		have.GetHasWriteDir() == want.GetHasWriteDir() && sameFailureDomains(have, want)
 	if current || have == nil || removed(have) || m.cfg.Life.Conflicted() {
 		return nil
 	}

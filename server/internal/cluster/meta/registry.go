@@ -137,6 +137,7 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		changed = proto.Clone(c.Join).(*kvdv1.NodeRecord)
 		changed.NodeId = last + 1
 		changed.State = Joining
+		changed.PairedWith = 0
 		if IsCache(changed) {
 			// A cache node is active at once, because it has no Raft log to catch up with.
 			changed.NodeId = cmp.Or(c.Join.GetNodeId(), last+1)
@@ -156,6 +157,10 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		changed.Host = c.Update.GetHost()
 		changed.HostId = c.Update.GetHostId()
 		changed.CacheBytes = c.Update.GetCacheBytes()
+		changed.HasWriteDir = c.Update.GetHasWriteDir()
+		if changed.Zone != have.GetZone() || changed.Rack != have.GetRack() || changed.Host != have.GetHost() {
+			changed.PairedWith = 0 // so that the pair is examined again
+		}
 	case *kvdv1.NodeOp_StateChange:
 		have := FindNode(nodes, c.StateChange.GetNodeId())
 		if have != nil && have.GetState() == c.StateChange.GetTo() &&
@@ -187,8 +192,19 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		nodes = append(nodes, changed)
 		slices.SortFunc(nodes, func(a, b *kvdv1.NodeRecord) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
 	}
+	err := r.setPaired(b, index, nodes)
+	return NodeResult{Node: r.Find(changed.GetNodeId())}, err
+}
+
+// setPaired is like set, but first repairs and stores the pairs of the nodes. It modifies nodes.
+func (r *Registry) setPaired(b *engine.Batch, index uint64, nodes []*kvdv1.NodeRecord) error {
+	for _, n := range repairPairs(nodes) {
+		if err := putNode(b, n); err != nil {
+			return err
+		}
+	}
 	r.set(index, nodes)
-	return NodeResult{Node: changed}, nil
+	return nil
 }
 
 // forget deletes the record of a cache node. It keeps the record of a node that an operator has
@@ -205,8 +221,11 @@ func (r *Registry) forget(b *engine.Batch, index, id uint64) error {
 	if err := b.PutAux(auxLastNode, nil, nodeKey(last)); err != nil {
 		return err
 	}
-	r.set(index, slices.DeleteFunc(slices.Clone(r.Nodes()), func(n *kvdv1.NodeRecord) bool { return n == node }))
-	return b.DeleteAux(auxNode, nodeKey(id))
+	if err := b.DeleteAux(auxNode, nodeKey(id)); err != nil {
+		return err
+	}
+	others := slices.DeleteFunc(slices.Clone(r.Nodes()), func(n *kvdv1.NodeRecord) bool { return n == node })
+	return r.setPaired(b, index, others)
 }
 
 // lastNodeID returns the highest node ID ever issued.
