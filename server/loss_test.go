@@ -12,6 +12,8 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -87,6 +89,30 @@ func TestRollBackALostCheckpoint(t *testing.T) {
 
 		w.cfg.Endpoints = []string{w.cfgs[0].ListenAddr}
 		w.runs = w.dial("runs")
+		w.store("next", old)
+		w.flush()
+		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})
+	})
+}
+
+func TestNamespaceRollsBackByItself(t *testing.T) {
+	testutil.Slow(t)
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		const after = time.Minute
+		_, err := w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{RollbackAfter: new(after)})
+		require.NoError(t, err)
+		old := randomValue(2 * smallPiece)
+		w.loseCheckpoint(old, randomValue(3*smallPiece))
+		time.Sleep(after / 2)
+		require.Contains(t, w.healthCodes(), health.ValueLost, "the holders may still return")
+
+		time.Sleep(after / 2)
+		require.NotContains(t, w.healthCodes(), health.ValueLost)
+		requireFenced(t, w.runs, "old/data")
+		w.cfg.HostID = w.cfgs[0].HostID
+		w.cfg.Endpoints = []string{w.cfgs[0].ListenAddr}
+		w.runs = w.dial("runs")
+		require.Equal(t, []string{"old/data"}, w.names(""))
 		w.store("next", old)
 		w.flush()
 		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})

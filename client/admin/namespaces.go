@@ -30,6 +30,9 @@ type NamespaceSpec struct {
 	// DirtyLimit is the size in bytes of the writes that the origin may lack before further ones wait.
 	// Values that the origin has stay replicated in the rest of that space. Zero means 64 GiB.
 	DirtyLimit uint64
+	// RollbackAfter makes a Writable namespace roll back by itself once a write has counted as lost for
+	// that long. See [client.Client.RollBack]. Zero means never.
+	RollbackAfter time.Duration
 	// RefreshEvery makes a cache namespace refresh its listed prefixes periodically. Zero means never.
 	RefreshEvery time.Duration
 	// MemoryQuota limits the namespace's memory on each node, in bytes. Zero means no limit.
@@ -54,6 +57,7 @@ type Namespace struct {
 	Origin                     string
 	Writable                   bool
 	DirtyLimit                 uint64
+	RollbackAfter              time.Duration
 	RefreshEvery               time.Duration
 	MemoryQuota, StorageQuota  uint64
 	Evict                      bool
@@ -90,8 +94,9 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 			DefaultTtlMs: uint64(spec.DefaultTTL / time.Millisecond), Origin: spec.Origin,
 			MemoryQuotaBytes: spec.MemoryQuota, StorageQuotaBytes: spec.StorageQuota, Evict: spec.Evict,
 			Writable: spec.Writable, DirtyLimitBytes: spec.DirtyLimit,
-			RefreshEveryMs: uint64(spec.RefreshEvery.Milliseconds()),
-			RequireTls:     spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
+			RollbackAfterMs: uint64(spec.RollbackAfter.Milliseconds()),
+			RefreshEveryMs:  uint64(spec.RefreshEvery.Milliseconds()),
+			RequireTls:      spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
 		})
 		if err != nil {
 			err = conn.FromRPC(r.Addr, err)
@@ -125,6 +130,7 @@ func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec,
 			n.DefaultTTL == spec.DefaultTTL.Truncate(time.Millisecond) && n.Origin == spec.Origin &&
 			n.MemoryQuota == spec.MemoryQuota && n.StorageQuota == spec.StorageQuota && n.Evict == spec.Evict &&
 			n.Writable == spec.Writable && n.DirtyLimit == spec.DirtyLimit &&
+			n.RollbackAfter == spec.RollbackAfter.Truncate(time.Millisecond) &&
 			n.RequireTLS == spec.RequireTLS && n.PlaintextReads == spec.PlaintextReads {
 			return n, nil
 		}
@@ -171,12 +177,16 @@ type NamespaceUpdate struct {
 	MemoryQuota, StorageQuota *uint64
 	RefreshEvery              *time.Duration
 	DirtyLimit                *uint64
+	RollbackAfter             *time.Duration
 }
 
 // UpdateNamespace changes a namespace's settings and returns the result.
 func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUpdate) (Namespace, error) {
 	req := &kvdv1.UpdateNamespaceRequest{
 		MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota, DirtyLimitBytes: u.DirtyLimit,
+	}
+	if u.RollbackAfter != nil {
+		req.RollbackAfterMs = new(uint64(u.RollbackAfter.Milliseconds()))
 	}
 	if u.RefreshEvery != nil {
 		req.RefreshEveryMs = new(uint64(u.RefreshEvery.Milliseconds()))
@@ -253,6 +263,7 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		Evict:          n.GetEvict(),
 		Writable:       n.GetWritable(),
 		DirtyLimit:     n.GetDirtyLimitBytes(),
+		RollbackAfter:  time.Duration(n.GetRollbackAfterMs()) * time.Millisecond,
 		PossibleLoss:   n.GetPossibleLoss(),
 		RefreshEvery:   time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
 		RequireTLS:     n.GetRequireTls(),

@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
@@ -25,11 +26,12 @@ func newApply(s *settings) *cobra.Command {
 service accounts. The Helm chart runs this command with its values.
 
   namespaces:
-    runs: {origin: bucket/runs, writable: true}
+    runs: {origin: bucket/runs, writable: true, rollbackAfter: 5m}
   grants:
     team/trainer: ["runs:read,write"]
 
-No namespace is changed or dropped, and the exit code is 4 if one exists with other settings.
+No namespace is dropped, and the exit code is 4 if one exists with another origin or writable.
+The optional rollbackAfter sets --rollback-after, also in an existing namespace; 0s turns it off.
 If the file has "grants", all other grants of service accounts are revoked.`,
 		Example: `  kvctl apply setup.yaml`,
 		Args:    exactArgs("FILE"),
@@ -60,17 +62,23 @@ If the file has "grants", all other grants of service accounts are revoked.`,
 
 // A setup is the contents of the file of kvctl apply.
 type setup struct {
-	namespaces []admin.NamespaceSpec
+	namespaces []namespaceSetup
 	grants     map[string][]admin.Grant // by service account; nil leaves all grants as they are
+}
+
+// A namespaceSetup is one namespace in the file of kvctl apply.
+type namespaceSetup struct {
+	Name     string `yaml:"-"`
+	Origin   string
+	Writable bool
+	// RollbackAfter is nil if the file leaves the setting as it is.
+	RollbackAfter *time.Duration `yaml:"rollbackAfter"`
 }
 
 func readSetup(in io.Reader) (setup, error) {
 	var file struct {
-		Namespaces map[string]struct {
-			Origin   string
-			Writable bool
-		}
-		Grants yaml.Node // unlike a map, it tells an empty "grants:" from none
+		Namespaces map[string]namespaceSetup
+		Grants     yaml.Node // unlike a map, it tells an empty "grants:" from none
 	}
 	decoder := yaml.NewDecoder(in)
 	decoder.KnownFields(true)
@@ -80,7 +88,8 @@ func readSetup(in io.Reader) (setup, error) {
 	var s setup
 	for _, name := range slices.Sorted(maps.Keys(file.Namespaces)) {
 		ns := file.Namespaces[name]
-		s.namespaces = append(s.namespaces, admin.NamespaceSpec{Name: name, Origin: ns.Origin, Writable: ns.Writable})
+		ns.Name = name
+		s.namespaces = append(s.namespaces, ns)
 	}
 	if file.Grants.IsZero() {
 		return s, nil
@@ -115,20 +124,31 @@ func (s setup) createNamespaces(ctx context.Context, a *admin.Client) error {
 		return err
 	}
 	for _, want := range s.namespaces {
-		i := slices.IndexFunc(existing, func(ns admin.Namespace) bool { return ns.Name == want.Name })
-		if i < 0 {
-			if _, err := a.CreateNamespace(ctx, want); err != nil {
-				return err
-			}
-			continue
+		if err := want.apply(ctx, a, existing); err != nil {
+			return err
 		}
-		if have := existing[i]; have.Origin != want.Origin || have.Writable != want.Writable {
+	}
+	return nil
+}
+
+// apply creates the namespace unless it is among the existing ones, and sets what can be changed.
+func (want namespaceSetup) apply(ctx context.Context, a *admin.Client, existing []admin.Namespace) (err error) {
+	var have admin.Namespace
+	if i := slices.IndexFunc(existing, func(ns admin.Namespace) bool { return ns.Name == want.Name }); i >= 0 {
+		have = existing[i]
+		if have.Origin != want.Origin || have.Writable != want.Writable {
 			return fmt.Errorf("%w: namespace %s has origin %q and writable %t, which cannot change; "+
 				"choose another name, or drop it with kvctl namespace drop",
 				client.ErrConflict, have.Name, have.Origin, have.Writable)
 		}
+	} else {
+		have, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: want.Name, Origin: want.Origin, Writable: want.Writable})
 	}
-	return nil
+	if err != nil || want.RollbackAfter == nil || *want.RollbackAfter == have.RollbackAfter {
+		return err
+	}
+	_, err = a.UpdateNamespace(ctx, want.Name, admin.NamespaceUpdate{RollbackAfter: want.RollbackAfter})
+	return err
 }
 
 func (s setup) setGrants(ctx context.Context, a *admin.Client) error {

@@ -3,6 +3,7 @@ package main
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -29,11 +30,18 @@ func TestApplyRevokesOnlyUnlistedGrantsOfAccounts(t *testing.T) {
 	}
 }
 
+func TestApplyReadsRollbackAfter(t *testing.T) {
+	s, err := readSetup(strings.NewReader(`{"namespaces": {"a": {"rollbackAfter": "5m"}, "b": {}}}`))
+	require.NoError(t, err)
+	require.Equal(t, []namespaceSetup{{Name: "a", RollbackAfter: new(5 * time.Minute)}, {Name: "b"}}, s.namespaces)
+}
+
 func TestApplyRejectsBadFiles(t *testing.T) {
 	for _, file := range []string{
 		``,
 		`grant: {}`,
 		`namespaces: {a: {writeable: true}}`,
+		`namespaces: {a: {rollbackAfter: 300}}`,
 		`grants: [team/x]`,
 		`grants: {team/x: ["a"]}`,
 		`grants: {team/x: ["a:read", "a:write"]}`,

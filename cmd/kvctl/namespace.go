@@ -89,6 +89,8 @@ func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 		"how often a cache namespace lists its listed prefixes again (0: never)")
 	f.Var((*cliflags.Bytes)(&spec.DirtyLimit), "dirty-limit",
 		"how much written data the origin may lack before writes wait for it (0: 64 GiB)")
+	f.DurationVar(&spec.RollbackAfter, "rollback-after", 0,
+		"roll back, discarding all later changes, once a write has been reported lost for this long (0: never)")
 	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota",
 		"maximum memory that the namespace may use on each node (0: no limit)")
 	f.Var((*cliflags.Bytes)(&spec.StorageQuota), "storage-quota",
@@ -107,7 +109,7 @@ func newNamespaceSet(s *settings) *cobra.Command {
 	var spec admin.NamespaceSpec
 	cmd := &cobra.Command{
 		Use:   "set NAME",
-		Short: "Change a namespace's limits, default TTL or refresh interval",
+		Short: "Change a namespace's limits, default TTL, refresh interval or automatic rollback",
 		Long: `Change the given settings and keep the others. Lowering the storage quota deletes keys only if
 the namespace was created with --evict.`,
 		Example: `  kvctl namespace set imagenet --memory-quota 32GiB
@@ -115,15 +117,16 @@ the namespace was created with --evict.`,
 		Args: exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			update := admin.NamespaceUpdate{
-				DefaultTTL:   ifChanged(cmd, "default-ttl", &spec.DefaultTTL),
-				RefreshEvery: ifChanged(cmd, "refresh-every", &spec.RefreshEvery),
-				MemoryQuota:  ifChanged(cmd, "memory-quota", &spec.MemoryQuota),
-				StorageQuota: ifChanged(cmd, "storage-quota", &spec.StorageQuota),
-				DirtyLimit:   ifChanged(cmd, "dirty-limit", &spec.DirtyLimit),
+				DefaultTTL:    ifChanged(cmd, "default-ttl", &spec.DefaultTTL),
+				RefreshEvery:  ifChanged(cmd, "refresh-every", &spec.RefreshEvery),
+				MemoryQuota:   ifChanged(cmd, "memory-quota", &spec.MemoryQuota),
+				StorageQuota:  ifChanged(cmd, "storage-quota", &spec.StorageQuota),
+				DirtyLimit:    ifChanged(cmd, "dirty-limit", &spec.DirtyLimit),
+				RollbackAfter: ifChanged(cmd, "rollback-after", &spec.RollbackAfter),
 			}
 			if update == (admin.NamespaceUpdate{}) {
-				return usagef(
-					"nothing to change: expected --memory-quota, --storage-quota, --dirty-limit, --default-ttl or --refresh-every")
+				return usagef("nothing to change: expected --memory-quota, --storage-quota, --dirty-limit, " +
+					"--rollback-after, --default-ttl or --refresh-every")
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.UpdateNamespace(ctx, args[0], update)
@@ -278,22 +281,23 @@ the bytes read since the nodes started by where they were found.`,
 }
 
 type namespaceJSON struct {
-	ID           uint32     `json:"id"`
-	Name         string     `json:"name"`
-	Origin       string     `json:"origin,omitempty"`
-	Writable     bool       `json:"writable,omitempty"`
-	DirtyLimit   uint64     `json:"dirty_limit_bytes,omitempty"`
-	PossibleLoss string     `json:"possible_loss,omitempty"`
-	Immutable    bool       `json:"immutable"`
-	OneSided     bool       `json:"one_sided"`
-	DefaultTTL   string     `json:"default_ttl,omitempty"`
-	RefreshEvery string     `json:"refresh_every,omitempty"`
-	MemoryQuota  uint64     `json:"memory_quota_bytes,omitempty"`
-	StorageQuota uint64     `json:"storage_quota_bytes,omitempty"`
-	Evict        bool       `json:"evict"`
-	RequireTLS   bool       `json:"require_tls"`
-	PlainReads   bool       `json:"plaintext_reads"`
-	Usage        *usageJSON `json:"usage,omitempty"`
+	ID            uint32     `json:"id"`
+	Name          string     `json:"name"`
+	Origin        string     `json:"origin,omitempty"`
+	Writable      bool       `json:"writable,omitempty"`
+	DirtyLimit    uint64     `json:"dirty_limit_bytes,omitempty"`
+	RollbackAfter string     `json:"rollback_after,omitempty"`
+	PossibleLoss  string     `json:"possible_loss,omitempty"`
+	Immutable     bool       `json:"immutable"`
+	OneSided      bool       `json:"one_sided"`
+	DefaultTTL    string     `json:"default_ttl,omitempty"`
+	RefreshEvery  string     `json:"refresh_every,omitempty"`
+	MemoryQuota   uint64     `json:"memory_quota_bytes,omitempty"`
+	StorageQuota  uint64     `json:"storage_quota_bytes,omitempty"`
+	Evict         bool       `json:"evict"`
+	RequireTLS    bool       `json:"require_tls"`
+	PlainReads    bool       `json:"plaintext_reads"`
+	Usage         *usageJSON `json:"usage,omitempty"`
 }
 
 type usageJSON struct {
@@ -318,21 +322,22 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 		rows := []namespaceJSON{}
 		for _, n := range all {
 			row := namespaceJSON{
-				ID:           n.ID,
-				Name:         n.Name,
-				Origin:       n.Origin,
-				Immutable:    n.Immutable,
-				OneSided:     n.OneSided,
-				DefaultTTL:   ttlText(n.DefaultTTL),
-				MemoryQuota:  n.MemoryQuota,
-				StorageQuota: n.StorageQuota,
-				Evict:        n.Evict,
-				RequireTLS:   n.RequireTLS,
-				PlainReads:   n.PlaintextReads,
-				RefreshEvery: ttlText(n.RefreshEvery),
-				Writable:     n.Writable,
-				DirtyLimit:   n.DirtyLimit,
-				PossibleLoss: n.PossibleLoss,
+				ID:            n.ID,
+				Name:          n.Name,
+				Origin:        n.Origin,
+				Immutable:     n.Immutable,
+				OneSided:      n.OneSided,
+				DefaultTTL:    ttlText(n.DefaultTTL),
+				MemoryQuota:   n.MemoryQuota,
+				StorageQuota:  n.StorageQuota,
+				Evict:         n.Evict,
+				RequireTLS:    n.RequireTLS,
+				PlainReads:    n.PlaintextReads,
+				RefreshEvery:  ttlText(n.RefreshEvery),
+				Writable:      n.Writable,
+				DirtyLimit:    n.DirtyLimit,
+				RollbackAfter: ttlText(n.RollbackAfter),
+				PossibleLoss:  n.PossibleLoss,
 			}
 			if u, ok := usage[n.ID]; ok {
 				row.Usage = (*usageJSON)(&u)
@@ -373,6 +378,7 @@ func settingsText(n admin.Namespace) string {
 	add(n.Writable, "writable")
 	add(n.PossibleLoss != "", "may have lost writes")
 	add(n.DirtyLimit > 0, "dirty limit "+humanize.IBytes(n.DirtyLimit))
+	add(n.RollbackAfter > 0, "rolls back "+ttlText(n.RollbackAfter)+" after a loss")
 	add(n.RefreshEvery > 0, "refreshed every "+ttlText(n.RefreshEvery))
 	add(n.Immutable, "immutable")
 	add(!n.OneSided, "two-sided only")

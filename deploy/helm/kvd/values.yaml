@@ -15,6 +15,7 @@ serviceAccountName: ""
 state: ""
 
 # Namespaces to create, such as `runs: { origin: bucket/runs, writable: true }`. None is ever dropped.
+# With `rollbackAfter: 5m`, a writable one rolls back by itself after losing a write; `0s` turns that off.
 namespaces: {}
 # What each service account may do, such as `team/trainer: ["imagenet:read", "runs:read,write"]`.
 # If this is set, even to {}, each install and upgrade revokes all other grants of service accounts.

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -32,7 +33,8 @@ import (
 //  4. Otherwise an operator calls Service.Rollback, first to see the plan and then to confirm it.
 //     Once the earlier changes have been uploaded, uploader.rollBack stops all tasks, aborts their
 //     multipart uploads, and discards the lost change and all later ones. That also fences the
-//     namespace's clients (see state/timeline.go).
+//     namespace's clients (see state/timeline.go). If the namespace has opted in,
+//     Service.rollBackUnattended takes the operator's place.
 //
 // For example, the queue has step-2/a, step-2/b, the marker of step 2, and the deletes of step 1,
 // and both holders of step-2/b fail. The origin gets step-2/a and nothing else. After the rollback,
@@ -57,6 +59,9 @@ const (
 	// time, and spends at most cleanUpTimeout on that.
 	cleanUpConcurrency = 32
 	cleanUpTimeout     = 4 * time.Second
+
+	// lossCheckInterval is how often a leader considers rolling back by itself.
+	lossCheckInterval = time.Second
 )
 
 // unavailableChanges returns, in order, the queued writes that cannot be uploaded because no node
@@ -192,6 +197,41 @@ func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*k
 		return nil
 	})
 	return plan, err
+}
+
+// rollBackUnattended rolls l's namespace back whenever the same change has counted as lost for as
+// long as the namespace allows, until l's term ends. A new leader counts that time again, since it
+// cannot know whether the holders were back in between.
+func (s *Service) rollBackUnattended(l *leader) {
+	var oldest uint64 // the index of the oldest lost change, or zero
+	var since time.Time
+	for syncutil.Sleep(l.ctx, lossCheckInterval) {
+		lost := l.uploader.lostChanges()
+		if len(lost) == 0 {
+			oldest = 0
+			continue
+		}
+		if lost[0].Index != oldest {
+			oldest = lost[0].Index
+			since = time.Now()
+		}
+		ns := s.cfg.Namespaces.ByID(l.ns.GetId())
+		after := time.Duration(ns.GetRollbackAfterMs()) * time.Millisecond
+		if after == 0 || time.Since(since) < after {
+			continue
+		}
+		plan, _, err := l.uploader.planRollback()
+		if err == nil && plan.From == oldest {
+			plan, err = s.rollBack(l.ctx, ns, &kvdv1.RollbackRequest{From: plan.From, Through: plan.Through})
+		}
+		switch {
+		case plan.GetDone():
+			l.uploader.log.Warn("rolled back because of --rollback-after; restart the namespace's jobs",
+				"lost", string(layout.WriteBackName(lost[0].Key)), "after", after)
+		case err != nil && l.ctx.Err() == nil:
+			l.uploader.log.Warn("failed to roll back; will retry", "err", err)
+		}
+	}
 }
 
 // planRollback returns a plan for discarding the first queued write whose data is lost, and all

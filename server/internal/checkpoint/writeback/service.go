@@ -346,6 +346,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	defer s.mu.Unlock()
 	s.mu.leaders[ns.GetId()] = l
 	s.running.Go(func() { l.reclaimSpace(l.ctx) })
+	s.running.Go(func() { s.rollBackUnattended(l) })
 	s.running.Go(func() {
 		l.uploader.run(l.ctx)
 		s.cfg.Health.ForgetUploaders(ns.GetId())
@@ -495,11 +496,18 @@ func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
+	return s.rollBack(ctx, ns, req)
+}
+
+// rollBack does the work of Rollback, both for an operator and for rollBackUnattended.
+func (s *Service) rollBack(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.RollbackRequest,
+) (*kvdv1.RollbackPlan, error) {
 	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns)); err != nil {
 		return nil, err
 	}
 	var plan *kvdv1.RollbackPlan
-	err = s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
+	err := s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
 		plan, err = l.uploader.rollBack(ctx, req)
 		return err
 	})

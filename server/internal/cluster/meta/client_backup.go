@@ -88,6 +88,7 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns.StorageQuotaBytes = 0
 	ns.RefreshEveryMs = 0
 	ns.DirtyLimitBytes = 0
+	ns.RollbackAfterMs = 0
 	ns.PossibleLoss = ""
 	ns.MinGeneration = 0
 	return ns

@@ -38,6 +38,7 @@ func (c *Client) CreateNamespace(
 		MemoryQuotaBytes:  req.GetMemoryQuotaBytes(),
 		StorageQuotaBytes: req.GetStorageQuotaBytes(),
 		Writable:          req.GetWritable(),
+		RollbackAfterMs:   req.GetRollbackAfterMs(),
 		DirtyLimitBytes:   req.GetDirtyLimitBytes(),
 		RequireTls:        req.GetRequireTls(),
 		PlaintextReads:    req.GetPlaintextReads(),
@@ -116,6 +117,10 @@ func validateLimits(ns *kvdv1.NamespaceInfo) error {
 	case ns.GetDirtyLimitBytes() > 0 && ns.GetDirtyLimitBytes() < minQuotaBytes:
 		return rpcerr.Invalid("namespace %s: a dirty limit of %d bytes is too small; use at least 1MiB, or 0 for the default",
 			ns.GetName(), ns.GetDirtyLimitBytes())
+	case ns.GetRollbackAfterMs() > 0 && !ns.GetWritable():
+		return rpcerr.Invalid("namespace %s: --rollback-after requires --writable", ns.GetName())
+	case ns.GetRollbackAfterMs() > 0 && (ns.GetRollbackAfterMs() < 1000 || ns.GetRollbackAfterMs() > 1<<40):
+		return rpcerr.Invalid("namespace %s: --rollback-after must be between 1s and 30 years, or 0 for never", ns.GetName())
 	case ns.GetRefreshEveryMs() > 0 && ns.GetOrigin() == "":
 		return rpcerr.Invalid("namespace %s: --refresh-every requires an origin", ns.GetName())
 	case ns.GetRefreshEveryMs() > 0 && (ns.GetRefreshEveryMs() < 1000 || ns.GetRefreshEveryMs() > 1<<40):
