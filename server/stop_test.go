@@ -210,14 +210,15 @@ func TestWholeClusterReportsWhatItLeaves(t *testing.T) {
 	})
 }
 
-// The first server is not needed. The second is, although the third stays.
+// The first server to stop is not needed. The second is, although the third stays.
 func TestServerWaitsIfTheQuorumNeedsIt(t *testing.T) {
 	testutil.Slow(t)
 	withFleet(t, 3, 0, func(t *testing.T, w placedFixture) {
 		w.store("a", []byte("weights"))
-		require.Zero(t, w.signal(0)())
+		require.Zero(t, w.signal(2)())
 		wait := w.signal(1)
 		time.Sleep(testFlushTimeout / 2)
+		require.Contains(t, w.healthCodes(), health.NodeStopping)
 		w.refusal.Store(nil)
 		require.Zero(t, wait())
 		w.requireOrigin(map[string][]byte{"a": []byte("weights")})

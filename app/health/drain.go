@@ -304,10 +304,8 @@ func stoppingNodes(s admin.ClusterReport, node uint64) map[uint64]bool {
 			stops[r.GetNodeId()] = true
 		}
 	}
-	for _, b := range Backlogs(s) {
-		for _, departing := range b.GetDepartingNodes() {
-			stops[departing] = true
-		}
+	for _, departing := range departingNodes(s) {
+		stops[departing] = true
 	}
 	return stops
 }

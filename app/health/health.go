@@ -89,6 +89,7 @@ const (
 	ValueLost           Code = "value_lost"
 	LackingCopies       Code = "lacking_copies"
 	CopiesShareHost     Code = "copies_share_host"
+	NodeStopping        Code = "node_stopping"
 	PossibleLoss        Code = "possible_loss"
 	FencedClients       Code = "fenced_clients"
 	StateFailing        Code = "state_failing"

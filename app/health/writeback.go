@@ -19,6 +19,11 @@ func (c *checker) checkBacklogs() {
 	for _, b := range Backlogs(c.cluster) {
 		c.report.Reasons = append(c.report.Reasons, CheckBacklog(b)...)
 	}
+	// Such a node answers as usual, but its copies do not count, and it may be refusing writes.
+	for _, node := range departingNodes(c.cluster) {
+		c.add(Degraded, NodeStopping, []uint64{node},
+			fmt.Sprintf("node %d is stopping, and waits until no write depends on it; do not kill it", node))
+	}
 	if pairs := Pairs(c.cluster); pairs.GetTotal() > 0 && pairs.GetSameHost() == pairs.GetTotal() {
 		c.report.Reasons = append(c.report.Reasons, Reason{
 			Level: Info,
@@ -38,6 +43,15 @@ func Pairs(cluster admin.ClusterReport) *kvdv1.PairCounts {
 		}
 	}
 	return nil
+}
+
+// departingNodes returns the sorted IDs of the nodes that have told a leader that they are about to stop.
+func departingNodes(cluster admin.ClusterReport) (nodes []uint64) {
+	for _, b := range Backlogs(cluster) {
+		nodes = append(nodes, b.GetDepartingNodes()...)
+	}
+	slices.Sort(nodes)
+	return slices.Compact(nodes)
 }
 
 // namedClients is the number of fenced clients that a reason names.

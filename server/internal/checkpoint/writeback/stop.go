@@ -45,9 +45,9 @@ import (
 //
 //  1. A node's last question is asked after it has begun to refuse copies, and is answered from a
 //     linearizable read. A copy is recorded before it is created, so the answer covers all of them.
-//  2. Copies and votes of departing nodes never count, and an answer is final only if the leader has
-//     polled all members since the stage began. Two nodes thus cannot rely on each other, even if
-//     the leader has changed, and none relies on a node that has failed unnoticed.
+//  2. Copies and votes of departing nodes never count, and an answer is final only if the leader
+//     has polled all members since the stage began. Two nodes thus cannot rely on each other, even
+//     if the leader has changed, and none relies on a node that has failed unnoticed.
 //  3. A write is acknowledged only if, after its commit, the quorum does not depend on stopping
 //     servers. Those announce their stage to all voters. In case a new leader has missed that,
 //     RemainingBacklogs reports what is left in a server's own replicas when no leader answers.
