@@ -35,7 +35,7 @@ const (
 // prefix lists the origin and adds the result to the current revision; all clients then see it until
 // [Client.Refresh] or [Client.Evict]. That can be slow, so a List with a [Delimiter] or a [Limit]
 // below 1000 instead queries the origin directly if the prefix is not listed. So does a List that finds
-// no quorum. Their items have no Handle. Names that are not valid keys are always omitted; see
+// no quorum. Their items have no Handle. Names that kvd cannot serve are always omitted; see
 // [CountSkipped].
 //
 // If the namespace [Client.WritesBack], List shows its writes and deletes on top of the current revision,
@@ -85,7 +85,7 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 		Limit:      o.limit,
 	}
 	query.Consistency = c.readOptions([]ReadOption{WithConsistency(o.consistency)}).Consistency
-	query.Skipped = o.skipped
+	query.Skipped = (*object.Skipped)(o.skipped)
 	for listed, err := range c.listPastLimit(ctx, query) {
 		if err != nil {
 			return err

@@ -162,7 +162,7 @@ type ListOption struct {
 	startAfter  []byte
 	delimiter   []byte
 	limit       int
-	skipped     *int64
+	skipped     *Skipped
 	consistency Consistency
 }
 
@@ -179,10 +179,17 @@ func Delimiter(d []byte) ListOption { return ListOption{delimiter: d} }
 // Limit ends the list after n items.
 func Limit(n int) ListOption { return ListOption{limit: n} }
 
-// CountSkipped adds to *n the number of names in an origin that the listing omits because they are
-// not valid keys. If the prefix lies inside a listed one, the number is that of the whole listing.
-// A view from [Client.At] counts none.
-func CountSkipped(n *int64) ListOption { return ListOption{skipped: n} }
+// Skipped describes the names in an origin that a listing omits because kvd cannot serve them: names that are
+// not valid keys, symbolic links that cannot be followed, and special files. Directory markers do not count,
+// and a directory may count as one name.
+type Skipped struct {
+	Count   int64
+	Example string // names one of them, and says why it is omitted
+}
+
+// CountSkipped adds to *s the names that the listing passes over. A listing that ends early, or starts after a
+// key, may also count some just outside its range.
+func CountSkipped(s *Skipped) ListOption { return ListOption{skipped: s} }
 
 // ListConsistency overrides Config.Consistency for one List call.
 func ListConsistency(l Consistency) ListOption { return ListOption{consistency: l} }

@@ -110,6 +110,21 @@ func (l *Listing) Size() int64 { return l.summary.Bytes }
 // depend on other prefixes, so it is what two readers compare to check that they have one dataset.
 func (l *Listing) Digest() string { return l.summary.Digest() }
 
+// Skipped describes the names with the prefix that the origin had, but that the listing lacks. Unless its
+// Count is zero, the listing is not the whole dataset.
+func (l *Listing) Skipped(ctx context.Context) (Skipped, error) {
+	skipped := Skipped{Count: l.summary.Skipped}
+	if skipped.Count == 0 {
+		return skipped, nil
+	}
+	err := l.read(ctx, func(view index.View) error {
+		first, err := view.FirstSkipped(ctx)
+		skipped.Example = first.Version
+		return err
+	})
+	return skipped, err
+}
+
 // Items returns the objects at the given positions, for use with [Client.GetMany]. It returns
 // [ErrInvalid] for a position that is negative or not less than Len.
 func (l *Listing) Items(ctx context.Context, positions []int64) ([]Item, error) {

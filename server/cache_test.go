@@ -276,7 +276,7 @@ func TestCacheConfinesRequestsToOrigin(t *testing.T) {
 		}
 		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound)
 		require.Equal(t, "a/b", c.names("", client.Limit(10)))
-		require.Contains(t, c.refresh("").SkippedExample, `origin files: list "link"`)
+		require.Contains(t, c.refresh("").SkippedExample, `"link": invalid key: a symbolic link`)
 		require.Equal(t, "a/b", c.names("a/"))
 	})
 }

@@ -422,17 +422,43 @@ func TestDirectoriesAreCheap(t *testing.T) {
 
 func TestInvalidNamesAreSkippedAndCounted(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		c.write("d/good", 1)
-		c.write("d/Icon\r", 1)
-		for _, option := range []client.ListOption{client.Delimiter([]byte("/")), client.Limit(10), {}} {
-			var skipped int64
-			require.Equal(t, "d/good", c.names("d/", option, client.CountSkipped(&skipped)))
-			require.EqualValues(t, 1, skipped)
+		for _, key := range []string{"d/good", "d/Icon\r", "e/good", "only/\xff"} {
+			c.write(key, 1)
 		}
+		requireSkipped := func(sdk *client.Client, prefix string, count int64, options ...client.ListOption) {
+			t.Helper()
+			var skipped client.Skipped
+			for _, err := range sdk.List(c.ctx, []byte(prefix), append(options, client.CountSkipped(&skipped))...) {
+				require.NoError(t, err)
+			}
+			require.Equal(t, count, skipped.Count)
+			require.Equal(t, count > 0, skipped.Example != "")
+		}
+		slash := client.Delimiter([]byte("/"))
+		cached := c.sdk.CacheListings(time.Hour)
+		requireSkipped(cached, "d/", 1, slash)
+		requireSkipped(cached, "d/", 1, slash)
+		requireSkipped(c.sdk, "d/", 1, client.Limit(10))
+		requireSkipped(c.sdk, "only/", 1)
 		j := c.refresh("")
-		require.EqualValues(t, 1, j.Skipped)
-		require.Contains(t, j.SkippedExample, "Icon")
-		require.EqualValues(t, 1, c.warm(client.WarmOptions{}).Skipped)
+		require.EqualValues(t, 2, j.Skipped)
+		require.Contains(t, c.warm(client.WarmOptions{}).SkippedExample, "Icon")
+
+		// Each prefix of each revision knows its own names.
+		require.NoError(t, os.Remove(filepath.Join(c.dir, "d/Icon\r")))
+		require.NotEqual(t, j.Revision, c.refresh("").Revision)
+		requireSkipped(c.sdk, "d/", 0)
+		old := c.at(j.Revision)
+		requireSkipped(old, "", 0, slash)
+		requireSkipped(old, "d/", 1, slash)
+		for prefix, count := range map[string]int64{"": 2, "d/": 1, "d/I": 1, "d/g": 0, "e/": 0, "only/": 1} {
+			requireSkipped(old, prefix, count)
+			listing, err := old.Listing(c.ctx, []byte(prefix))
+			require.NoError(t, err)
+			skipped, err := listing.Skipped(c.ctx)
+			require.NoError(t, err)
+			require.Equal(t, count, skipped.Count, prefix)
+		}
 	})
 }
 

@@ -15,7 +15,7 @@ import (
 )
 
 // list responds with the items of one listing. The request's fields are the prefix, the key to start
-// after and the delimiter. The result is the number of an origin's names that are not valid keys.
+// after and the delimiter. The result describes the names that the listing has skipped.
 func (c *conn) list(ctx context.Context) error {
 	var args struct {
 		Limit    int
@@ -24,13 +24,10 @@ func (c *conn) list(ctx context.Context) error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	var skipped int64
+	var skipped client.Skipped
 	opts := []client.ListOption{
 		client.StartAfter(c.req.field(1)), client.Delimiter(c.req.field(2)), client.KeysOnly(),
-		client.Limit(args.Limit), client.ListConsistency(c.req.consistency),
-	}
-	if args.Limit == 0 {
-		opts = append(opts, client.CountSkipped(&skipped))
+		client.Limit(args.Limit), client.ListConsistency(c.req.consistency), client.CountSkipped(&skipped),
 	}
 	ctx, dog := watchListing(ctx, c.backend.client, string(c.req.field(0)), c.req.timeout)
 	defer dog.stop()
@@ -54,8 +51,12 @@ func (c *conn) list(ctx context.Context) error {
 		dog.items.Add(1)
 		dog.paused.Store(false)
 	}
-	c.resp.Result = skipped
+	c.resp.Result = skippedResult(skipped)
 	return nil
+}
+
+func skippedResult(s client.Skipped) map[string]any {
+	return map[string]any{"count": s.Count, "example": s.Example}
 }
 
 // listing describes the listing of the prefix in the request's first field. The response body holds
@@ -79,15 +80,13 @@ func (c *conn) listing(ctx context.Context) error {
 		c.resp.append(uint64(position))
 		dog.items.Add(1)
 	}
-	var skipped int64
-	for _, err := range c.client.List(ctx, prefix,
-		client.KeysOnly(), client.Limit(1), client.CountSkipped(&skipped), client.ListConsistency(c.req.consistency)) {
-		if err != nil {
-			return dog.explain(err)
-		}
+	skipped, err := listing.Skipped(ctx)
+	if err != nil {
+		return dog.explain(err)
 	}
 	c.resp.Result = map[string]any{
-		"revision": listing.Revision(), "length": listing.Len(), "digest": listing.Digest(), "skipped": skipped,
+		"revision": listing.Revision(), "length": listing.Len(), "digest": listing.Digest(),
+		"skipped": skippedResult(skipped),
 	}
 	return nil
 }

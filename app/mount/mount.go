@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"strconv"
 	"time"
 
 	"github.com/kvd-io/kvd/app/mount/filesystem"
@@ -30,6 +31,15 @@ const checkTimeout = time.Minute
 // bucket. Looking up a directory, finding its modification time and reading its entries all need
 // the same listing, and would otherwise each send a request.
 const listingTTL = time.Second
+
+// ParseFileMode parses a value of Config.FileMode, in octal.
+func ParseFileMode(text string) (uint32, error) {
+	mode, err := strconv.ParseUint(text, 8, 9)
+	if err != nil || mode == 0 {
+		return 0, errors.New("expected permission bits in octal, such as 0644 or 0755")
+	}
+	return uint32(mode), nil
+}
 
 // Config configures a mount. All fields are required unless they say otherwise.
 type Config struct {

@@ -1,10 +1,14 @@
 package s3gateway
 
 import (
+	"log/slog"
 	"net/http"
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
+	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -31,4 +35,20 @@ func TestOriginFaultStatus(t *testing.T) {
 	}
 	c.origin.SetFaults(s3test.Faults{})
 	requireStatus(patient, http.StatusOK)
+}
+
+func TestSkippedNamesAreLogged(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, false)
+	c.objects.Put("good", nil)
+	c.objects.Put("Icon\r", nil)
+	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
+	require.NoError(t, err)
+	defer log.Close()
+	g := c.newGateway(t, Config{})
+	g.log = slog.New(slog.NewTextHandler(log, nil))
+	require.Equal(t, []string{"good"}, serve(t, g).keys(&s3.ListObjectsV2Input{Bucket: new("cache")}))
+	text, err := os.ReadFile(log.Name())
+	require.NoError(t, err)
+	require.Contains(t, string(text), "Icon")
 }

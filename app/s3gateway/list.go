@@ -29,9 +29,20 @@ type listQuery struct {
 type page struct {
 	items     []client.Item
 	truncated bool
+	skipped   client.Skipped
 }
 
+// list returns a page. S3 has no way to tell a client that names are missing from it, so the log does.
 func (r *request) list(bucket string, q listQuery) (page, error) {
+	p, err := r.fetchPage(bucket, q)
+	if p.skipped.Count > 0 {
+		r.log.Warn("a listing omits names in the origin that kvd cannot serve",
+			"bucket", bucket, "prefix", q.prefix, "count", p.skipped.Count, "example", p.skipped.Example)
+	}
+	return p, err
+}
+
+func (r *request) fetchPage(bucket string, q listQuery) (page, error) {
 	c, err := r.bucket(bucket)
 	if err != nil || q.limit == 0 {
 		return page{}, err
@@ -55,8 +66,8 @@ func (r *request) list(bucket string, q listQuery) (page, error) {
 
 func readPage(ctx context.Context, c *client.Client, q listQuery) (page, error) {
 	var p page
-	items := c.List(ctx, []byte(q.prefix),
-		client.KeysOnly(), client.Delimiter([]byte(q.delimiter)), client.StartAfter([]byte(q.after)), client.Limit(q.limit+1))
+	items := c.List(ctx, []byte(q.prefix), client.KeysOnly(), client.CountSkipped(&p.skipped),
+		client.Delimiter([]byte(q.delimiter)), client.StartAfter([]byte(q.after)), client.Limit(q.limit+1))
 	for item, err := range items {
 		if err != nil {
 			return page{}, err

@@ -150,7 +150,8 @@ func (j *job) record(name string, size int64, err error) {
 // forEachKey calls f for every key with the prefix. It lists the keys twice: once to compute the
 // total for the ETA, and once to call f. This avoids holding all keys in memory.
 func (j *job) forEachKey(prefix string, f func(client.Item) error) error {
-	items := j.client.List(j.ctx, []byte(prefix), client.KeysOnly())
+	var skipped client.Skipped
+	items := j.client.List(j.ctx, []byte(prefix), client.KeysOnly(), client.CountSkipped(&skipped))
 	var total uint64
 	for it, err := range items {
 		if err != nil {
@@ -158,6 +159,9 @@ func (j *job) forEachKey(prefix string, f func(client.Item) error) error {
 		}
 		total += uint64(it.Size)
 		j.progress.note("listing keys")
+	}
+	if skipped.Count > 0 {
+		j.progress.warn(skippedError(skipped))
 	}
 	j.progress.setTotal(total)
 	for it, err := range items {

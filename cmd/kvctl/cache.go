@@ -74,16 +74,16 @@ func explainJob(j client.Job, err error) error {
 	return err
 }
 
-// warnSkipped reports the names in an origin that are not valid keys.
+// warnSkipped reports the names in an origin that a listing has omitted.
 func warnSkipped(cmd *cobra.Command, skipped int64, example string) {
-	if skipped == 0 {
-		return
+	if skipped > 0 {
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", skippedError(client.Skipped{Count: skipped, Example: example}))
 	}
-	if example != "" {
-		example = "; for example: " + example
-	}
-	fmt.Fprintf(cmd.ErrOrStderr(), "warning: skipped %s in the origin that kvd cannot serve%s\n",
-		plural(uint64(skipped), "name"), example)
+}
+
+func skippedError(s client.Skipped) error {
+	return fmt.Errorf("skipped %s in the origin that kvd cannot serve; for example: %s",
+		plural(uint64(s.Count), "name"), s.Example)
 }
 
 func newWarm(s *settings) *cobra.Command {

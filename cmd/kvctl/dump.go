@@ -98,6 +98,13 @@ func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) 
 	if err != nil {
 		return nil, err
 	}
+	skipped, err := listing.Skipped(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if listing.Len() == 0 && skipped.Count > 0 {
+		return nil, skippedError(skipped)
+	}
 	if listing.Len() == 0 {
 		return nil, fmt.Errorf("%w: no key starts with %q", client.ErrNotFound, prefix)
 	}

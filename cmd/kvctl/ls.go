@@ -52,7 +52,7 @@ concurrent writes may or may not appear.`,
 				return err
 			}
 			opts := []client.ListOption{client.KeysOnly(), client.ListConsistency(l), client.Delimiter([]byte(delimiter))}
-			var skipped int64
+			var skipped client.Skipped
 			opts = append(opts, client.CountSkipped(&skipped))
 			if limit > 0 {
 				opts = append(opts, client.Limit(limit))
@@ -73,7 +73,7 @@ concurrent writes may or may not appear.`,
 					}
 				}
 				err := p.flush()
-				warnSkipped(cmd, skipped, "")
+				warnSkipped(cmd, skipped.Count, skipped.Example)
 				return err
 			}))
 		},

@@ -106,6 +106,7 @@ func testRefusals(t *testing.T, h *host) {
 		{trainer, attributes{"namespace": "data", "prefix": "trian"}, codes.NotFound, "kvctl ls -n data"},
 		{trainer, attributes{"namespace": "data", "revison": "v1"}, codes.InvalidArgument, `unknown attribute "revison"`},
 		{trainer, attributes{"namespace": "data", "revision": ""}, codes.InvalidArgument, "name a tag"},
+		{trainer, attributes{"namespace": "data", "fileMode": "4755"}, codes.InvalidArgument, "such as 0644"},
 		{trainer, attributes{"namespace": "file:///etc"}, codes.InvalidArgument, "invalid namespace"},
 		{trainer, attributes{"namespace": "runs", "prefix": "a://b"}, codes.InvalidArgument, "invalid prefix"},
 		{trainer, attributes{"namespace": "data", "prefix": "../secret"}, codes.InvalidArgument, "invalid prefix"},
@@ -361,4 +362,11 @@ func TestCacheNodeAcceptsServiceAccounts(t *testing.T) {
 	require.Contains(t, p.fail(get), "team/late has no grants")
 	h.kvctl("grant", "team/late", "data:read")
 	testutil.Eventually(t, "the cache node has the grant", func() bool { return p.start(get).wait() == 0 })
+}
+
+func TestFileMode(t *testing.T) {
+	testutil.Slow(t)
+	h := startHost(t, 1)
+	p := h.runPod(trainer, attributes{"namespace": "runs", "fileMode": "0755"})
+	require.Equal(t, "ran\n", p.run(`printf '#!/bin/sh\necho ran\n' >script && ./script`))
 }

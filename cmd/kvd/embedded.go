@@ -49,6 +49,8 @@ type embeddedSettings struct {
 	httpListen string
 	writable   bool
 	writeBack  bool
+	// shared means that other users read through the node, so its directory's links must not leave it.
+	shared bool
 }
 
 func (e *embeddedSettings) define(fs *pflag.FlagSet) {
@@ -105,6 +107,7 @@ func (e *embeddedSettings) startForMount(
 	// The kernel caches what the client has cached, so each gets half of the time.
 	ttl := cmp.Or(fs.TTL, mount.DefaultTTL(e.acceptsWrites()))
 	ttl = max(ttl/2, time.Nanosecond)
+	e.shared = fs.AllowOther
 	n, err := e.start(ctx, url, ttl, control.Readdressing(os.Stderr, point.String()))
 	if err != nil {
 		return nil, err
@@ -143,6 +146,9 @@ func (e *embeddedSettings) start(
 	cfg.Stores, err = embeddedStores(url)
 	if err != nil {
 		return nil, err
+	}
+	if !e.shared {
+		unconfine(cfg.Stores)
 	}
 	cfg.OriginTTL = ttl
 	cfg.WriteThroughNamespace = writeThroughNamespace

@@ -122,6 +122,8 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 			"let other users read the mount, and the user in --owner write to it")
 		fs.Var(&ownerFlag{cfg: &s.fs}, "owner",
 			`owner of all files, as UID:GID, or "any" to let every user write (default: the current user)`)
+		s.fs.FileMode = 0o644
+		fs.Var((*modeFlag)(&s.fs.FileMode), "file-mode", "permissions that all files show; 0755 lets programs be run")
 		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "",
 			"directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
 		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space to use in --spool-dir")
@@ -150,6 +152,18 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 	})
 	s.fs.UID = uint32(os.Getuid())
 	s.fs.GID = uint32(os.Getgid())
+}
+
+// modeFlag is a pflag.Value for permission bits.
+type modeFlag uint32
+
+func (m *modeFlag) String() string { return fmt.Sprintf("%04o", uint32(*m)) }
+func (m *modeFlag) Type() string   { return "mode" }
+
+func (m *modeFlag) Set(text string) error {
+	mode, err := mount.ParseFileMode(text)
+	*m = modeFlag(mode)
+	return err
 }
 
 // ownerFlag is a pflag.Value that sets the owner in a mount's configuration.
@@ -320,10 +334,12 @@ const emptyCheckTimeout = 2 * time.Second
 func isKnownEmpty(ctx context.Context, c *client.Client) bool {
 	ctx, cancel := context.WithTimeout(ctx, emptyCheckTimeout)
 	defer cancel()
-	for range c.List(ctx, nil, client.Delimiter([]byte("/")), client.Limit(1), client.KeysOnly()) {
+	var skipped client.Skipped
+	topLevel := client.Delimiter([]byte("/"))
+	for range c.List(ctx, nil, topLevel, client.Limit(1), client.KeysOnly(), client.CountSkipped(&skipped)) {
 		return false
 	}
-	return true
+	return skipped.Count == 0
 }
 
 // errEmpty refuses a source that has no objects.
@@ -386,6 +402,14 @@ func (s *mountSettings) view(ctx context.Context, c *client.Client, source, pref
 	listing, err := c.Listing(ctx, []byte(prefix))
 	if err != nil {
 		return nil, err
+	}
+	skipped, err := listing.Skipped(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if listing.Len() == 0 && skipped.Count > 0 {
+		return nil, fmt.Errorf("take a snapshot: %s has only names that kvd cannot serve, such as %s",
+			source, skipped.Example)
 	}
 	if listing.Len() == 0 {
 		return nil, fmt.Errorf("take a snapshot: %w", s.errEmpty(source))

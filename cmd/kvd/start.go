@@ -468,6 +468,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg.HostID = shm.HostID()
 	if s.ownUserOnly {
 		cfg.Listen = listenForOwnUser
+		unconfine(cfg.Stores)
 	}
 	if err := cfg.Validate(); err != nil {
 		return cfg, usageError{err}

@@ -36,3 +36,10 @@ func parseStores(specs []string) ([]origin.Store, error) {
 	}
 	return stores, nil
 }
+
+// unconfine lets the stores read through any symbolic link. Only the user who runs the node may reach it.
+func unconfine(stores []origin.Store) {
+	for i, s := range stores {
+		stores[i] = s.Unconfined()
+	}
+}

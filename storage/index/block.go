@@ -24,7 +24,7 @@ const (
 	// restartInterval is the number of entries from one restart point to the next.
 	restartInterval = 16
 
-	// markersFlag is set in the level of a leaf that has markers.
+	// markersFlag is set in the level of a leaf that has markers or skipped names.
 	markersFlag = 0x80
 
 	restartSize  = 2
@@ -99,7 +99,7 @@ func (b *blockBuilder) addEntry(e Entry) {
 	b.buf = binary.AppendVarint(b.buf, e.ModTime-b.lastTime)
 	b.buf = appendVersion(b.buf, e.Version)
 	b.lastTime = e.ModTime
-	if e.IsMarker() {
+	if e.IsMarker() || e.IsSkipped() {
 		b.flags |= markersFlag
 	}
 	b.summary = b.summary.Add(e.summary())
@@ -107,7 +107,12 @@ func (b *blockBuilder) addEntry(e Entry) {
 
 func (b *blockBuilder) addChild(c child) {
 	b.addKey(c.first)
-	for _, n := range []int64{c.offset, int64(c.length), c.summary.Objects, c.summary.Bytes} {
+	b.buf = binary.AppendUvarint(b.buf, uint64(c.offset))
+	if c.summary.Skipped > 0 {
+		b.buf = append(b.buf, 0) // no block has this length
+		b.buf = binary.AppendUvarint(b.buf, uint64(c.summary.Skipped))
+	}
+	for _, n := range []int64{int64(c.length), c.summary.Objects, c.summary.Bytes} {
 		b.buf = binary.AppendUvarint(b.buf, uint64(n))
 	}
 	for _, word := range c.summary.Hash {
@@ -256,7 +261,7 @@ func (c *leafCursor) seekPosition(leaf *block, n int64) bool {
 		c.seek(leaf, int(n/restartInterval))
 	}
 	for c.next() {
-		if leaf.hasMarkers && bytes.HasSuffix(c.key, []byte("/")) {
+		if leaf.hasMarkers && (bytes.HasSuffix(c.key, []byte("/")) || bytes.HasSuffix(c.key, []byte(skippedMark))) {
 			n++
 		}
 		if c.position > n {
@@ -311,7 +316,7 @@ type block struct {
 }
 
 // childMemory is the size of an element each of block.children, block.before and block.abbreviated.
-const childMemory = 104
+const childMemory = 120
 
 func decodeBlock(stored []byte, offset int64) (*block, error) {
 	payload, err := verifyChecksum(stored, offset)
@@ -336,6 +341,10 @@ func decodeBlock(stored []byte, offset int64) (*block, error) {
 		c := child{first: string(d.key)}
 		c.offset = d.count()
 		c.length = int(d.count())
+		if c.length == 0 {
+			c.summary.Skipped = d.count()
+			c.length = int(d.count())
+		}
 		c.summary.Objects = d.count()
 		c.summary.Bytes = d.count()
 		c.summary.Hash = [2]uint64{d.word(), d.word()}

@@ -2,7 +2,6 @@ package index
 
 import (
 	"context"
-	"fmt"
 	"iter"
 )
 
@@ -46,13 +45,9 @@ func diff(ctx context.Context, from, to View, yield func(Change, error) bool) (b
 	if larger.Summary.Objects <= maxCompared {
 		return compare(ctx, from, to, yield)
 	}
-	samples, err := larger.At(ctx, []int64{0, larger.Summary.Objects / 2})
+	middle, err := larger.middle(ctx)
 	if err != nil {
 		return false, err
-	}
-	middle := samples[1].Key
-	if middle <= samples[0].Key {
-		return false, fmt.Errorf("%w: its keys are out of order at %q", ErrDamaged, middle)
 	}
 	if more, err := diff(ctx, from.Before(middle), to.Before(middle), yield); !more {
 		return false, err

@@ -16,8 +16,8 @@
 //
 //	block   = {record} {restart:2} restarts:1 level:1 checksum:8
 //	record  = shared suffix-length suffix (entry | child)
-//	entry   = size time-delta version                       at level 0
-//	child   = offset length objects bytes hash:16           above level 0
+//	entry   = size time-delta version                           at level 0
+//	child   = offset [0 skipped] length objects bytes hash:16   above level 0
 //	version = hex-length<<1|has-rest hex [rest-length rest]
 //	footer  = root-offset:8 root-length:4 format:4 checksum:8
 //
@@ -28,5 +28,6 @@
 // Every 16th entry of a leaf is a restart point, as in LevelDB: it has its whole key and time, so a
 // lookup can start decoding there. The leaf ends with the offsets of those after the first.
 //
-// The highest bit of a leaf's level is set if it has markers (see [Entry.IsMarker]).
+// The highest bit of a leaf's level is set if it has entries without a position: markers (see
+// [Entry.IsMarker]) or skipped names (see [SkippedEntry]).
 package index

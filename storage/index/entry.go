@@ -41,6 +41,7 @@ func (e Entry) SameObject(other Entry) bool {
 type Summary struct {
 	Objects int64
 	Bytes   int64
+	Skipped int64     // see [SkippedEntry]
 	Hash    [2]uint64 // low word first
 }
 
@@ -48,7 +49,7 @@ type Summary struct {
 func (s Summary) Add(t Summary) Summary {
 	low, carry := bits.Add64(s.Hash[0], t.Hash[0], 0)
 	high, _ := bits.Add64(s.Hash[1], t.Hash[1], carry)
-	return Summary{s.Objects + t.Objects, s.Bytes + t.Bytes, [2]uint64{low, high}}
+	return Summary{s.Objects + t.Objects, s.Bytes + t.Bytes, s.Skipped + t.Skipped, [2]uint64{low, high}}
 }
 
 // Digest returns the hash as 32 hexadecimal digits.
@@ -58,10 +59,14 @@ func (s Summary) Digest() string { return fmt.Sprintf("%016x%016x", s.Hash[1], s
 func (s Summary) sub(t Summary) Summary {
 	low, borrow := bits.Sub64(s.Hash[0], t.Hash[0], 0)
 	high, _ := bits.Sub64(s.Hash[1], t.Hash[1], borrow)
-	return Summary{s.Objects - t.Objects, s.Bytes - t.Bytes, [2]uint64{low, high}}
+	return Summary{s.Objects - t.Objects, s.Bytes - t.Bytes, s.Skipped - t.Skipped, [2]uint64{low, high}}
 }
 
 func (e Entry) summary() Summary {
+	if e.IsSkipped() {
+		h := xxh3.HashString128(e.Key)
+		return Summary{Skipped: 1, Hash: [2]uint64{h.Lo, h.Hi}}
+	}
 	b := make([]byte, 0, 256)
 	b = binary.AppendUvarint(b, uint64(e.Size))
 	b = binary.AppendUvarint(b, uint64(len(e.Key)))

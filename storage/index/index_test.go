@@ -157,6 +157,41 @@ func TestMarkersHaveNoPositions(t *testing.T) {
 	}
 }
 
+func TestSkippedNames(t *testing.T) {
+	objects := samples(3 * maxCompared)
+	early := SkippedEntry("a", objects[100].Key, "why")
+	late := SkippedEntry("b", objects[len(objects)-100].Key, "why not")
+	all := append(slices.Clone(objects), early, late)
+	slices.SortFunc(all, func(a, b Entry) int { return strings.Compare(a.Key, b.Key) })
+	v := viewOf(fileOf(encode(t, all)))
+
+	listed, err := collect(v.WithMarkers().All(t.Context()))
+	require.NoError(t, err)
+	require.Equal(t, objects, listed)
+	array, err := v.Array(t.Context())
+	require.NoError(t, err)
+	byPosition, err := array.At(t.Context(), []int64{100, 101, int64(len(objects) - 1)})
+	require.NoError(t, err)
+	require.Equal(t, []Entry{objects[100], objects[101], objects[len(objects)-1]}, byPosition)
+
+	for _, test := range []struct {
+		view  View
+		count int64
+		first Entry
+	}{
+		{v, 2, early},
+		{v.After(objects[101].Key), 1, late},
+		{v.After(objects[101].Key).Before(late.Name()), 0, Entry{}},
+	} {
+		array, err := test.view.Array(t.Context())
+		require.NoError(t, err)
+		require.Equal(t, test.count, array.Summary.Skipped)
+		first, err := test.view.FirstSkipped(t.Context())
+		require.NoError(t, err)
+		require.Equal(t, test.first, first)
+	}
+}
+
 func TestWriterRejectsInvalidEntries(t *testing.T) {
 	w := NewWriter(io.Discard)
 	require.NoError(t, w.Add(Entry{Key: "b"}))

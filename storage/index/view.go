@@ -23,6 +23,7 @@ type Part struct {
 type View struct {
 	segments []segment // disjoint and in key order
 	markers  bool
+	skipped  bool
 }
 
 // segment is a range of keys, [start, end), for which one index answers.
@@ -47,7 +48,7 @@ func NewView(parts ...Part) View {
 
 // between returns the view of the keys in [start, end).
 func (v View) between(start, end string) View {
-	clipped := View{markers: v.markers}
+	clipped := View{markers: v.markers, skipped: v.skipped}
 	for _, s := range v.segments {
 		s.start = max(s.start, start)
 		s.end = min(s.end, end)
@@ -59,7 +60,10 @@ func (v View) between(start, end string) View {
 }
 
 // WithMarkers returns a view whose All and Directory also yield markers.
-func (v View) WithMarkers() View { return View{segments: v.segments, markers: true} }
+func (v View) WithMarkers() View {
+	v.markers = true
+	return v
+}
 
 // Prefix returns the view of the keys with a prefix.
 func (v View) Prefix(prefix string) View { return v.between(prefix, End(prefix)) }
@@ -117,12 +121,12 @@ func findAll(ctx context.Context, searches []search) error {
 	return nil
 }
 
-// All yields the entries other than markers in key order. An error ends the sequence.
+// All yields the entries other than markers and skipped names in key order. An error ends the sequence.
 func (v View) All(ctx context.Context) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		for _, s := range v.segments {
 			for e, err := range s.reader.scan(ctx, s.start, s.end) {
-				if e.IsMarker() && !v.markers {
+				if (e.IsMarker() && !v.markers) || (e.IsSkipped() && !v.skipped) {
 					continue
 				}
 				if !yield(e, err) || err != nil {
@@ -136,7 +140,7 @@ func (v View) All(ctx context.Context) iter.Seq2[Entry, error] {
 // CommonPrefix returns key up to and including the first delimiter that follows prefix. It returns
 // false if there is none or the delimiter is empty. key must begin with prefix.
 func CommonPrefix(key, prefix, delimiter string) (string, bool) {
-	i := strings.Index(key[len(prefix):], delimiter)
+	i := strings.Index(key[min(len(prefix), len(key)):], delimiter)
 	if i < 0 || delimiter == "" {
 		return "", false
 	}
@@ -154,7 +158,7 @@ func (v View) Directory(ctx context.Context, prefix, delimiter string) iter.Seq2
 				if !yield(e, err) || err != nil {
 					return
 				}
-				if common, ok := CommonPrefix(e.Key, prefix, delimiter); ok {
+				if common, ok := CommonPrefix(e.Name(), prefix, delimiter); ok {
 					rest = current.After(max(End(common), e.Key))
 					break
 				}
@@ -194,6 +198,19 @@ func (v View) Array(ctx context.Context) (Array, error) {
 		a.runs = append(a.runs, run{end: a.Summary.Objects, shift: shift, reader: s.reader})
 	}
 	return a, nil
+}
+
+// middle returns the key of the object in the middle. The array must have at least two.
+func (a Array) middle(ctx context.Context) (string, error) {
+	samples, err := a.At(ctx, []int64{0, a.Summary.Objects / 2})
+	if err != nil {
+		return "", err
+	}
+	middle := samples[1].Key
+	if middle <= samples[0].Key {
+		return "", fmt.Errorf("%w: its keys are out of order at %q", ErrDamaged, middle)
+	}
+	return middle, nil
 }
 
 // At returns the entries at the given positions, which must be less than a.Summary.Objects.

@@ -24,7 +24,7 @@ import (
 const maxFileCalls = 128
 
 // DirStore returns a store of the regular files under a directory, which need not exist yet. An
-// origin in it follows only symbolic links that stay inside the origin.
+// origin in it follows only symbolic links that stay inside the origin; see [Store.Unconfined].
 //
 // A file's version is derived from its size and mtime, which are the same in every mount of a network
 // file system. Change detection is only as good as those timestamps and the mount's attribute cache.
@@ -52,6 +52,8 @@ type dirDriver struct {
 	path   string // of the origin in the store; may be empty
 	strict bool
 	calls  chan struct{} // a semaphore
+	// unconfined lets reads follow symbolic links that leave the origin.
+	unconfined bool
 
 	classifier Classifier
 }
@@ -144,11 +146,16 @@ func (d *dirDriver) checkMounted(root *os.Root) error {
 	return rootError(d.dir(), classifyFileError(err))
 }
 
-// open returns a descriptor of the file at key. It tries openBeneath first and falls back to os.Root
+// open returns a descriptor of the file at key. It tries a direct call first and falls back to os.Root
 // if that fails, so that errors are the same on all systems. It avoids os.File where it can, because
 // registering a FUSE file with the runtime's poller is a call that can hang the whole process.
 func (d *dirDriver) open(key string) (fd int, err error) {
-	if fd, err := openBeneath(d.store, d.path, key); err == nil {
+	if d.unconfined {
+		fd, err = unix.Open(d.dir()+"/"+key, openFlags|unix.O_CLOEXEC, 0)
+	} else {
+		fd, err = openBeneath(d.store, d.path, key)
+	}
+	if err == nil {
 		return fd, nil
 	}
 	root, err := d.openRoot()
@@ -156,7 +163,7 @@ func (d *dirDriver) open(key string) (fd int, err error) {
 		return -1, err
 	}
 	defer root.Close()
-	f, err := openRegular(root, key)
+	f, err := d.openRegular(root, key)
 	if errors.Is(err, ErrNotFound) {
 		if err := d.checkMounted(root); err != nil {
 			return -1, err
@@ -290,21 +297,6 @@ func (r *fileReader) Close() error {
 	return nil
 }
 
-// follow calls op, a method of root. os.Root rejects all absolute symbolic links, so after such an
-// error follow resolves the links itself and tries again. Because the second call also goes through
-// root, it cannot escape even if a link changes in between.
-func follow[T any](root *os.Root, name string, op func(string) (T, error)) (T, error) {
-	v, err := op(name)
-	if errors.Is(classifyFileError(err), errEscapes) {
-		base, baseErr := filepath.EvalSymlinks(root.Name())
-		target, targetErr := filepath.EvalSymlinks(filepath.Join(base, name))
-		if rel, relErr := filepath.Rel(base, target); errors.Join(baseErr, targetErr, relErr) == nil {
-			v, err = op(rel)
-		}
-	}
-	return v, classifyFileError(err)
-}
-
 // openFlags keep an open from blocking if the file has been replaced by a FIFO.
 const openFlags = unix.O_RDONLY | unix.O_NONBLOCK | unix.O_NOCTTY
 
@@ -314,21 +306,17 @@ func openFile(root *os.Root, name string) (*os.File, error) {
 	})
 }
 
-var (
-	errNotRegular = fmt.Errorf("%w: not a regular file", ErrNotFound)
-	errEscapes    = fmt.Errorf("%w: a symbolic link does not lead to a file inside the origin; "+
-		"remove it, or use an origin that also contains its target", ErrInvalidKey)
-)
+var errNotRegular = fmt.Errorf("%w: not a regular file", ErrNotFound)
 
-func openRegular(root *os.Root, key string) (*os.File, error) {
-	info, err := follow(root, key, root.Stat)
+func (d *dirDriver) openRegular(root *os.Root, key string) (*os.File, error) {
+	info, err := d.statToRead(root, key)
 	if err != nil {
 		return nil, err
 	}
 	if !info.Mode().IsRegular() {
 		return nil, errNotRegular
 	}
-	return openFile(root, key)
+	return d.openToRead(root, key)
 }
 
 func (d *dirDriver) statFile(fd int, key string) (Object, error) {

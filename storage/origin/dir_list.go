@@ -10,6 +10,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"syscall"
 
 	"golang.org/x/sys/unix"
 )
@@ -18,9 +19,19 @@ const dirPageSize = 1000
 
 // A level is a directory on the path of a walk.
 type level struct {
-	info    fs.FileInfo // to detect cycles of symbolic links
-	pending []Object    // its sorted entries that are still to be listed; never modified
+	id      fileID   // to detect cycles of symbolic links
+	pending []Object // its sorted entries that are still to be listed; never modified
 }
+
+// A fileID identifies a file while it exists.
+type fileID struct{ device, inode uint64 }
+
+func idOf(info fs.FileInfo) fileID {
+	st := info.Sys().(*syscall.Stat_t)
+	return fileID{uint64(st.Dev), st.Ino}
+}
+
+var errSpecialFile = fmt.Errorf("%w: it is a named pipe, a socket or a device; remove it", ErrInvalidKey)
 
 // A walker fills one page. It lists a tree in key order, which differs from the order of fs.WalkDir:
 // that visits "a/b" before "a.txt".
@@ -98,8 +109,8 @@ func (w *walker) addAncestors(dir string) {
 		if element == "" {
 			break
 		}
-		if info, err := follow(w.root, parent+".", w.root.Stat); err == nil {
-			w.levels = append(w.levels, level{info: info})
+		if info, err := w.driver.statToRead(w.root, parent+"."); err == nil {
+			w.levels = append(w.levels, level{id: idOf(info)})
 		}
 		parent += element
 	}
@@ -107,7 +118,7 @@ func (w *walker) addAncestors(dir string) {
 
 // enter adds a level for dir, a path that is either "" or ends in a slash, if it exists.
 func (w *walker) enter(ctx context.Context, dir string) error {
-	f, err := openFile(w.root, dir+".")
+	f, err := w.driver.openToRead(w.root, dir+".")
 	if errors.Is(err, ErrNotFound) {
 		return nil
 	}
@@ -119,9 +130,10 @@ func (w *walker) enter(ctx context.Context, dir string) error {
 	if err != nil {
 		return classifyFileError(err)
 	}
-	if slices.ContainsFunc(w.levels, func(l level) bool { return os.SameFile(l.info, info) }) {
-		return nil // a cycle of symbolic links
+	if w.isInside(idOf(info)) {
+		return nil // the listing of its parent reports the cycle
 	}
+	w.levels = append(w.levels, level{id: idOf(info)})
 	var children []Object
 	empty := true
 	for {
@@ -145,8 +157,13 @@ func (w *walker) enter(ctx context.Context, dir string) error {
 		children = []Object{dirMarker(dir, info)}
 	}
 	slices.SortFunc(children, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
-	w.levels = append(w.levels, level{info, children})
+	w.levels[len(w.levels)-1].pending = children
 	return nil
+}
+
+// isInside reports whether a directory is on the path of the walk.
+func (w *walker) isInside(dir fileID) bool {
+	return slices.ContainsFunc(w.levels, func(l level) bool { return l.id == dir })
 }
 
 // appendChildren appends the named entries of dir that may belong to the listing.
@@ -169,24 +186,50 @@ func (w *walker) appendChildren(children []Object, f *os.File, dir string, names
 	return children, nil
 }
 
-// stat describes an entry of dir. The key of a subdirectory ends in a slash.
+// stat describes an entry of dir, the directory of the deepest level. The key of a subdirectory ends in a
+// slash. It returns ErrNotFound only if the entry has vanished, and ErrInvalidKey if it cannot be served.
 func (w *walker) stat(dir *os.File, name, key string) (Object, error) {
+	fd := int(dir.Fd())
+	if w.driver.unconfined && isKvdDir(fd, name, w.levels[len(w.levels)-1].id.device) {
+		return Object{}, errKvdMount
+	}
 	var st unix.Stat_t
-	if err := unix.Fstatat(int(dir.Fd()), name, &st, unix.AT_SYMLINK_NOFOLLOW); err != nil {
+	if err := unix.Fstatat(fd, name, &st, unix.AT_SYMLINK_NOFOLLOW); err != nil {
 		return Object{}, classifyFileError(err)
 	}
 	if st.Mode&unix.S_IFMT == unix.S_IFLNK {
-		// The first call confines the link to the origin. Should it change before the second, the
-		// listing shows a wrong size and time, but reads are confined again.
-		if _, err := follow(w.root, key, w.root.Stat); err != nil {
+		if err := w.statLink(fd, name, key, &st); err != nil {
 			return Object{}, err
 		}
-		if err := unix.Fstatat(int(dir.Fd()), name, &st, 0); err != nil {
-			return Object{}, classifyFileError(err)
-		}
 	}
-	if st.Mode&unix.S_IFMT == unix.S_IFDIR {
+	switch st.Mode & unix.S_IFMT {
+	case unix.S_IFREG:
+		return w.driver.object(key, &st)
+	case unix.S_IFDIR:
+		if w.isInside(fileID{uint64(st.Dev), st.Ino}) {
+			return Object{}, errCycle
+		}
 		return Object{Key: key + "/", IsDir: true}, nil
 	}
-	return w.driver.object(key, &st)
+	return Object{}, errSpecialFile
+}
+
+// statLink sets st to describe the target of a symbolic link in a directory.
+func (w *walker) statLink(dirfd int, name, key string, st *unix.Stat_t) error {
+	// The first call confines the link to the origin. Should it change before the second, the
+	// listing shows a wrong size and time, but reads are confined again.
+	_, err := w.driver.statToRead(w.root, key)
+	if err == nil {
+		err = classifyFileError(unix.Fstatat(dirfd, name, st, 0))
+	}
+	switch {
+	case errors.Is(err, ErrDenied):
+		return errDeniedLink
+	case errors.Is(err, ErrNotFound):
+		if err := unix.Fstatat(dirfd, name, st, unix.AT_SYMLINK_NOFOLLOW); err != nil {
+			return classifyFileError(err)
+		}
+		return errBrokenLink
+	}
+	return err
 }

@@ -127,7 +127,10 @@ func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, er
 		writeID string
 	}
 	found, err := inRoot(ctx, d, func(root *os.Root) (inspection, error) {
-		f, err := openRegular(root, key)
+		if err := checkParent(root, key); err != nil {
+			return inspection{}, err
+		}
+		f, err := d.openRegular(root, key)
 		if err != nil {
 			return inspection{}, err
 		}
@@ -158,7 +161,7 @@ func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, er
 // checkVersion returns ErrChanged unless key has the version, or is absent and the version is empty.
 func (d *dirDriver) checkVersion(root *os.Root, key, version string) error {
 	var current Object
-	f, err := openRegular(root, key)
+	f, err := d.openRegular(root, key)
 	if err == nil {
 		defer f.Close()
 		current, err = d.statFile(int(f.Fd()), key)
@@ -174,15 +177,24 @@ func (d *dirDriver) checkVersion(root *os.Root, key, version string) error {
 
 func tempName(uploadID string) string { return UploadDir + "/" + path.Base(uploadID) }
 
-func createTemp(root *os.Root, uploadID string) (*os.File, error) {
+// createTemp creates the file of an upload, which is as private as the result of w will be.
+func (d *dirDriver) createTemp(root *os.Root, uploadID string, w Write) (*os.File, error) {
 	if err := root.MkdirAll(UploadDir, 0o777); err != nil {
 		return nil, err
 	}
-	return root.OpenFile(tempName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
+	p, err := d.permissionsFor(root, w)
+	if err != nil {
+		return nil, err
+	}
+	mode := fs.FileMode(0o666)
+	if p != nil {
+		mode = p.mode | 0o600
+	}
+	return root.OpenFile(tempName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 }
 
-func openTemp(root *os.Root, uploadID string) (*os.File, error) {
-	f, err := root.OpenFile(tempName(uploadID), os.O_WRONLY, 0)
+func openTemp(root *os.Root, uploadID string, flag int) (*os.File, error) {
+	f, err := root.OpenFile(tempName(uploadID), flag, 0)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, ErrNoUpload
 	}
@@ -205,10 +217,16 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	if err != nil {
 		return "", err
 	}
-	if unix.Fsetxattr(int(f.Fd()), writeIDAttribute, []byte(contents+w.ID), 0) == nil {
-		if err := f.Sync(); err != nil {
-			return "", err
-		}
+	_ = unix.Fsetxattr(int(f.Fd()), writeIDAttribute, []byte(contents+w.ID), 0) // see writeIDAttribute
+	p, err := d.permissionsFor(root, w)
+	if err == nil && p != nil {
+		err = p.apply(f)
+	}
+	if err != nil {
+		return "", err
+	}
+	if err := f.Sync(); err != nil {
+		return "", err
 	}
 	if err := root.MkdirAll(path.Dir(w.Key), 0o777); err != nil {
 		return "", err
@@ -251,7 +269,7 @@ func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, er
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
 		id := rand.Text()
-		f, err := createTemp(root, id)
+		f, err := d.createTemp(root, id, w)
 		if err != nil {
 			return "", err
 		}
@@ -294,10 +312,10 @@ func removeEmptyAncestors(root *os.Root, key string) {
 	}
 }
 
-func (d *dirDriver) CreateUpload(ctx context.Context, _ Write) (string, error) {
+func (d *dirDriver) CreateUpload(ctx context.Context, w Write) (string, error) {
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
 		id := rand.Text()
-		f, err := createTemp(root, id)
+		f, err := d.createTemp(root, id, w)
 		if err != nil {
 			return "", err
 		}
@@ -308,7 +326,7 @@ func (d *dirDriver) CreateUpload(ctx context.Context, _ Write) (string, error) {
 // PutPart returns the offset of the part's end as its tag.
 func (d *dirDriver) PutPart(ctx context.Context, u Upload, p Part, data *Payload) (string, error) {
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		f, err := openTemp(root, u.ID)
+		f, err := openTemp(root, u.ID, os.O_WRONLY)
 		if err != nil {
 			return "", err
 		}
@@ -319,12 +337,12 @@ func (d *dirDriver) PutPart(ctx context.Context, u Upload, p Part, data *Payload
 
 func (d *dirDriver) CopyParts(ctx context.Context, u Upload, source Object, progress func()) ([]Part, error) {
 	return inRoot(ctx, d, func(root *os.Root) ([]Part, error) {
-		from, err := openRegular(root, source.Key)
+		from, err := d.openRegular(root, source.Key)
 		if err != nil {
 			return nil, err
 		}
 		defer from.Close()
-		to, err := openTemp(root, u.ID)
+		to, err := openTemp(root, u.ID, os.O_WRONLY)
 		if err != nil {
 			return nil, err
 		}
@@ -365,7 +383,7 @@ func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Par
 		end = next
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		f, err := openTemp(root, u.ID)
+		f, err := openTemp(root, u.ID, os.O_RDONLY) // an earlier attempt may have made it read-only
 		if err != nil {
 			return "", err
 		}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/storage/layout"
@@ -135,6 +136,20 @@ func CheckKey(key string) error {
 		return fmt.Errorf("%w: use a path of at most %d bytes", ErrInvalidKey, layout.MaxKeySize)
 	}
 	return nil
+}
+
+// SplitSkipped describes the name of a listed object that has Err. prefix is as much of it as a valid key can
+// begin with. path is the name up to the end of the element that is at fault, so it is the same for a
+// directory and all that is in it.
+func SplitSkipped(name string) (prefix, path string) {
+	prefix = name[:min(len(name), layout.MaxKeySize)]
+	for CheckPrefix(prefix) != nil {
+		prefix = prefix[:len(prefix)-1]
+	}
+	if i := strings.IndexByte(name[len(prefix):], '/'); i >= 0 {
+		return prefix, name[:len(prefix)+i+1]
+	}
+	return prefix, name
 }
 
 // CheckPrefix returns [ErrInvalidKey] unless a valid key can begin with prefix.

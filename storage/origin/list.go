@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -31,31 +32,31 @@ const (
 var errOrderBroken = fmt.Errorf("%w: the store has stopped listing in order; start the listing again", ErrChanged)
 
 // Scan yields the objects whose keys have the given prefix, in any order. It requests each page only
-// when it is needed. It includes directory markers, and sets Err for the objects with invalid
-// keys. An error ends the sequence.
+// when it is needed. It includes directory markers, and sets Err for the names that cannot be
+// served. An error ends the sequence.
 //
 // If shallow is set, it yields subdirectories in place of the keys that have a slash after the
 // prefix, and its cost does not depend on what they contain.
 func (o *Origin) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[Object, error] {
-	return o.entries(prefix, o.pages(ctx, Query{Prefix: prefix, Shallow: shallow}))
+	return o.entries(ctx, prefix, o.pages(ctx, Query{Prefix: prefix, Shallow: shallow}))
 }
 
 // List is like Scan, but yields only the keys that are greater than after, and in byte order. If the
 // store does not keep that order, each sortWindow entries cost a scan of the whole prefix.
 func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.entries(prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after}))
+	return o.entries(ctx, prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after}))
 }
 
 // ListDir is like List, but shallow.
 func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.entries(prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after, Shallow: true}))
+	return o.entries(ctx, prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after, Shallow: true}))
 }
 
 // A pageSeq is a listing in parts that are sorted and not empty. An error ends it.
 type pageSeq = iter.Seq2[[]Object, error]
 
 // entries yields the entries of the pages that belong in a listing.
-func (o *Origin) entries(prefix string, pages pageSeq) iter.Seq2[Object, error] {
+func (o *Origin) entries(ctx context.Context, prefix string, pages pageSeq) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		if err := CheckPrefix(prefix); err != nil {
 			yield(Object{}, o.wrap("list", prefix, err))
@@ -67,12 +68,46 @@ func (o *Origin) entries(prefix string, pages pageSeq) iter.Seq2[Object, error] 
 				return
 			}
 			for _, obj := range page {
-				if obj, ok := o.checkEntry(obj); ok && !yield(obj, nil) {
+				obj, ok, err := o.checkEntry(ctx, obj)
+				if err != nil {
+					yield(Object{}, o.wrap("list", prefix, err))
+					return
+				}
+				if ok && !yield(obj, nil) {
 					return
 				}
 			}
 		}
 	}
+}
+
+// checkEntry sets the Err of a listed object, and reports whether it belongs in the listing. An invalid name
+// does not if it has only directory markers, because then no data is missed.
+func (o *Origin) checkEntry(ctx context.Context, obj Object) (_ Object, belongs bool, err error) {
+	if isHidden(obj.Key) {
+		return Object{}, false, nil
+	}
+	if obj.Err == nil {
+		obj.Err = checkKeyOrMarker(obj.Key)
+	}
+	if obj.Err == nil {
+		return obj.withoutMarkerData(), true, nil
+	}
+	obj.Err = o.wrap("list", obj.Key, obj.Err)
+	if !obj.IsDir {
+		return obj, !IsMarker(obj.Key), nil
+	}
+	isFile := func(obj Object) bool { return !IsMarker(obj.Key) }
+	for page, err := range o.pages(ctx, Query{Prefix: obj.Key}) {
+		if errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
+			return Object{}, false, cmp.Or(err, ctx.Err())
+		}
+		// A store that refuses such a prefix may still have files there.
+		if err != nil || slices.ContainsFunc(page, isFile) {
+			return obj, true, nil
+		}
+	}
+	return Object{}, false, nil
 }
 
 // pages yields the pages in the store's order.

@@ -98,7 +98,7 @@ func TestListSortsAnyOrder(t *testing.T) {
 		}
 		require.Equal(t, want, got)
 
-		got, err := firstKeys(o.entries("", o.windows(t.Context(), Query{}, 1+rng.IntN(50))), -1)
+		got, err := firstKeys(o.entries(t.Context(), "", o.windows(t.Context(), Query{}, 1+rng.IntN(50))), -1)
 		require.NoError(t, err)
 		require.Equal(t, want, got)
 	}

@@ -247,21 +247,6 @@ func (t *transfer) fill(ctx context.Context, body io.Reader) error {
 	return nil
 }
 
-// checkEntry sets the Err of a listed object, and reports whether it belongs in the listing.
-func (o *Origin) checkEntry(obj Object) (Object, bool) {
-	if isHidden(obj.Key) {
-		return Object{}, false
-	}
-	if obj.Err == nil {
-		obj.Err = checkKeyOrMarker(obj.Key)
-	}
-	if obj.Err != nil && !obj.IsDir && IsMarker(obj.Key) {
-		return Object{}, false // no data is missed
-	}
-	obj.Err = o.wrap("list", obj.Key, obj.Err)
-	return obj.withoutMarkerData(), true
-}
-
 // Check verifies that the origin exists and can be listed, and that an object can be read if it
 // finds one near the top in time. It accepts an empty directory, which may be filled later.
 func (o *Origin) Check(ctx context.Context) error {

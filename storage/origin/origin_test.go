@@ -82,7 +82,7 @@ func TestDirList(t *testing.T) {
 func TestDirListDirAndReadFirst(t *testing.T) {
 	o, dir := tree(t, "a.txt", "a/b/c", "a/d", "b")
 	require.NoError(t, os.Symlink("..", filepath.Join(dir, "a/cycle")))
-	require.Equal(t, []string{"a/b/c", "a/d"}, listKeys(t, o, "a/", ""))
+	require.Equal(t, []string{"a/b/c", "!a/cycle", "a/d"}, listKeys(t, o, "a/", ""))
 	var keys []string
 	for obj, err := range o.ListDir(t.Context(), "a", "") {
 		require.NoError(t, err)
@@ -114,7 +114,8 @@ func TestDirConfinement(t *testing.T) {
 	}
 	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "fifo"), 0o600))
 	require.Equal(t, []string{
-		"!absolute", "alias/file", "d/file", "!escape", "inside", "inside-dir/file", "link", "!loop", "!tab\t", "!up",
+		"!absolute", "!alias/cycle", "alias/file", "!d/cycle", "d/file", "!dangling", "!escape", "!fifo", "inside",
+		"!inside-dir/cycle", "inside-dir/file", "link", "!loop", "!tab\t", "!up",
 	}, listKeys(t, o, "", ""))
 	var err error
 	for _, err = range o.List(t.Context(), "up/", "") {

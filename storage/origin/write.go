@@ -60,6 +60,9 @@ type Write struct {
 	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
 	// nil, the request is conditional on that version. Otherwise the write fails with its error.
 	Approve func(current Object, writeID string) error
+	// Source is the key that the object is a copy of, if any. A directory gives a new file the permissions
+	// of that one.
+	Source string
 	// These are as in [layout.Attributes], and are stored as far as the store can represent them.
 	ContentType string
 	Metadata    map[string]string

@@ -667,12 +667,13 @@ func (x *GetVersioningResponse) GetDoubt() string {
 }
 
 type BrowseResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
-	Items         []*ListResponse_Item   `protobuf:"bytes,2,rep,name=items,proto3" json:"items,omitempty"`
-	Skipped       int64                  `protobuf:"varint,3,opt,name=skipped,proto3" json:"skipped,omitempty"` // Names that are not valid keys, since the previous response.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Done           bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
+	Items          []*ListResponse_Item   `protobuf:"bytes,2,rep,name=items,proto3" json:"items,omitempty"`
+	Skipped        int64                  `protobuf:"varint,3,opt,name=skipped,proto3" json:"skipped,omitempty"`                                    // Names that the origin cannot serve, since the previous response.
+	SkippedExample string                 `protobuf:"bytes,4,opt,name=skipped_example,json=skippedExample,proto3" json:"skipped_example,omitempty"` // Names one of them, and says why.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BrowseResponse) Reset() {
@@ -724,6 +725,13 @@ func (x *BrowseResponse) GetSkipped() int64 {
 		return x.Skipped
 	}
 	return 0
+}
+
+func (x *BrowseResponse) GetSkippedExample() string {
+	if x != nil {
+		return x.SkippedExample
+	}
+	return ""
 }
 
 type DescribeRequest_Key struct {
@@ -1166,11 +1174,12 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x15GetVersioningResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x18\n" +
 	"\aenabled\x18\x02 \x01(\bR\aenabled\x12\x14\n" +
-	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"o\n" +
+	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"\x98\x01\n" +
 	"\x0eBrowseResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
 	"\x05items\x18\x02 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x18\n" +
-	"\askipped\x18\x03 \x01(\x03R\askipped*\\\n" +
+	"\askipped\x18\x03 \x01(\x03R\askipped\x12'\n" +
+	"\x0fskipped_example\x18\x04 \x01(\tR\x0eskippedExample*\\\n" +
 	"\x04Tier\x12\x14\n" +
 	"\x10TIER_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vTIER_MEMORY\x10\x01\x12\r\n" +

@@ -42,6 +42,8 @@ type Config struct {
 	SpoolDir   string
 	SpoolBytes int64
 
+	// FileMode holds the permission bits of all regular files. Zero means 0644.
+	FileMode uint32
 	// UID and GID own all files.
 	UID, GID uint32
 	// AnyOwner gives every user with access the rights of the owner. Unless the mount is read-only,

@@ -1,6 +1,7 @@
 package filesystem
 
 import (
+	"cmp"
 	"errors"
 	"sync"
 	"sync/atomic"
@@ -20,6 +21,8 @@ const (
 	// preferredIO is the value of st_blksize, by which libraries size their buffers. It is large
 	// enough for them to read a typical training sample with one call.
 	preferredIO = 256 << 10
+	// defaultFileMode is the default of Config.FileMode.
+	defaultFileMode = 0o644
 	// forever is the cache timeout for names and attributes that cannot change.
 	forever = 365 * 24 * time.Hour
 	// revisionUseInterval is how often a mount of a revision (a fixed version of the dataset) tells
@@ -233,6 +236,9 @@ func (fs *FS) find(caller fuseconn.Thread, key string, lookup func(path string) 
 		return new(fileAttr(info)), nil
 	}
 	found, err := lookup(key)
+	if errors.Is(err, client.ErrInvalidKey) && fs.logLimiter.Allow() {
+		fs.cfg.Logger.Warn("hiding a name that the mount cannot serve", "key", key, "err", err)
+	}
 	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrInvalid) {
 		return nil, nil
 	}
@@ -291,7 +297,7 @@ func (fs *FS) fillAttr(out *fuse.Attr, node *inode) {
 		Size:    uint64(n.size),
 		Blocks:  uint64(n.size+511) / 512,
 		Blksize: preferredIO,
-		Mode:    modeOf(n.attr),
+		Mode:    fs.modeOf(n.attr),
 		Owner:   *fs.owner.Load(),
 	}
 	// Every inode that has not been removed has a link count of one. For a directory, that value
@@ -312,14 +318,14 @@ func (fs *FS) setOwner(caller *fuse.Owner) {
 	}
 }
 
-func modeOf(a attr) uint32 {
+func (fs *FS) modeOf(a attr) uint32 {
 	switch {
 	case a.isDir:
 		return syscall.S_IFDIR | 0o755
 	case a.isSymlink:
 		return syscall.S_IFLNK | 0o777
 	}
-	return syscall.S_IFREG | 0o644
+	return syscall.S_IFREG | cmp.Or(fs.cfg.FileMode, defaultFileMode)
 }
 
 func (fs *FS) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {

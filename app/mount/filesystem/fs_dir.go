@@ -114,13 +114,13 @@ func (fs *FS) seek(d *dirHandle, position uint64) ([]entry, error) {
 		}
 		listed := fs.inodes.currentSeq()
 		listedAt := time.Now()
-		page, hidden, err := d.cursor.next()
+		page, skipped, err := d.cursor.next()
 		if err != nil {
 			return nil, err
 		}
-		if len(hidden) > 0 && fs.logLimiter.Allow() {
-			fs.cfg.Logger.Warn("hiding keys whose names are not valid in a path; rename them with kvctl mv",
-				"count", len(hidden), "example", hidden[0])
+		if skipped.Count > 0 && fs.logLimiter.Allow() {
+			fs.cfg.Logger.Warn("hiding names that the mount cannot serve",
+				"directory", d.cursor.dir, "count", skipped.Count, "example", skipped.Example)
 		}
 		d.first += uint64(len(d.page))
 		d.page = slices.DeleteFunc(page, func(e entry) bool { return d.local[e.name] })
@@ -152,7 +152,7 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 		position++
 		reply := out.AddDirLookupEntry(fuse.DirEntry{
 			Name: e.name,
-			Mode: modeOf(e.attr),
+			Mode: fs.modeOf(e.attr),
 			Ino:  fs.inodes.numberAt(l, e.attr),
 			Off:  nameHash(e.name) | position,
 		})

@@ -233,8 +233,9 @@ func (t tree) lookupByListing(path string) (attr, error) {
 }
 
 func (t tree) hasDir(dir string) (bool, error) {
-	items, err := t.list(dir, "", 1)
-	return len(items) > 0, err
+	var skipped client.Skipped
+	items, err := t.list(dir, "", 1, client.CountSkipped(&skipped))
+	return len(items) > 0 || skipped.Count > 0, err
 }
 
 // dirTime returns the newest modification time among the first entries of a directory and the first
@@ -288,8 +289,8 @@ func (t tree) read(r *client.Reader, p []byte, off int64) error {
 }
 
 // list returns up to limit keys and subdirectories of dir that follow the key after.
-func (t tree) list(dir, after string, limit int) ([]client.Item, error) {
-	opts := []client.ListOption{client.Delimiter([]byte("/")), client.Limit(limit)}
+func (t tree) list(dir, after string, limit int, opts ...client.ListOption) ([]client.Item, error) {
+	opts = append(opts, client.Delimiter([]byte("/")), client.Limit(limit))
 	if after != "" {
 		opts = append(opts, client.StartAfter([]byte(after)))
 	}
@@ -314,8 +315,10 @@ func (t tree) listKeys(dir string, opts ...client.ListOption) ([]client.Item, er
 
 // holdsOnly reports whether dir is empty or has key, a file or a subdirectory, as its only entry.
 func (t tree) holdsOnly(dir, key string) (bool, error) {
-	items, err := t.list(dir, "", 2)
-	return len(items) == 0 || (len(items) == 1 && string(items[0].Key) == key), err
+	var skipped client.Skipped
+	items, err := t.list(dir, "", 2, client.CountSkipped(&skipped))
+	hasOthers := len(items) > 1 || (len(items) == 1 && string(items[0].Key) != key)
+	return !hasOthers && skipped.Count == 0, err
 }
 
 // writeMarker writes the empty key that represents the directory dir while it has no entries. It
@@ -518,13 +521,13 @@ type cursor struct {
 	files []string
 }
 
-// next returns the next page of entries, which may be empty even if c.done is false. hidden holds
-// the keys and prefixes that were omitted because they are not valid file names. After an error,
-// the cursor is unchanged and next can be called again.
-func (c *cursor) next() (entries []entry, hidden []string, err error) {
-	items, err := c.tree.list(c.dir, c.after, pageSize)
+// next returns the next page of entries, which may be empty even if c.done is false. skipped
+// describes the names that the origin cannot serve, and the keys that are not valid file names.
+// After an error, the cursor is unchanged and next can be called again.
+func (c *cursor) next() (entries []entry, skipped client.Skipped, err error) {
+	items, err := c.tree.list(c.dir, c.after, pageSize, client.CountSkipped(&skipped))
 	if err != nil {
-		return nil, nil, err
+		return nil, skipped, err
 	}
 	advanced := *c
 	advanced.files = slices.Clone(c.files)
@@ -540,17 +543,18 @@ func (c *cursor) next() (entries []entry, hidden []string, err error) {
 		e, err := advanced.entryOf(item, items[i:])
 		switch {
 		case err != nil:
-			return nil, nil, err
+			return nil, skipped, err
 		case validName(e.name):
 			// Copy the name, so that an inode that keeps it does not keep the whole key in memory.
 			e.name = strings.Clone(e.name)
 			entries = append(entries, e)
 		default:
-			hidden = append(hidden, key)
+			skipped.Count++
+			skipped.Example = fmt.Sprintf("%q: it is not valid in a path; rename it with kvctl mv", key)
 		}
 	}
 	*c = advanced
-	return entries, hidden, nil
+	return entries, skipped, nil
 }
 
 // entryOf converts item, a listed key or prefix, to a directory entry with the name under which

@@ -35,12 +35,26 @@ type Query struct {
 	Limit int
 	// Consistency is read.Linearizable if it is zero.
 	Consistency read.Consistency
-	// Skipped, if not nil, is increased by the number of an origin's names that are not valid keys.
-	Skipped *int64
+	// Skipped, if not nil, collects the names of an origin that the listing passes over.
+	Skipped *Skipped
 
 	markers bool // include an origin's directory markers
 	// recalled, if not nil, is set before items are yielded that the origin could not confirm.
 	recalled *bool
+}
+
+// Skipped describes the names of an origin that a listing omits.
+type Skipped struct {
+	Count   int64
+	Example string // names one of them, and says why it is omitted
+}
+
+// add adds other names. It does nothing if s is nil.
+func (s *Skipped) add(other Skipped) {
+	if s != nil {
+		s.Count += other.Count
+		s.Example = cmp.Or(s.Example, other.Example)
+	}
 }
 
 func (q Query) pageSize() int { return min(cmp.Or(q.Limit, listPageSize), listPageSize) }
@@ -196,13 +210,6 @@ func (f *originFinder) listRevision(
 	ctx context.Context, snapshot *revision.Snapshot, q Query, yield func([]Item) bool,
 ) error {
 	prefix := string(q.Prefix)
-	if q.Skipped != nil && f.fixed == nil { // the counts are known only for the current revision
-		n, err := f.revisions.Skipped(ctx, q.Prefix, q.consistency())
-		if err != nil {
-			return err
-		}
-		*q.Skipped += n
-	}
 	last := string(q.StartAfter) // a repeated attempt continues after it
 	var page []Item
 	stopped := false
@@ -210,12 +217,15 @@ func (f *originFinder) listRevision(
 		if q.markers {
 			view = view.WithMarkers()
 		}
-		for e, err := range view.After(last).Directory(ctx, prefix, string(q.Delimiter)) {
+		for e, err := range view.WithSkipped().After(last).Directory(ctx, prefix, string(q.Delimiter)) {
 			if err != nil {
 				return err
 			}
-			common, isPrefix := index.CommonPrefix(e.Key, prefix, string(q.Delimiter))
+			common, isPrefix := index.CommonPrefix(e.Name(), prefix, string(q.Delimiter))
 			switch {
+			case !isPrefix && e.IsSkipped():
+				q.Skipped.add(Skipped{1, e.Version})
+				last = e.Key
 			case !isPrefix:
 				page = append(page, f.item(e))
 				last = e.Key
@@ -297,9 +307,7 @@ func (f *originFinder) browseWithMarkers(ctx context.Context, q Query, yield fun
 	return owner.Call(ctx, f.cluster, "list", q.Prefix, func(call *conn.CacheCall) error {
 		req.Limit = uint32(min(left, 1<<30))
 		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
-			if q.Skipped != nil {
-				*q.Skipped += resp.GetSkipped()
-			}
+			q.Skipped.add(Skipped{resp.GetSkipped(), resp.GetSkippedExample()})
 			var page []Item
 			for _, it := range resp.GetItems() {
 				req.StartAfter = bytes.Clone(it.GetKey())

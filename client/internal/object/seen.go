@@ -37,6 +37,7 @@ const (
 // An answer is the first page of a listing, or the zero or one items that a key has. It is immutable.
 type answer struct {
 	items    []Item
+	skipped  Skipped
 	complete bool
 	asked    time.Time
 }
@@ -257,7 +258,7 @@ func (f *originFinder) listUnlisted(ctx context.Context, q Query, invalidations 
 	}
 	isDirectory := asked.name == "" || strings.HasSuffix(asked.name, "/")
 	otherDelimiter := len(q.Delimiter) > 0 && string(q.Delimiter) != "/"
-	if f.seen == nil || !isDirectory || otherDelimiter || q.Skipped != nil {
+	if f.seen == nil || !isDirectory || otherDelimiter {
 		return f.browse(ctx, q, yield)
 	}
 	last := f.seen.get(asked)
@@ -267,6 +268,9 @@ func (f *originFinder) listUnlisted(ctx context.Context, q Query, invalidations 
 	first, err := f.firstPage(ctx, q, asked, last)
 	if err != nil {
 		return err
+	}
+	if len(q.StartAfter) == 0 {
+		q.Skipped.add(first.skipped)
 	}
 	var page []Item
 	for _, it := range first.items {
@@ -328,6 +332,7 @@ func (f *originFinder) fetchFirstPage(ctx context.Context, asked question) (*ans
 		q.Delimiter = []byte("/")
 	}
 	first := &answer{asked: time.Now()}
+	q.Skipped = &first.skipped
 	err := f.browseWithMarkers(ctx, q, func(page []Item) bool {
 		first.items = append(first.items, page...)
 		return len(first.items) < listPageSize

@@ -9,7 +9,6 @@
 package revision
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -271,21 +270,6 @@ func (s *Store) resolve(c *kvdv1.Catalog, name string) (*Snapshot, error) {
 
 // Empty returns the revision in which nothing is listed.
 func (s *Store) Empty() *Snapshot { return s.snapshot("", nil) }
-
-// Skipped returns the number of invalid names that were skipped by the latest listings that cover
-// the prefix or lie under it.
-func (s *Store) Skipped(ctx context.Context, prefix []byte, consistency read.Consistency) (int64, error) {
-	c, err := s.Catalog(ctx, consistency)
-	var covering, under int64
-	for _, l := range c.GetListings() {
-		if bytes.HasPrefix(prefix, l.GetPrefix()) {
-			covering = l.GetSkipped()
-		} else if bytes.HasPrefix(l.GetPrefix(), prefix) {
-			under += l.GetSkipped()
-		}
-	}
-	return covering + under, err
-}
 
 // Find returns the revision with an ID, or nil.
 func Find(c *kvdv1.Catalog, id string) *kvdv1.Revision {

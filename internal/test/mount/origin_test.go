@@ -54,3 +54,76 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 		})
 	}
 }
+
+// linkedTree returns a directory whose entries are links to files beside it, as in the Hub's cache.
+func linkedTree(t *testing.T, parent string) (url string) {
+	t.Setenv("XDG_DATA_HOME", tempDir(t))
+	t.Setenv("XDG_CACHE_HOME", tempDir(t))
+	shell(t, parent, `mkdir -p blobs/class snapshot/links; echo a >blobs/a; echo b >blobs/class/b; echo c >snapshot/c
+		ln -s ../../blobs/a snapshot/links/a; ln -s "$PWD/blobs/class" snapshot/class`)
+	return "file://" + parent + "/snapshot"
+}
+
+func TestLinksThatLeaveTheURL(t *testing.T) {
+	const readAll = "find . -type f | sort | xargs cat"
+	requireConfined := func(t *testing.T, m *mounted) {
+		require.Equal(t, "c\n", shell(t, m.dir, readAll))
+		require.Contains(t, m.log(), `\"links/a\": invalid key: a symbolic link`)
+		require.NoFileExists(t, m.path("links/a"))
+		require.NoFileExists(t, m.path("class/b"))
+	}
+	t.Run("own user", func(t *testing.T) {
+		parent := tempDir(t)
+		url := linkedTree(t, parent)
+		point := tempDir(t)
+		require.NoError(t, os.Symlink(point, parent+"/snapshot/mount"))
+		m := start(t, point, nil, url, "--memory=512MiB", "--writable")
+		require.Equal(t, "c\nb\na\n", shell(t, m.dir, readAll))
+		require.Contains(t, m.log(), "in a kvd mount")
+
+		require.Error(t, os.WriteFile(m.path("class/b"), nil, 0o644))
+		require.Error(t, os.Remove(m.path("class/b")))
+		writeFile(t, m.path("links/a"), "new\n")
+		require.Equal(t, "a\nb\nnew\n", shell(t, parent, "cat blobs/a blobs/class/b snapshot/links/a"))
+	})
+	t.Run("other users", func(t *testing.T) {
+		requireConfined(t, start(t, tempDir(t), nil, linkedTree(t, tempDir(t)), "--memory=512MiB", "--allow-other"))
+	})
+	t.Run("cluster", func(t *testing.T) {
+		c := ownCluster(t, 1)
+		linkedTree(t, c.origin)
+		ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/snapshot"})
+		requireConfined(t, ns.mount())
+		requireConfined(t, ns.mount("--snapshot"))
+		require.Contains(t, ns.mustRun(t, "ls", "links/"), `"links/a"`)
+		require.Contains(t, ns.mustRun(t, "dump", "", tempDir(t)), "skipped 2 names")
+	})
+}
+
+func TestDirectoryKeepsModes(t *testing.T) {
+	check := func(t *testing.T, dir string, mount func() (m *mounted, flush func())) {
+		shell(t, dir, `for f in written appended saved moved twice; do echo old >$f; done; : >empty; chmod 600 *
+			printf '#!/bin/sh\necho ran\n' >script; chmod 750 script`)
+		m, flush := mount()
+		require.Equal(t, "ran\n", shell(t, m.dir, `echo new >written; echo more >>appended; echo new >tmp; mv tmp saved
+			mv moved moved2; mv empty empty2; echo new >twice; mv twice twice2; mv script script2; ./script2`))
+		flush()
+		require.Equal(t, "appended 600\nempty2 600\nmoved2 600\nsaved 600\nscript2 750\ntwice2 600\nwritten 600\n",
+			shell(t, dir, "stat -c '%n %a' *"))
+	}
+	t.Run("embedded", func(t *testing.T) {
+		t.Setenv("XDG_DATA_HOME", tempDir(t))
+		dir := tempDir(t)
+		check(t, dir, func() (*mounted, func()) {
+			return start(t, tempDir(t), nil, "file://"+dir, "--memory=512MiB", "--writable", "--file-mode=0755"), func() {}
+		})
+	})
+	t.Run("cluster", func(t *testing.T) {
+		c := ownCluster(t, 1)
+		require.NoError(t, os.Mkdir(c.origin+"/modes", 0o755))
+		check(t, c.origin+"/modes", func() (*mounted, func()) {
+			ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/modes", Writable: true})
+			return ns.mount("--file-mode=0755"), func() { ns.mustRun(t, "flush") }
+		})
+	})
+}

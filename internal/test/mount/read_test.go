@@ -118,7 +118,7 @@ func TestNamesThatAreNotPaths(t *testing.T) {
 	}
 	m := ns.mount()
 	require.Equal(t, "a f\na.kvd-dir d\na.kvd-dir/hidden f\na.txt f\nb d\nb/ok f\nc d\n", describeTree(t, m.dir))
-	require.Contains(t, m.log(), "hiding keys")
+	require.Contains(t, m.log(), "hiding names")
 	_, err := os.Stat(m.path("a/hidden"))
 	require.ErrorIs(t, err, syscall.ENOTDIR)
 

@@ -452,6 +452,7 @@ class Client:
                 with contextlib.suppress(ExhaustedError):  # the revision has too many prefixes
                     listing = self._open_listing(fields[0], scope)
                     if not listing["length"]:
+                        warn_of_skipped_names(self.namespace, **listing["skipped"])
                         return
                     scope = scope._replace(revision=listing["revision"].encode())
             revision = scope.revision.decode() or None
@@ -460,7 +461,7 @@ class Client:
                 try:
                     for body, trailer in self._pool.stream(Op.LIST, fields, args, scope):
                         if skipped := trailer.get("result"):
-                            _warn_of_skipped_names(self.namespace, skipped)
+                            warn_of_skipped_names(self.namespace, **skipped)
                         for last in decode_items(body):
                             last.revision = revision
                             yield last
@@ -689,11 +690,9 @@ class Client:
         return view
 
     def _open_listing(self, prefix: bytes, scope: Scope) -> dict[str, Any]:
-        """Return the revision, length and digest of a prefix, listing it first if necessary."""
+        """Describe the listing of a prefix, which it makes first if necessary."""
         _, trailer = self._pool.run(Connection.call, Op.LISTING, [prefix], None, scope)
         listing: dict[str, Any] = trailer["result"]
-        if listing["skipped"]:
-            _warn_of_skipped_names(self.namespace, listing["skipped"])
         return listing
 
     def _call(self, op: int, *names: Key) -> Any:
@@ -764,13 +763,10 @@ class Client:
 
 
 @functools.lru_cache(maxsize=64)  # so that walking a tree does not warn once per directory
-def _warn_of_skipped_names(namespace: str, count: int) -> None:
-    log.warning(
-        "the listing of namespace %r omits %d names in the origin that are not valid keys; "
-        "kvctl refresh shows an example",
-        namespace,
-        count,
-    )
+def warn_of_skipped_names(namespace: str, count: int, example: str) -> None:
+    if count:
+        message = "the listing of namespace %r omits %d names that kvd cannot serve, such as %s"
+        log.warning(message, namespace, count, example)
 
 
 def _dev_cluster_may_be_running() -> bool:

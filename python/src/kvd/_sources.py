@@ -76,6 +76,8 @@ class Listing(Source):
         self.client = client._view(revision=result["revision"].encode())
         self.prefix = prefix
         self.digest = result["digest"]
+        self.skipped: dict[str, Any] = result["skipped"]
+        """The count of the names that the origin has and the listing lacks, and an example."""
         self.fetcher = _PositionFetcher(self.client, prefix)
         self._length: int = result["length"]
 

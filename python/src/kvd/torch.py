@@ -22,7 +22,7 @@ from typing import Any, BinaryIO, TypeVar, cast
 import torch.utils.data
 from torch.utils.data._utils.collate import default_collate_fn_map
 
-from ._client import Client
+from ._client import Client, warn_of_skipped_names
 from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
 from ._images import Images
 from ._job import Claim, common_revision
@@ -79,12 +79,15 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
             retries, and logs the reason to the logger "kvd".
         views: Pass values to `transform` as `memoryview` instead of `bytes`, which saves a copy.
             See `Client.get_views`.
+        skip_invalid: Start even if the origin has names under the prefix that kvd cannot serve,
+            such as broken links. The dataset then lacks them, and logs a warning.
 
     Raises:
         NotFoundError: No key has the prefix.
         UnknownRevisionError: The revision does not exist.
         NotListedError: The revision does not list the whole prefix.
-        InvalidError: `keys` are results of `Client.list` that do not match the revision.
+        InvalidError: The prefix has names that kvd cannot serve, or `keys` are results of
+            `Client.list` that do not match the revision.
     """
 
     def __init__(
@@ -96,6 +99,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         revision: str | None = None,
         timeout: Duration = 600,
         views: bool = False,
+        skip_invalid: bool = False,
     ) -> None:
         if not isinstance(client, Client):
             raise TypeError(f"client must be a kvd.Client, not {type(client).__name__}")
@@ -115,6 +119,8 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
             source = self._outages.run(self._open_prefix, client, encode_key(keys))
         else:
             source = self._outages.run(self._open_keys, KeyList(client, keys))
+        if isinstance(source, Listing):
+            _check_complete(source, skip_invalid)
         self._use(self._outages.run(self._select, source))
         if isinstance(keys, str | bytes) and not source:
             raise NotFoundError(f"no keys start with {keys!r} in namespace {client.namespace!r}")
@@ -300,6 +306,19 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
             meter.enter(previous)
 
 
+def _check_complete(listing: Listing, skip_invalid: bool) -> None:
+    """Refuse a listing that lacks samples, or whole classes, unless the caller accepts that."""
+    namespace = listing.client.namespace
+    count, example = listing.skipped["count"], listing.skipped["example"]
+    if count and not skip_invalid:
+        raise InvalidError(
+            f"{decode_key(listing.prefix)!r} in namespace {namespace!r} has {count} names that kvd "
+            f"cannot serve, such as {example}; fix them and refresh the listing, or pass "
+            "skip_invalid=True to do without them"
+        )
+    warn_of_skipped_names(namespace, count, example)
+
+
 def _load_image(file: BinaryIO) -> Any:
     from PIL import Image  # only ImageFolder needs Pillow
 
@@ -326,7 +345,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         allow_empty: Accept classes that have no valid file.
         all_files: Take every file in the class directories as an image. In a cache namespace, no
             key is then read in advance, and the images of a class are in the order of their keys.
-        revision, timeout: As for `Dataset`.
+        revision, timeout, skip_invalid: As for `Dataset`.
 
     Raises:
         FileNotFoundError: There are no classes, or a class has no valid file.
@@ -351,6 +370,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         all_files: bool = False,
         revision: str | None = None,
         timeout: Duration = 600,
+        skip_invalid: bool = False,
     ) -> None:
         if all_files and is_valid_file:
             raise InvalidError("all_files and is_valid_file are mutually exclusive")
@@ -365,7 +385,9 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         self._allow_empty = allow_empty
         self._samples: tuple[tuple[str, int], ...] | None = None
         self.classes = []
-        super().__init__(client, self._prefix, revision=revision, timeout=timeout)
+        super().__init__(
+            client, self._prefix, revision=revision, timeout=timeout, skip_invalid=skip_invalid
+        )
 
     def __getstate__(self) -> dict[str, Any]:
         state = super().__getstate__()

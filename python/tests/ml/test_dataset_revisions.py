@@ -292,3 +292,21 @@ def test_denied_origin_fails_at_once(s3, key, write):
     s3.set_faults(Failure="denied")
     with pytest.raises(kvd.OriginDeniedError):
         dataset[0]
+
+
+def test_skipped_names_are_refused(cache, origin, key, write, caplog):
+    write({"train/cat/1.png": b"1", "train/dog/1.png": b"2", "val/cat/1.png": b"3"})
+    (origin / key / "train/bird").symlink_to(origin.parent)
+    revision = cache.refresh(key + "/").revision
+    assert len(Dataset(cache, key + "/val/")) == 1
+    for make in Dataset, ImageFolder:
+        with pytest.raises(kvd.InvalidError, match=r"train/bird.*symbolic link.*skip_invalid"):
+            make(cache, key + "/train/")
+        assert len(make(cache, key + "/train/", skip_invalid=True)) == 2
+    assert "train/bird" in caplog.text
+
+    (origin / key / "train/bird").unlink()
+    cache.refresh(key + "/")
+    assert len(Dataset(cache, key + "/train/")) == 2
+    with pytest.raises(kvd.InvalidError, match="train/bird"):
+        Dataset(cache, key + "/train/", revision=revision)

@@ -419,3 +419,21 @@ func FuzzResponse(f *testing.F) {
 		}
 	})
 }
+
+// A listing by directory finds the same invalid names as a flat one, in which markers do not count.
+func TestInvalidDirectories(t *testing.T) {
+	s := startS3(t, "a//", "b//", "b//file")
+	o := open(t, s.BucketURL("bucket"), "test")
+	for _, shallow := range []bool{false, true} {
+		var skipped []string
+		for _, prefix := range []string{"a/", "b/"} {
+			for obj, err := range o.Scan(t.Context(), prefix, shallow) {
+				require.NoError(t, err)
+				require.Error(t, obj.Err)
+				valid, name := origin.SplitSkipped(obj.Key)
+				skipped = append(skipped, valid, name)
+			}
+		}
+		require.Equal(t, []string{"b/", "b//"}, skipped)
+	}
+}

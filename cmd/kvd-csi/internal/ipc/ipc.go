@@ -86,6 +86,7 @@ type Spec struct {
 	Prefix    string `json:"prefix,omitempty"`   // empty, or ends in a slash
 	Revision  string `json:"revision,omitempty"` // an ID, never a tag
 	ReadOnly  bool   `json:"read_only,omitempty"`
+	FileMode  uint32 `json:"file_mode,omitempty"` // zero for the default
 }
 
 // Files are what a process must keep open in order to serve a mount later.

@@ -235,6 +235,9 @@ func (m *mounter) args(e *entry) []string {
 	if e.spec.Revision != "" {
 		args = append(args, "--revision="+e.spec.Revision)
 	}
+	if e.spec.FileMode != 0 {
+		args = append(args, fmt.Sprintf("--file-mode=%04o", e.spec.FileMode))
+	}
 	if e.spec.ReadOnly {
 		args = append(args, "--read-only")
 	}

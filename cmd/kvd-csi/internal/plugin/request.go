@@ -14,6 +14,7 @@ import (
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
 
+	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 )
@@ -102,12 +103,18 @@ func (v *volume) setAttributes(attributes map[string]string) error {
 			return errors.New(`the attribute "revision" is empty; name a tag or an ID, or remove it to follow changes`)
 		case name == "revision":
 			v.Spec.Revision = value
+		case name == "fileMode":
+			mode, err := mount.ParseFileMode(value)
+			if err != nil {
+				return fmt.Errorf(`the attribute "fileMode" is %.100q: %w`, value, err)
+			}
+			v.Spec.FileMode = mode
 		case name == "client" && value != "true":
 			return fmt.Errorf(`the attribute "client" is %q; set it to "true" or remove it`, value)
 		case name == "client":
 			v.Client = true
 		default:
-			return fmt.Errorf("unknown attribute %q; use namespace, prefix and revision, or client", name)
+			return fmt.Errorf("unknown attribute %q; use namespace, prefix, revision and fileMode, or client", name)
 		}
 	}
 	switch spec := v.Spec; {

@@ -103,10 +103,6 @@ func (c Catalog) Without(prefix []byte) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	return listings, parts
 }
 
-// Skipped returns how many names the listing that covers a prefix has left out because they are not
-// valid keys.
-func (c Catalog) Skipped(prefix []byte) int64 { return Longest(c.Listings, prefix).GetSkipped() }
-
 // RecordFailedRefresh stores the error of a failed refresh job in the listings that it would have
 // replaced. The error stays until another refresh replaces those listings.
 func (c Catalog) RecordFailedRefresh(j *kvdv1.Job) {

@@ -120,18 +120,17 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		elapsed.Store(int64(time.Since(start)))
 		var listed index.Summary
 		for _, o := range objects {
-			if o.Err != nil {
-				r.updateProgress(func(p *kvdv1.JobProgress) {
-					p.Skipped++
-					p.SkippedExample = shorten(o.Err.Error())
-				})
-				continue
-			}
-			e := index.Entry{Key: o.Key, Size: o.Size, ModTime: readthrough.ModTime(o), Version: o.Version}
+			e := entryOf(o)
 			if err := sorter.Add(e); err != nil {
 				return scratchError(err)
 			}
-			if !e.IsMarker() {
+			switch {
+			case e.IsSkipped():
+				r.updateProgress(func(p *kvdv1.JobProgress) {
+					p.Skipped++
+					p.SkippedExample = e.Version
+				})
+			case !e.IsMarker():
 				listed.Objects++
 				listed.Bytes += o.Size
 			}
@@ -154,6 +153,15 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		return nil, scratchError(err)
 	}
 	return built, nil
+}
+
+// entryOf returns the entry with which an index records a listed object.
+func entryOf(o origin.Object) index.Entry {
+	if o.Err != nil {
+		prefix, path := origin.SplitSkipped(o.Key)
+		return index.SkippedEntry(path, prefix, readthrough.ExplainSkipped(o))
+	}
+	return index.Entry{Key: o.Key, Size: o.Size, ModTime: readthrough.ModTime(o), Version: o.Version}
 }
 
 // A publication adds a finished listing of the origin to a namespace's catalog, as a new revision.
@@ -185,7 +193,8 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 	// is a refresh of a writable namespace. Its origin usually starts empty, and the listing lets
 	// clients learn that a key does not exist even while the origin is down.
 	keepEmpty := job.Kind == kvdv1.Job_KIND_REFRESH && p.run.ns.GetWritable()
-	if listed.Objects == 0 && !keepEmpty && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
+	isEmpty := listed.Objects == 0 && listed.Skipped == 0
+	if isEmpty && !keepEmpty && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
 		// The user may not have put the dataset in the origin yet. If the empty listing were
 		// published, readers would see no objects under the prefix until the next refresh.
 		return nil, nil, nil
@@ -194,7 +203,7 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		Prefix:        job.Prefix,
 		Order:         job.Order,
 		StartedUnixMs: job.StartedUnixMs,
-		Skipped:       p.run.snapshot().Skipped,
+		Skipped:       listed.Skipped,
 		Watermark:     job.Watermark,
 	}
 	listings, parts := c.Overlay(finished, job.Attempt, job.Kind == kvdv1.Job_KIND_REFRESH)
@@ -226,6 +235,7 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		progress.Revision = revision.Id
 		progress.Objects = listed.Objects
 		progress.Bytes = listed.Bytes
+		progress.Skipped = listed.Skipped
 	})
 	return revision, parts, nil
 }

@@ -91,11 +91,16 @@ func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	}
 	view := newIndexes(s.cfg.Catalogs, r.ns).view(c.PartsOf(revision)).Prefix(string(r.job.Prefix))
 	array, err := view.Array(ctx)
+	if err != nil {
+		return index.View{}, err
+	}
+	skipped, err := view.FirstSkipped(ctx)
 	r.updateProgress(func(p *kvdv1.JobProgress) {
 		p.Revision = revision.GetId()
 		p.TotalObjects = array.Summary.Objects
 		p.TotalBytes = array.Summary.Bytes
-		p.Skipped = c.Skipped(r.job.Prefix)
+		p.Skipped = array.Summary.Skipped
+		p.SkippedExample = skipped.Version
 	})
 	return view, err
 }

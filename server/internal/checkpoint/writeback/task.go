@@ -282,6 +282,7 @@ func (t *task) write() origin.Write {
 	return origin.Write{
 		Key:         t.key(),
 		ID:          id,
+		Source:      t.sourceName(),
 		ContentType: attributes.ContentType,
 		Metadata:    attributes.Metadata,
 		Headers:     attributes.Headers,
@@ -294,6 +295,14 @@ func (t *task) write() origin.Write {
 				"makes to an object at the same moment; let only kvd write to the origin")
 		},
 	}
+}
+
+// sourceName returns the key in the origin that the value was copied from, or "".
+func (t *task) sourceName() string {
+	if len(t.change.SourceKey) == 0 {
+		return ""
+	}
+	return string(layout.WriteBackName(t.change.SourceKey))
 }
 
 // multipart reports whether the value is sent to the origin as a multipart upload. That is so even

@@ -1,0 +1,119 @@
+package origin
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+
+	"golang.org/x/sys/unix"
+)
+
+// Whoever can write to a directory can put a symbolic link there, and a node can read more than its clients
+// may. A node therefore follows only links that stay inside the origin, unless it acts for just the user who
+// runs it. Then a link gives that user nothing new, and it is followed for reading. No write ever leaves the
+// origin: writing or deleting a link's name replaces or removes the link.
+
+var (
+	errEscapes = fmt.Errorf("%w: a symbolic link does not lead to a file inside the origin; "+
+		"remove it, or use an origin that also contains its target", ErrInvalidKey)
+	errBrokenLink = fmt.Errorf("%w: the target of the symbolic link does not exist; restore it, or remove the link",
+		ErrInvalidKey)
+	errDeniedLink = fmt.Errorf("%w: the user that runs kvd may not reach the target of the symbolic link; "+
+		"grant access, or remove the link", ErrInvalidKey)
+	errCycle = fmt.Errorf("%w: a symbolic link makes the directory contain itself; remove the link", ErrInvalidKey)
+	// Listing such a directory could need an answer from the very node that lists it.
+	errKvdMount = fmt.Errorf("%w: it leads to a directory in a kvd mount; remove the link, or use that mount directly",
+		ErrInvalidKey)
+)
+
+// Unconfined returns a store whose directories also follow links that leave the origin, for reading only.
+// It is for a node that only the user who runs it can reach.
+func (s Store) Unconfined() Store {
+	open := s.Open
+	s.Open = func(path string) (Driver, error) {
+		driver, err := open(path)
+		if d, ok := driver.(*dirDriver); ok {
+			d.unconfined = true
+		}
+		return driver, err
+	}
+	return s
+}
+
+// follow calls op, a method of root. os.Root rejects all absolute symbolic links, so after such an
+// error follow resolves the links itself and tries again. Because the second call also goes through
+// root, it cannot escape even if a link changes in between.
+func follow[T any](root *os.Root, name string, op func(string) (T, error)) (T, error) {
+	v, err := op(name)
+	if err = classifyFileError(err); !errors.Is(err, errEscapes) {
+		return v, err
+	}
+	resolved, err := resolve(root, name)
+	if err == nil {
+		v, err = op(resolved)
+		return v, classifyFileError(err)
+	}
+	if err = classifyFileError(err); errors.Is(err, ErrUnavailable) {
+		return v, err
+	}
+	return v, errEscapes // other errors would tell what exists outside the origin
+}
+
+// resolve returns the path from root to what name leads to.
+func resolve(root *os.Root, name string) (string, error) {
+	base, err := filepath.EvalSymlinks(root.Name())
+	if err != nil {
+		return "", err
+	}
+	target, err := filepath.EvalSymlinks(filepath.Join(base, name))
+	if err != nil {
+		return "", err
+	}
+	return filepath.Rel(base, target)
+}
+
+// followToRead calls inside, a method of root, with a name. If that leads outside the origin and the driver
+// is unconfined, it calls outside with the name's absolute path instead.
+func followToRead[T any](d *dirDriver, root *os.Root, name string, inside, outside func(string) (T, error)) (T, error) {
+	if !d.unconfined {
+		return follow(root, name, inside)
+	}
+	v, err := inside(name)
+	if err = classifyFileError(err); !errors.Is(err, errEscapes) {
+		return v, err
+	}
+	absolute := d.dir() + "/" + name
+	if isKvdDir(unix.AT_FDCWD, absolute, deviceOf(root)) {
+		return v, errKvdMount
+	}
+	v, err = outside(absolute)
+	return v, classifyFileError(err)
+}
+
+// deviceOf returns the device of the origin's directory, or zero if that is unknown.
+func deviceOf(root *os.Root) uint64 {
+	info, err := root.Stat(".")
+	if err != nil {
+		return 0
+	}
+	return idOf(info).device
+}
+
+func (d *dirDriver) statToRead(root *os.Root, name string) (fs.FileInfo, error) {
+	return followToRead(d, root, name, root.Stat, os.Stat)
+}
+
+func (d *dirDriver) openToRead(root *os.Root, name string) (*os.File, error) {
+	inside := func(name string) (*os.File, error) { return root.OpenFile(name, openFlags, 0) }
+	outside := func(name string) (*os.File, error) { return os.OpenFile(name, openFlags, 0) }
+	return followToRead(d, root, name, inside, outside)
+}
+
+// checkParent fails if a write of key would leave the origin.
+func checkParent(root *os.Root, key string) error {
+	_, err := follow(root, path.Dir(key), root.Stat)
+	return err
+}

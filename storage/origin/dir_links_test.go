@@ -1,0 +1,37 @@
+package origin
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestUnconfinedDir(t *testing.T) {
+	_, dir := tree(t, "file", "../blobs/a", "../blobs/class/b")
+	outside := filepath.Join(dir, "../blobs")
+	for name, target := range map[string]string{
+		"a": "../blobs/a", "class": outside + "/class", "broken": "../blobs/none", "../blobs/class/back": dir,
+	} {
+		require.NoError(t, os.Symlink(target, filepath.Join(dir, name)))
+	}
+	o := open(t, DirStore("test", dir).Unconfined(), "test")
+	require.Equal(t, []string{"a", "!broken", "class/b", "!class/back", "file"}, listKeys(t, o, "", ""))
+	require.Equal(t, []string{"class/b", "!class/back"}, listKeys(t, o, "class/", ""))
+
+	anyVersion := func(Object, string) error { return nil }
+	for _, key := range []string{"class/b", "class/new", "class/new/"} {
+		w := Write{Key: key, ID: "1", Approve: anyVersion}
+		_, err := o.Put(t.Context(), w, nil)
+		require.ErrorIs(t, err, ErrInvalidKey, key)
+		require.ErrorIs(t, o.Delete(t.Context(), w), ErrInvalidKey, key)
+	}
+	_, err := o.Put(t.Context(), Write{Key: "a", ID: "1", Approve: anyVersion}, []byte("new"))
+	require.NoError(t, err)
+	target := open(t, DirStore("test", outside), "test")
+	require.Equal(t, []string{"a", "class/b", "!class/back"}, listKeys(t, target, "", ""))
+	data, err := os.ReadFile(outside + "/a")
+	require.NoError(t, err)
+	require.Equal(t, "../blobs/a", string(data))
+}

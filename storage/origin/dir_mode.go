@@ -1,0 +1,101 @@
+package origin
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// A write replaces a file with a new one, which would have the permissions of any new file. A private file
+// would then become public when it is rewritten or renamed, and a script could no longer be run. The new file
+// therefore takes the permissions of the one that it replaces, or else of the one that it is a copy of.
+
+// aclAttribute is the extended attribute in which Linux keeps an access control list.
+const aclAttribute = "system.posix_acl_access"
+
+const (
+	groupBits   fs.FileMode = 0o070
+	otherBits   fs.FileMode = 0o007
+	readBits    fs.FileMode = 0o444
+	executeBits fs.FileMode = 0o111
+)
+
+// permissions say who may use a file.
+type permissions struct {
+	mode     fs.FileMode // without the set-user-ID and set-group-ID bits, which new contents must not inherit
+	uid, gid int
+	acl      []byte // nil if the file has none
+}
+
+// permissionsOf returns the permissions of the file at key, or nil if there is none.
+func (d *dirDriver) permissionsOf(root *os.Root, key string) (*permissions, error) {
+	if key == "" {
+		return nil, nil
+	}
+	f, err := d.openRegular(root, key)
+	if errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	info, err := f.Stat()
+	if err != nil {
+		return nil, err
+	}
+	st := info.Sys().(*syscall.Stat_t)
+	p := &permissions{mode: info.Mode().Perm(), uid: int(st.Uid), gid: int(st.Gid)}
+	acl := make([]byte, 4096)
+	if n, err := unix.Fgetxattr(int(f.Fd()), aclAttribute, acl); err == nil {
+		p.acl = acl[:n]
+	}
+	return p, nil
+}
+
+// permissionsFor returns the permissions of the file that w makes, or nil for those of any new file.
+func (d *dirDriver) permissionsFor(root *os.Root, w Write) (*permissions, error) {
+	replaced, err := d.permissionsOf(root, w.Key)
+	if err != nil {
+		return nil, err
+	}
+	source, err := d.permissionsOf(root, w.Source)
+	if err != nil || source == nil {
+		return replaced, err
+	}
+	if replaced == nil {
+		return source, nil
+	}
+	// The source is usually a temporary file, whose mode its program could not set through kvd. It
+	// must not widen the mode. If it is private, though, its contents must stay so.
+	replaced.mode |= source.mode & executeBits
+	for _, class := range []fs.FileMode{groupBits, otherBits} {
+		if source.mode&class&readBits == 0 {
+			replaced.mode &^= class
+		}
+	}
+	return replaced, nil
+}
+
+// apply gives f the permissions, as far as the node's user may and the file system has them.
+func (p *permissions) apply(f *os.File) error {
+	mode := p.mode
+	if f.Chown(-1, p.gid) != nil {
+		// The file now belongs to another group, which must get no more than everyone does.
+		mode &^= groupBits &^ ((mode & otherBits) << 3)
+	}
+	if p.acl != nil {
+		_ = unix.Fsetxattr(int(f.Fd()), aclAttribute, p.acl, 0) // the same file system had one
+	} else {
+		_ = unix.Fremovexattr(int(f.Fd()), aclAttribute) // it may have inherited one from its directory
+	}
+	err := f.Chmod(mode)
+	_ = f.Chown(p.uid, -1) // only root may
+	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, fs.ErrPermission) {
+		return nil // the file system has one mode for all files, as most FUSE and SMB mounts do
+	}
+	return err
+}

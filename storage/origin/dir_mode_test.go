@@ -1,0 +1,73 @@
+package origin
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestDirKeepsModes(t *testing.T) {
+	for _, test := range []struct {
+		name                   string
+		replaced, source, want fs.FileMode // zero if there is no such file
+	}{
+		{"private", 0o600, 0, 0o600},
+		{"shared", 0o666, 0, 0o666},
+		{"read-only", 0o400, 0, 0o400},
+		{"set-user-ID", 0o755 | fs.ModeSetuid, 0, 0o755},
+		{"copy", 0, 0o750, 0o750},
+		{"temporary over private", 0o600, 0o644, 0o600},
+		{"temporary over shared", 0o664, 0o644, 0o664},
+		{"private over public", 0o644, 0o600, 0o600},
+		{"script over file", 0o644, 0o755, 0o755},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			o, dir := tree(t, "mounted")
+			for key, mode := range map[string]fs.FileMode{"key": test.replaced, "source": test.source} {
+				if mode != 0 {
+					require.NoError(t, os.WriteFile(filepath.Join(dir, key), nil, 0o600))
+					require.NoError(t, os.Chmod(filepath.Join(dir, key), mode))
+				}
+			}
+			modeOf := func(name string) fs.FileMode {
+				info, err := os.Stat(filepath.Join(dir, name))
+				require.NoError(t, err)
+				return info.Mode()
+			}
+			w := Write{Key: "key", ID: "1", Source: "source", Approve: func(Object, string) error { return nil }}
+			u, err := o.CreateUpload(t.Context(), w)
+			require.NoError(t, err)
+			require.Zero(t, modeOf(tempName(u.ID))&^(test.want|0o600), "the upload is not private")
+			part, err := o.PutPart(t.Context(), u, Part{Number: 1}, []byte("parts"))
+			require.NoError(t, err)
+			_, err = o.Complete(t.Context(), w, u, []Part{part})
+			require.NoError(t, err)
+			require.Equal(t, test.want, modeOf("key"))
+
+			w.ID = "2"
+			_, err = o.Put(t.Context(), w, []byte("whole"))
+			require.NoError(t, err)
+			require.Equal(t, test.want, modeOf("key"))
+		})
+	}
+}
+
+func TestDirKeepsOwner(t *testing.T) {
+	o, dir := tree(t, "key")
+	name := filepath.Join(dir, "key")
+	uid, gid := os.Getuid(), os.Getgid()
+	if uid == 0 {
+		uid, gid = 1234, 5678
+	}
+	require.NoError(t, os.Chown(name, uid, gid))
+	_, err := o.Put(t.Context(), Write{Key: "key", ID: "1", Approve: func(Object, string) error { return nil }}, nil)
+	require.NoError(t, err)
+	info, err := os.Stat(name)
+	require.NoError(t, err)
+	require.EqualValues(t, uid, info.Sys().(*syscall.Stat_t).Uid)
+	require.EqualValues(t, gid, info.Sys().(*syscall.Stat_t).Gid)
+}
