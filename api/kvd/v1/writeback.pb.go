@@ -1289,7 +1289,7 @@ type Change struct {
 	Chunks     []*Change_Chunks `protobuf:"bytes,18,rep,name=chunks,proto3" json:"chunks,omitempty"`
 	// The value is inline, and is not stored because the next change's value begins with it.
 	IsPrefix bool `protobuf:"varint,19,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"`
-	// Another write-back key that had the same contents, and its version then.
+	// The write-back key that the value was copied from, and its version if the origin can copy that.
 	SourceKey   []byte `protobuf:"bytes,10,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
 	SourceIndex uint64 `protobuf:"varint,11,opt,name=source_index,json=sourceIndex,proto3" json:"source_index,omitempty"`
 	// If only the origin has the bytes, the manifest of the object that has them at present.

@@ -81,12 +81,18 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 		c.Size = m.Size
 		c.ValueId = m.ID[:]
 		c.Chunks = chunksOf(m)
+	}
+	if layout.IsWriteBackKey(op.GetSourceKey()) {
 		source, _, _, err := statWithManifest(b, op.GetNamespaceId(), op.GetSourceKey())
 		if err != nil {
 			return err
 		}
-		if other, ok := manifestOf(source); ok && layout.IsWriteBackKey(op.GetSourceKey()) && other.ETag() == m.ETag() {
+		// A directory gives any copy the permissions of its source. Only a large value that is
+		// unchanged is worth a server-side copy.
+		if source.Version != 0 {
 			c.SourceKey = op.GetSourceKey()
+		}
+		if other, ok := manifestOf(source); ok && isManifest && other.ETag() == m.ETag() {
 			c.SourceIndex = source.Version
 		}
 	}
