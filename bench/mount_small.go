@@ -17,7 +17,8 @@ const (
 	untarFiles     = 500
 	untarFileBytes = 4 << 10
 	renameFiles    = 100
-	renameLatency  = 30 * time.Millisecond
+	// renameLatency is long enough that the requests which a rename sends together overlap.
+	renameLatency = 300 * time.Millisecond
 
 	// smallFileStore names both the bucket to which small files are written and the cluster's store.
 	smallFileStore = "small"
