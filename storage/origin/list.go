@@ -57,7 +57,7 @@ func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Ob
 // on their delete markers. If the store rejects that or answers out of order, ScanAfter scans the
 // whole prefix. It keeps the result in memory, so it suits short listings.
 func (o *Origin) ScanAfter(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.entries(prefix, func(yield func([]Object, error) bool) {
+	return o.entries(ctx, prefix, func(yield func([]Object, error) bool) {
 		if after != "" && o.order.Load() != orderArbitrary {
 			objects, sorted, err := o.listFrom(ctx, Query{Prefix: prefix, After: after})
 			if sorted || errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
