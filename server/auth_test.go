@@ -215,6 +215,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.WriteBack_Reconcile_FullMethodName:  writers,
 	kvdv1.WriteBack_Resolve_FullMethodName:    {whoAdmin, whoOperates, whoRoot},
 	kvdv1.WriteBack_Rollback_FullMethodName:   {whoAdmin, whoOperates, whoRoot},
+	kvdv1.WriteBack_Depart_FullMethodName:     {whoNode},
 	kvdv1.WriteBack_Evict_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode},
@@ -452,7 +453,8 @@ func callMethod(
 		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
 		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_Reconcile_FullMethodName,
 		kvdv1.WriteBack_Rollback_FullMethodName, kvdv1.Pieces_Open_FullMethodName, kvdv1.Pieces_Seal_FullMethodName,
-		kvdv1.Pieces_Locate_FullMethodName, kvdv1.Revisions_FindOverlaps_FullMethodName:
+		kvdv1.Pieces_Locate_FullMethodName, kvdv1.Revisions_FindOverlaps_FullMethodName,
+		kvdv1.WriteBack_Depart_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})

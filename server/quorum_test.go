@@ -273,7 +273,7 @@ func TestClientsFollowASuccessor(t *testing.T) {
 		w.epoch(w.sdk, keys...)
 		require.Equal(t, w.nodes[0].ClusterID(), w.sdk.ClusterID())
 		_, err = writer.Put(w.ctx, []byte("after"), []byte("value"))
-		require.NoError(t, err)
+		require.ErrorIs(t, err, client.ErrFenced, "the recovered cluster may lack earlier writes")
 		time.Sleep(2 * time.Second)
 		_, err = w.runs.Put(w.ctx, []byte("locked"), []byte("value"))
 		require.ErrorIs(t, err, client.ErrLockLost)

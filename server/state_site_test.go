@@ -340,15 +340,20 @@ func (c *stateCluster) flush(runs *client.Client, limit time.Duration) error {
 
 // kill stops all nodes without any of the steps of a shutdown.
 func (c *stateCluster) kill() {
-	for i, n := range c.nodes {
-		if n != nil {
-			n.stopOnce.Do(func() {
-				n.life.StopStreams()
-				require.NoError(c.t, n.release())
-			})
-		}
-		c.stopNode(i)
+	for i := range c.nodes {
+		c.killNode(i)
 	}
+}
+
+// killNode stops a node without letting it save the state or release the lease.
+func (c *stateCluster) killNode(i int) {
+	if n := c.nodes[i]; n != nil {
+		n.stopOnce.Do(func() {
+			n.life.StopStreams()
+			require.NoError(c.t, n.release())
+		})
+	}
+	c.stopNode(i)
 }
 
 // terminate stops all nodes at once, as a signal to a job does.

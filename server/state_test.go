@@ -654,8 +654,8 @@ func TestWritesWaitForALeaderUnlessTheStateIsUnreachable(t *testing.T) {
 		c := s.startFirst(3)
 		n := c.nodes[0]
 		runs := n.cluster.Namespaces.ByName("runs").GetId()
-		c.stopNode(1)
-		c.stopNode(2)
+		c.killNode(1)
+		c.killNode(2)
 		time.Sleep(testLease)
 		require.ErrorContains(t, n.state.AwaitWritable(c.ctx, runs), "no server has recorded")
 		setHook(c.states, neverAnswer)
