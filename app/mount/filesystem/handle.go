@@ -38,7 +38,7 @@ import (
 //  4. If the opener is killed instead, the changes are discarded, and children that outlive it can
 //     no longer write. Two kinds of handles are exempt, and are committed as in step 3: those that
 //     append, which cannot damage earlier contents, and those that are a standard output or error,
-//     because a killed job's output says why it died.
+//     because a killed job's output says why it died. The file of "dd of=FILE" is not among them.
 //  5. The RELEASE of the last writable handle commits whatever remains, such as writes through a
 //     memory mapping after close. An error can then only be logged.
 //
@@ -87,6 +87,7 @@ type handle struct {
 	appending bool
 	log       bool             // the handle appends to the file, and the appends are committed periodically
 	opener    fuseconn.Process // the process that called open; set only if the handle is writable
+	isData    bool             // the handle does not count as an output even if its opener makes it one
 
 	// mu is never held while /proc is read, because such a read can wait for a process that is
 	// itself waiting to close the handle.
@@ -122,6 +123,7 @@ func newHandle(f *file, flags uint32, opener fuseconn.Thread) *handle {
 		return h
 	}
 	h.opener = opener.Process()
+	h.isData = opener.OpensDataAsOutput()
 	h.writers = map[fuseconn.Thread]fuseconn.Process{}
 	f.openers.add(h.opener)
 	f.addWriter(h.log)
@@ -165,7 +167,7 @@ func (h *handle) beginChange(by fuseconn.Thread) error {
 func (h *handle) survivesKill() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.appending || h.output != notOutput
+	return h.appending || (h.output != notOutput && !h.isData)
 }
 
 // hasChanged reports whether the file was changed through the handle.

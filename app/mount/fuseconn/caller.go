@@ -117,7 +117,8 @@ func (t Thread) UseOf(f File) Use {
 			return Output
 		}
 		descriptors, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", t))
-		if slices.ContainsFunc(descriptors, func(fd os.DirEntry) bool { return t.writesTo(f, fd.Name()) }) {
+		writes := func(fd os.DirEntry) bool { return isWritable(t.flagsOf(f, fd.Name())) }
+		if slices.ContainsFunc(descriptors, writes) {
 			return Writes
 		}
 		return Unused
@@ -127,8 +128,22 @@ func (t Thread) UseOf(f File) Use {
 // HasOutput reports whether f is the thread's standard output or error. It can block if the thread
 // is in the middle of an exec, which one that is waiting for a write is not.
 func (t Thread) HasOutput(f File) bool {
-	return slices.ContainsFunc(outputDescriptors, func(fd string) bool { return t.writesTo(f, fd) })
+	return slices.ContainsFunc(outputDescriptors, func(fd string) bool {
+		// A process that has closed its output gets that number for the next file that it opens. Python
+		// and Go mark such a descriptor as close-on-exec, which a redirection never is.
+		flags := t.flagsOf(f, fd)
+		return isWritable(flags) && flags&syscall.O_CLOEXEC == 0
+	})
 }
+
+// reopeningPrograms open the file that an argument names, as in "dd of=FILE" or "sort -o FILE", as
+// their standard output. They make the same system calls as a shell that redirects its output, so
+// only their names tell them apart.
+var reopeningPrograms = []string{"dd", "shuf", "sort", "uniq"}
+
+// OpensDataAsOutput reports whether the thread runs a program that makes the data files it opens
+// its standard output. That does not concern "dd >FILE", where the shell opens the file.
+func (t Thread) OpensDataAsOutput() bool { return slices.Contains(reopeningPrograms, t.status("Name")) }
 
 // IsOutput reports whether f is the standard output or error of any process. It returns false if
 // /proc does not tell in time.
@@ -153,8 +168,11 @@ func inspect[T any](read func() T) (result T) {
 	return result
 }
 
-// writesTo reports whether the thread's descriptor with the number fd is open for writing to f.
-func (t Thread) writesTo(f File, fd string) bool {
+func isWritable(flags uint64) bool { return flags&syscall.O_ACCMODE != syscall.O_RDONLY }
+
+// flagsOf returns the flags of the thread's descriptor with the number fd, or zero if that
+// descriptor does not refer to f.
+func (t Thread) flagsOf(f File, fd string) uint64 {
 	// Compare only the base name of the file that the descriptor refers to, because the process may
 	// see the mount at another path. Identifying the file with stat is not an option, because the
 	// descriptor may belong to an unrelated file system that hangs.
@@ -162,10 +180,13 @@ func (t Thread) writesTo(f File, fd string) bool {
 	// The kernel appends "(deleted)" to the path once the mount has invalidated the file's name,
 	// even if the file still exists.
 	if !strings.HasSuffix(target, "/"+f.Name) && !strings.HasSuffix(target, "/"+f.Name+" (deleted)") {
-		return false
+		return 0
 	}
 	info := fmt.Sprintf("/proc/%d/fdinfo/%s", t, fd)
-	flags, _ := strconv.ParseUint(procField(info, "flags"), 8, 32)
 	ino := procField(info, "ino") // Linux reports the inode number only since 5.14.
-	return flags&syscall.O_ACCMODE != syscall.O_RDONLY && (ino == "" || ino == strconv.FormatUint(f.Number, 10))
+	if ino != "" && ino != strconv.FormatUint(f.Number, 10) {
+		return 0
+	}
+	flags, _ := strconv.ParseUint(procField(info, "flags"), 8, 32)
+	return flags
 }

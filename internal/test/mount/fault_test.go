@@ -68,6 +68,35 @@ func TestKilledShell(t *testing.T) {
 	}
 }
 
+// Each program has a data file as its descriptor 1.
+func TestDataIsNotTakenForOutput(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	const save = `import os, time; os.close(1); f = open("f", "wb", 0); f.write(b"new"); time.sleep(600)`
+	for _, tt := range []struct{ name, command, want string }{
+		{"dd", "dd bs=3 of=f", "old"},
+		{"redirected dd", "dd bs=3 >f", "new"},
+		{"closed output", "python3 -ISc '" + save + "'", "old"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			ns.put("f", "old")
+			cmd := exec.Command("sh", "-c", `cd "$0" && exec `+tt.command, m.dir)
+			input, err := cmd.StdinPipe()
+			require.NoError(t, err)
+			require.NoError(t, cmd.Start())
+			_, err = input.Write([]byte("new"))
+			require.NoError(t, err)
+			testutil.Eventually(t, "the program has written", func() bool {
+				data, _ := os.ReadFile(m.path("f")) // the name may have been replaced meanwhile
+				return string(data) == "new"
+			})
+			require.NoError(t, cmd.Process.Kill())
+			require.ErrorContains(t, cmd.Wait(), "killed")
+			require.Equal(t, tt.want, ns.stored("f"))
+		})
+	}
+}
+
 func TestKilledLockHolderLeavesTheFileToItsOpener(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount()
