@@ -83,10 +83,13 @@ func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog
 //
 // Objects that the cluster knows only from the origin come first, by modification time. That is coarse,
 // so within one time the smaller objects, which markers are, count as newer.
-func (c *Client) ListInWriteOrder(ctx context.Context, prefix []byte) ([]Item, error) {
-	query := object.Query{Prefix: c.fullPrefix(prefix), Consistency: c.readOptions(nil).Consistency}
+//
+// It also describes the names under prefix that the listing omits, which a copy would leave behind.
+func (c *Client) ListInWriteOrder(ctx context.Context, prefix []byte) ([]Item, Skipped, error) {
+	var skipped object.Skipped
+	query := object.Query{Prefix: c.fullPrefix(prefix), Consistency: c.readOptions(nil).Consistency, Skipped: &skipped}
 	items, err := c.objects.ListInWriteOrder(ctx, query)
-	return c.itemsOf(items), err
+	return c.itemsOf(items), Skipped(skipped), err
 }
 
 // A Resolution decides a conflict between a dirty change and the origin.

@@ -147,6 +147,15 @@ func (j *job) record(name string, size int64, err error) {
 	}
 }
 
+// listInWriteOrder is like Client.ListInWriteOrder, but warns of the names that the listing omits.
+func (j *job) listInWriteOrder(prefix string) ([]client.Item, error) {
+	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix))
+	if skipped.Count > 0 {
+		j.progress.warn(skippedError(skipped))
+	}
+	return items, err
+}
+
 // forEachKey calls f for every key with the prefix. It lists the keys twice: once to compute the
 // total for the ETA, and once to call f. This avoids holding all keys in memory.
 func (j *job) forEachKey(prefix string, f func(client.Item) error) error {

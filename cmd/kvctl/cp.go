@@ -95,7 +95,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		found := false
 		err = s.runJob(cmd, verb, func(j *job) error {
 			if j.client.WritesBack() {
-				items, err := j.client.ListInWriteOrder(j.ctx, []byte(src))
+				items, err := j.listInWriteOrder(src)
 				if err != nil {
 					return err
 				}

@@ -83,7 +83,7 @@ func deleteNewestFirst(j *job, items []client.Item) error {
 
 func deletePrefix(j *job, prefix string) error {
 	if j.client.WritesBack() {
-		items, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix))
+		items, err := j.listInWriteOrder(prefix)
 		if err != nil {
 			return err
 		}

@@ -435,9 +435,13 @@ func (t tree) renameDir(from, to string) error {
 // renameDirInOrder renames a directory in a namespace whose writes are uploaded to a bucket, so that
 // neither directory has a completion marker without its files. stages.go describes the order.
 func (t tree) renameDirInOrder(from, to string) error {
-	items, err := t.client.ListInWriteOrder(context.Background(), []byte(from))
+	items, skipped, err := t.client.ListInWriteOrder(context.Background(), []byte(from))
 	if err != nil {
 		return err
+	}
+	if skipped.Count > 0 {
+		return fmt.Errorf("%d names in the directory cannot be moved, such as %s; fix them in the origin and run "+
+			"kvctl refresh, or rename the directory there", skipped.Count, skipped.Example)
 	}
 	if len(items) == 0 {
 		return client.ErrNotFound // Another host has removed or renamed the directory.

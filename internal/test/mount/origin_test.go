@@ -100,6 +100,16 @@ func TestLinksThatLeaveTheURL(t *testing.T) {
 	})
 }
 
+func TestRenameLeavesNoSkippedNameBehind(t *testing.T) {
+	t.Setenv("XDG_DATA_HOME", tempDir(t))
+	dir := tempDir(t)
+	shell(t, dir, "mkdir -p run/logs; echo weights >run/model; ln -s gone run/logs/latest")
+	m := start(t, tempDir(t), nil, "file://"+dir, "--memory=512MiB", "--writable")
+	require.ErrorIs(t, syscall.Rename(m.path("run"), m.path("done")), syscall.EIO)
+	require.Contains(t, m.log(), "run/logs/latest")
+	require.Equal(t, "run\nrun/logs\nrun/logs/latest\nrun/model\n", shell(t, dir, "find * | sort"))
+}
+
 func TestDirectoryKeepsModes(t *testing.T) {
 	check := func(t *testing.T, dir string, mount func() (m *mounted, flush func())) {
 		shell(t, dir, `for f in written appended saved moved twice; do echo old >$f; done; : >empty; chmod 600 *
