@@ -58,9 +58,9 @@ func isMarked(root *os.Root, name string) bool {
 	return hasMarkerAttribute(dir)
 }
 
-func (d *dirDriver) putMarker(ctx context.Context, key string) (version string, err error) {
+func (d *dirDriver) putMarker(ctx context.Context, key, source string) (version string, err error) {
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		if err := root.MkdirAll(path.Dir(key), 0o777); err != nil {
+		if err := makeDir(root, path.Dir(key), path.Dir(source)); err != nil {
 			return "", err
 		}
 		dir, err := openFile(root, key+".")

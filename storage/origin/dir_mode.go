@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"path"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -25,7 +26,7 @@ const (
 
 // permissions say who may use a file.
 type permissions struct {
-	mode     fs.FileMode // without the set-user-ID and set-group-ID bits, which new contents must not inherit
+	mode     fs.FileMode // a file's lacks the set-user-ID and set-group-ID bits, which new contents must not get
 	uid, gid int
 	acl      []byte // nil if the file has none
 }
@@ -43,12 +44,19 @@ func (d *dirDriver) permissionsOf(root *os.Root, key string) (*permissions, erro
 		return nil, err
 	}
 	defer f.Close()
+	return readPermissions(f)
+}
+
+func readPermissions(f *os.File) (*permissions, error) {
 	info, err := f.Stat()
 	if err != nil {
 		return nil, err
 	}
 	st := info.Sys().(*syscall.Stat_t)
 	p := &permissions{mode: info.Mode().Perm(), uid: int(st.Uid), gid: int(st.Gid)}
+	if info.IsDir() {
+		p.mode |= info.Mode() & (fs.ModeSetgid | fs.ModeSticky)
+	}
 	acl := make([]byte, 4096)
 	if n, err := unix.Fgetxattr(int(f.Fd()), aclAttribute, acl); err == nil {
 		p.acl = acl[:n]
@@ -78,6 +86,44 @@ func (d *dirDriver) permissionsFor(root *os.Root, w Write) (*permissions, error)
 		}
 	}
 	return replaced, nil
+}
+
+// makeDir creates dir and its missing ancestors for a copy of a file in the directory source, which is "." if
+// there is none. Each gets the permissions of its counterpart in source, because the files of a private
+// directory usually have public modes, and its rename would otherwise expose them.
+func makeDir(root *os.Root, dir, source string) error {
+	if _, err := root.Stat(dir); source == "." || !errors.Is(err, fs.ErrNotExist) {
+		return root.MkdirAll(dir, 0o777)
+	}
+	original, err := openFile(root, source+"/.")
+	if errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey) {
+		return root.MkdirAll(dir, 0o777)
+	}
+	if err != nil {
+		return err
+	}
+	defer original.Close()
+	p, err := readPermissions(original)
+	if err != nil {
+		return err
+	}
+	p.mode |= 0o700 // the node has yet to fill it
+	if err := makeDir(root, path.Dir(dir), path.Dir(source)); err != nil {
+		return err
+	}
+	err = root.Mkdir(dir, p.mode.Perm())
+	if errors.Is(err, fs.ErrExist) {
+		return nil // another write has made it
+	}
+	if err != nil {
+		return err
+	}
+	made, err := openFile(root, dir+"/.")
+	if err != nil {
+		return err
+	}
+	defer made.Close()
+	return p.apply(made)
 }
 
 // apply gives f the permissions, as far as the node's user may and the file system has them.

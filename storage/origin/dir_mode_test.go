@@ -56,6 +56,23 @@ func TestDirKeepsModes(t *testing.T) {
 	}
 }
 
+func TestDirKeepsModesOfRenamedDirectories(t *testing.T) {
+	for _, name := range []string{"key", ""} { // a file, and a directory marker
+		o, dir := tree(t, "old/shared/key")
+		want := map[string]fs.FileMode{"": fs.ModeDir | 0o700, "shared": fs.ModeDir | fs.ModeSticky | 0o777}
+		for sub, mode := range want {
+			require.NoError(t, os.Chmod(filepath.Join(dir, "old", sub), mode))
+		}
+		_, err := o.Put(t.Context(), Write{Key: "new/shared/" + name, ID: "1", Source: "old/shared/" + name}, nil)
+		require.NoError(t, err)
+		for sub, mode := range want {
+			info, err := os.Stat(filepath.Join(dir, "new", sub))
+			require.NoError(t, err)
+			require.Equal(t, mode, info.Mode())
+		}
+	}
+}
+
 func TestDirKeepsOwner(t *testing.T) {
 	o, dir := tree(t, "key")
 	name := filepath.Join(dir, "key")

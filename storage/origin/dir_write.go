@@ -228,7 +228,7 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	if err := f.Sync(); err != nil {
 		return "", err
 	}
-	if err := root.MkdirAll(path.Dir(w.Key), 0o777); err != nil {
+	if err := makeDir(root, path.Dir(w.Key), path.Dir(w.Source)); err != nil {
 		return "", err
 	}
 	if err := d.checkVersion(root, w.Key, w.Replaces); err != nil {
@@ -265,7 +265,7 @@ func rename(root *os.Root, from string, w Write) error {
 
 func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, error) {
 	if IsMarker(w.Key) {
-		return d.putMarker(ctx, w.Key)
+		return d.putMarker(ctx, w.Key, w.Source)
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
 		id := rand.Text()

@@ -113,12 +113,14 @@ func TestRenameLeavesNoSkippedNameBehind(t *testing.T) {
 func TestDirectoryKeepsModes(t *testing.T) {
 	check := func(t *testing.T, dir string, mount func() (m *mounted, flush func())) {
 		shell(t, dir, `for f in written appended saved moved twice; do echo old >$f; done; : >empty; chmod 600 *
-			printf '#!/bin/sh\necho ran\n' >script; chmod 750 script`)
+			printf '#!/bin/sh\necho ran\n' >script; chmod 750 script; mkdir -m 700 dir; mkdir dir/empty; : >dir/f`)
 		m, flush := mount()
 		require.Equal(t, "ran\n", shell(t, m.dir, `echo new >written; echo more >>appended; echo new >tmp; mv tmp saved
-			mv moved moved2; mv empty empty2; echo new >twice; mv twice twice2; mv script script2; ./script2`))
+			mv moved moved2; mv empty empty2; echo new >twice; mv twice twice2; mv script script2; ./script2
+			mv dir dir2`))
 		flush()
-		require.Equal(t, "appended 600\nempty2 600\nmoved2 600\nsaved 600\nscript2 750\ntwice2 600\nwritten 600\n",
+		require.Equal(t,
+			"appended 600\ndir2 700\nempty2 600\nmoved2 600\nsaved 600\nscript2 750\ntwice2 600\nwritten 600\n",
 			shell(t, dir, "stat -c '%n %a' *"))
 	}
 	t.Run("embedded", func(t *testing.T) {

@@ -89,9 +89,7 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 		}
 		// A directory gives any copy the permissions of its source. Only a large value that is
 		// unchanged is worth a server-side copy.
-		if source.Version != 0 {
-			c.SourceKey = op.GetSourceKey()
-		}
+		c.SourceKey = op.GetSourceKey()
 		if other, ok := manifestOf(source); ok && isManifest && other.ETag() == m.ETag() {
 			c.SourceIndex = source.Version
 		}
