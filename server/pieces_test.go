@@ -178,7 +178,10 @@ func TestValueCannotShareMissingChunks(t *testing.T) {
 		})
 		require.NoError(t, err)
 		tooLong := layout.Extent{
-			ID: layout.ValueID(shared.GetUploadId()), UploadSize: 2 * smallPiece, ChunkSize: smallChunk, Length: 2 * smallPiece,
+			ID:         layout.ValueID(shared.GetUploadId()),
+			UploadSize: 2 * smallPiece,
+			ChunkSize:  smallChunk,
+			Length:     2 * smallPiece,
 		}
 		m := layout.Compose(layout.ValueID(upload.GetId()), []layout.Extent{tooLong})
 		_, err = w.kv(0).Put(ctx, &kvdv1.PutRequest{NamespaceId: namespace, Key: key, Value: m.Encode(), Manifest: true})

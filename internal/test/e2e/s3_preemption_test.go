@@ -77,7 +77,11 @@ func (r jobRank) run() error {
 	trust := &tls.Config{RootCAs: x509.NewCertPool()}
 	trust.RootCAs.AppendCertsFromPEM(ca)
 	runs, err := client.Dial(ctx, client.Config{
-		Endpoints: r.Endpoints, Namespace: "runs", TLS: trust, Token: r.Token, DialTimeout: waitTimeout,
+		Endpoints:   r.Endpoints,
+		Namespace:   "runs",
+		TLS:         trust,
+		Token:       r.Token,
+		DialTimeout: waitTimeout,
 	})
 	if err != nil {
 		return err
