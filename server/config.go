@@ -151,6 +151,8 @@ type Config struct {
 	// FlushTimeout is how long [Node.Flush] waits for uploads that make no progress, and for
 	// connected clients that do not write. The default is 30 seconds.
 	FlushTimeout time.Duration
+	// StopTimeout limits the steps of [Node.Shutdown] that follow the flush. The default is 15 seconds.
+	StopTimeout time.Duration
 	// OriginRequestLifetime is how long an origin may still apply an upload or deletion after the
 	// node's request has timed out. The node waits that long before it sends the key's next write,
 	// which the delayed request could otherwise overwrite. The default is one minute.
@@ -260,6 +262,7 @@ func (c Config) withDefaults() Config {
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
 	c.OriginRequestLifetime = cmp.Or(c.OriginRequestLifetime, time.Minute)
 	c.FlushTimeout = cmp.Or(c.FlushTimeout, 30*time.Second)
+	c.StopTimeout = cmp.Or(c.StopTimeout, 15*time.Second)
 	c.StateLease = cmp.Or(c.StateLease, 15*time.Second)
 	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)

@@ -181,7 +181,7 @@ func (e *embeddedSettings) start(
 		n.web, err = s.serveHTTP(cfg)
 	}
 	if err != nil {
-		return nil, errors.Join(err, n.stop(s.stopTimeout))
+		return nil, errors.Join(err, n.stop(s.StopTimeout))
 	}
 	// This retains the node, so it must follow the steps that a restarted process may repeat.
 	memory.WatchHeap(ctx, heapLimit, n.ShedLoad)

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,12 +8,10 @@ import (
 	"maps"
 	"os/signal"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -32,36 +29,7 @@ const (
 	echoTime = 500 * time.Millisecond
 )
 
-var (
-	errInterrupted = errors.New("interrupted")
-	errNotUploaded = errors.New("keep the data directories; the uploads continue whenever a quorum is running")
-	errLossPending = errors.New("nodes stop with status 5 until the loss is acknowledged")
-)
-
-// notUploaded returns an errNotUploaded that describes the backlogs, or nil if there are none. A possible
-// loss is an errLossPending, because keeping the data does not remedy it.
-func notUploaded(left []*kvdv1.Backlog) error {
-	var errs []error
-	var lines strings.Builder
-	for _, b := range left {
-		if loss := b.GetLoss(); loss != nil {
-			errs = append(errs, fmt.Errorf("%s; %w", loss.GetMessage(), errLossPending))
-			if b.GetChanges() == 0 && b.GetError() == nil {
-				continue
-			}
-		}
-		amount := "an unknown number of changes"
-		if b.GetChanges() > 0 {
-			amount = backlogText(client.Backlog{Changes: b.GetChanges(), Bytes: b.GetBytes()})
-		}
-		cause := cmp.Or(b.GetError().GetMessage(), "the upload was interrupted, or made no progress for --flush-timeout")
-		fmt.Fprintf(&lines, "not uploaded: %s of namespace %s: %s\n", amount, b.GetNamespace(), cause)
-	}
-	if lines.Len() > 0 {
-		errs = append(errs, fmt.Errorf("%s%w", &lines, errNotUploaded))
-	}
-	return errors.Join(errs...)
-}
+var errInterrupted = errors.New("interrupted")
 
 // untilSecondSignal returns a context that ends if SIGINT or SIGTERM arrives after running has ended.
 func untilSecondSignal(running context.Context) (context.Context, context.CancelFunc) {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server"
 )
 
 func TestSecondSignalEndsTheFlush(t *testing.T) {
@@ -28,17 +28,7 @@ func TestSecondSignalEndsTheFlush(t *testing.T) {
 	require.ErrorIs(t, context.Cause(ctx), errInterrupted)
 }
 
-func TestStatusAfterAPossibleLoss(t *testing.T) {
-	require.NoError(t, notUploaded(nil))
-	b := &kvdv1.Backlog{Namespace: "runs", Loss: &kvdv1.ItemError{Message: "run acknowledge-loss"}}
-	err := notUploaded([]*kvdv1.Backlog{b})
-	require.Equal(t, exitDirty, exitCode(err))
-	require.ErrorContains(t, err, "acknowledge-loss")
-	require.NotErrorIs(t, err, errNotUploaded, "no upload is left")
-
-	b.Changes = 1
-	err = notUploaded([]*kvdv1.Backlog{b})
-	require.Equal(t, exitDirty, exitCode(err))
-	require.ErrorContains(t, err, "acknowledge-loss")
-	require.ErrorIs(t, err, errNotUploaded)
+func TestStatusOfANodeThatLeavesWrites(t *testing.T) {
+	require.Equal(t, exitDirty, exitCode(server.ErrNotUploaded))
+	require.Equal(t, exitDirty, exitCode(server.ErrLossPending))
 }

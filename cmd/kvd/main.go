@@ -84,7 +84,7 @@ func exitCode(err error) int {
 	case errors.Is(err, server.ErrLocked), errors.Is(err, server.ErrDataDir), isEngineError(err),
 		errors.Is(err, raft.ErrLogLost):
 		return exitData
-	case errors.Is(err, errNotUploaded), errors.Is(err, errLossPending):
+	case errors.Is(err, server.ErrNotUploaded), errors.Is(err, server.ErrLossPending):
 		return exitDirty
 	}
 	return exitFailed

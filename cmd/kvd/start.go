@@ -19,7 +19,6 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/app/doctor"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/memory"
@@ -59,7 +58,6 @@ type startSettings struct {
 	verbs        verbs.Provider
 	logLevel     string
 	logFormat    string
-	stopTimeout  time.Duration
 	ignoreTerm   ignoreSIGTERM
 	chaos        chaosSettings
 }
@@ -176,7 +174,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Shutdown", func() {
 		fs.DurationVar(&s.FlushTimeout, "flush-timeout", 30*time.Second,
 			"how long a stopping node waits for uploads that make no progress, and for clients that may yet write")
-		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
+		fs.DurationVar(&s.StopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
 		s.ignoreTerm.define(fs)
 	})
 	cliflags.Hidden(fs, func() {
@@ -308,49 +306,36 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 }
 
 // serve waits until ctx is done or the node fails, then shuts the node down.
-func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.Logger) (err error) {
+func (s *startSettings) serve(ctx context.Context, node *server.Node, log *slog.Logger) error {
 	if _, err := daemon.SdNotify(false, daemon.SdNotifyReady); err != nil {
 		log.Warn("failed to report readiness to systemd", "err", err)
 	}
-	var left []*kvdv1.Backlog
 	select {
-	case err = <-node.Fatal():
+	case err := <-node.Fatal():
+		return s.stopFailed(ctx, node, err, log)
 	case <-ctx.Done():
-		log.Info("stopping")
-		left = s.flush(ctx, node, log)
 	}
-	stop, cancel := context.WithTimeout(context.Background(), s.stopTimeout)
-	defer cancel()
-	if err == nil && !errors.Is(notUploaded(left), errNotUploaded) {
-		left = append(left, node.Leave(stop)...)
-	}
-	stopErr := node.Stop(stop)
-	switch {
-	case err == nil:
-		err = stopErr
-	case errors.Is(stopErr, server.ErrRestart) && ctx.Err() == nil:
-		return errRestart
-	case stopErr != nil:
-		// stopErr usually repeats the fatal error, so log it instead of returning both.
-		log.Warn("failed to shut down cleanly", "err", stopErr)
-	}
-	log.Info("stopped")
-	return errors.Join(err, notUploaded(left))
+	log.Info("stopping")
+	defer log.Info("stopped")
+	waiting, stop := untilSecondSignal(ctx)
+	defer stop()
+	return node.Shutdown(waiting)
 }
 
-// flush waits until no acknowledged write depends on the node, and otherwise returns those that
-// do. running is the context that the first signal has ended; a second one ends the wait.
-func (s *startSettings) flush(running context.Context, node *server.Node, log *slog.Logger) []*kvdv1.Backlog {
-	ctx, stop := untilSecondSignal(running)
-	defer stop()
-	var logged time.Time
-	return node.Flush(ctx, func(b *kvdv1.Backlog) {
-		if time.Since(logged) >= flushReportInterval {
-			logged = time.Now()
-			log.Info("waiting for the origin before shutdown",
-				"namespace", b.GetNamespace(), "changes", b.GetChanges(), "bytes", b.GetBytes())
-		}
-	})
+// stopFailed stops a node that has failed with cause, and returns that or errRestart.
+func (s *startSettings) stopFailed(ctx context.Context, node *server.Node, cause error, log *slog.Logger) error {
+	stop, cancel := context.WithTimeout(context.Background(), s.StopTimeout)
+	defer cancel()
+	err := node.Stop(stop)
+	if errors.Is(err, server.ErrRestart) && ctx.Err() == nil {
+		return errRestart
+	}
+	if err != nil {
+		// It usually repeats the cause, so log it instead of returning both.
+		log.Warn("failed to shut down cleanly", "err", err)
+	}
+	log.Info("stopped")
+	return cause
 }
 
 // logEffective logs the final value of every setting.
