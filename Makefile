@@ -137,7 +137,7 @@ generate: ## regenerate the protobuf code and docs/reference
 clean: ## remove binaries and test artifacts
 	rm -rf bin artifacts python/.venv python/src/kvd/{kvd,kvd-agent} rdma/verbs/ibv/probe.h
 
-.PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos jepsen-controls replay model-check model
+.PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos jepsen-controls jobsim replay model-check model
 test-full: ## run fast and slow tests with random seeds
 	@$(GOTEST) -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
@@ -218,6 +218,10 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
+
+JOBSIM_TIME ?= 30m
+jobsim: ## simulate training jobs on a failing fleet, with new seeds for JOBSIM_TIME
+	cd server && $(GO) test -tags $(TAGS) -timeout 0 -run '^TestJobSimulation$$' $(TEST_FLAGS) -jobsim.time $(JOBSIM_TIME)
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim

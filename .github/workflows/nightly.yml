@@ -35,7 +35,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        steps: [model replay, jepsen, vulncheck]
+        steps: [model replay, jepsen, jobsim, vulncheck]
     uses: ./.github/workflows/ci.yml
     with:
       steps: ${{ matrix.steps }}

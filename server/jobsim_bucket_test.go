@@ -1,0 +1,105 @@
+package server_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// The bucket has a directory for each namespace under dataDir, and the cluster's state under
+// stateDir.
+const (
+	storeName = "bucket"
+	dataDir   = "data"
+	stateDir  = "state"
+)
+
+type bucketProblem string
+
+const (
+	slow    bucketProblem = "is slow"
+	down    bucketProblem = "is down"
+	silent  bucketProblem = "does not answer"
+	expired bucketProblem = "refuses expired credentials"
+
+	slowLatency = 1500 * time.Millisecond
+)
+
+// A bucket is the object store, with its faults.
+type bucket struct {
+	*server.MemBucket
+	latency, timePerKiB time.Duration
+
+	mu     sync.Mutex
+	faults []*bucketFault
+}
+
+func newBucket(sc scenario, l *ledger) *bucket {
+	onChange := func(key string, data []byte, exists bool) {
+		// The ledger's keys start with the job's name, which is unique across namespaces.
+		if parts := strings.SplitN(key, "/", 3); parts[0] == dataDir {
+			l.bucketChanged(parts[2], data, exists)
+		}
+	}
+	return &bucket{MemBucket: server.NewMemBucket(sc.versioned, onChange), latency: sc.latency, timePerKiB: sc.timePerKiB}
+}
+
+func (b *bucket) inject(f *bucketFault) (end func()) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.faults = append(b.faults, f)
+	return func() {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		b.faults = slices.DeleteFunc(b.faults, func(other *bucketFault) bool { return other == f })
+	}
+}
+
+func (b *bucket) problemOf(key string) bucketProblem {
+	dir, _, _ := strings.Cut(key, "/")
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, f := range b.faults {
+		if slices.Contains(f.dirs, dir) {
+			return f.problem
+		}
+	}
+	return ""
+}
+
+// routeFor returns the way by which a process reaches the bucket, until alive ends. A request takes
+// effect halfway through its latency, so its sender may never learn that it did.
+func (b *bucket) routeFor(alive context.Context) server.BucketRoute {
+	return func(ctx context.Context, key string, size int, serve func() error) error {
+		latency := b.latency
+		switch b.problemOf(key) {
+		case slow:
+			latency = slowLatency
+		case down:
+			return origin.Answered(origin.ErrUnavailable)
+		case expired:
+			return origin.Answered(fmt.Errorf("%w: the token has expired", origin.ErrDenied))
+		case silent:
+			<-ctx.Done()
+		}
+		transfer := time.Duration(size>>10) * b.timePerKiB
+		if !syncutil.Sleep(ctx, transfer+latency/2) || ctx.Err() != nil {
+			return ctx.Err()
+		}
+		if alive.Err() != nil {
+			return origin.Answered(origin.ErrUnavailable)
+		}
+		err := serve()
+		if !syncutil.Sleep(ctx, latency/2) {
+			return ctx.Err()
+		}
+		return err
+	}
+}

@@ -1,0 +1,233 @@
+package server_test
+
+// # The job simulation
+//
+// Other tests check the invariants of one protocol each. This one checks what a training job was
+// promised, when several things go wrong at once. It runs whole nodes and clients in virtual time,
+// with a bucket that has the jobs' files and the cluster's state, and looks only at what a user can
+// see: results of calls, exit statuses, health, the bucket and the files on the disks.
+//
+// A seed chooses a scenario: a fleet, jobs, and rounds of overlapping events. In each round, the
+// jobs run while the events happen. Once those have ended, an operator answers the alarms that are
+// justified, and every job must save and flush a checkpoint again. The files are:
+//
+//	jobsim_scenario_test.go  what a seed chooses
+//	jobsim_job_test.go       the training job
+//	jobsim_events_test.go    preemptions, crashes, restarts and faults
+//	jobsim_fleet_test.go     hosts, their disks and their processes
+//	jobsim_network_test.go   their connections
+//	jobsim_bucket_test.go    the bucket and its faults
+//	jobsim_operator_test.go  the end of a round
+//	jobsim_ledger_test.go    the record of what was written and what may be lost
+//	jobsim_checks_test.go    the promises
+//	jobsim_age_test.go       the promise that takes longer than a seed
+//
+// The scenario depends only on the seed. The order of goroutines and the nodes' random choices do
+// not, so a failure that needs a narrow race may take several runs (-count) to repeat. With -v, the
+// nodes' logs appear between the lines of the timeline.
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server"
+)
+
+var simulateFor = flag.Duration("jobsim.time", 0, "how long TestJobSimulation goes on with further seeds")
+
+// TestJobSimulation runs consecutive seeds, starting at $KVD_SEED or a random one.
+func TestJobSimulation(t *testing.T) {
+	testutil.Slow(t)
+	deadline := time.Now().Add(*simulateFor)
+	first := testutil.Seed(t)
+	seed := first
+	for ; seed == first || time.Now().Before(deadline); seed++ {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulateSeed(t, seed, roundsPerSeed) })
+	}
+	fmt.Printf("simulated %d seeds, starting at %d\n", seed-first, first)
+}
+
+// TestJobSimulationRegressions runs seeds that have found bugs.
+func TestJobSimulationRegressions(t *testing.T) {
+	for _, c := range []struct {
+		name  string
+		seed  uint64
+		short bool
+	}{
+		{"PreemptedPartnersTakeTheLastCopies", 3432, true},
+		{"SaveLosesBothHoldersOfAnOpenPiece", 24825, false},
+		{"MarkerFollowsLostDataToASuccessor", 316, true},
+		{"FlushSucceedsAfterAnUnrecordedLoss", 1395, false},
+		{"FlushedNamespaceReportsALoss", 1073, false},
+		{"RevivedClusterUndoesItsSuccessor", 1800, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			if !c.short {
+				testutil.Slow(t)
+			}
+			// Each of these bugs shows in the first round.
+			simulateSeed(t, c.seed, 1)
+		})
+	}
+}
+
+func simulateSeed(t *testing.T, seed uint64, rounds int) {
+	command := fmt.Sprintf("KVD_SEED=%d go test ./server -run 'TestJobSimulation$'", seed)
+	simulate(t, newScenario(seed), command, func(s *simulation) {
+		for i := range rounds {
+			s.runRound(s.round(i))
+		}
+	})
+}
+
+// A simulation is one run of a scenario.
+type simulation struct {
+	scenario
+	*timeline
+	t      *testing.T
+	ledger *ledger
+	bucket *bucket
+	fleet  *fleet
+	jobs   []*job
+	events eventLog
+}
+
+// simulate starts a scenario's fleet and jobs, and calls f. If a promise is broken, it fails the
+// test with the timeline and the command that repeats the run.
+func simulate(t *testing.T, sc scenario, command string, f func(*simulation)) {
+	server.Virtual(t, func(t *testing.T) {
+		s := &simulation{scenario: sc, timeline: newTimeline(t), t: t}
+		defer func() {
+			if s.failed() || t.Failed() {
+				t.Errorf("%s\n%s\n%s\nrerun: %s", s.summary(), sc, s.timeline, command)
+			}
+		}()
+		s.ledger = newLedger(s.timeline, sc)
+		s.bucket = newBucket(sc, s.ledger)
+		s.fleet = startFleet(t, sc, s.bucket, s.ledger, s.timeline)
+		defer s.fleet.close()
+		s.createNamespaces()
+
+		ctx, cancel := context.WithCancel(t.Context())
+		var jobs sync.WaitGroup
+		defer jobs.Wait()
+		defer cancel()
+		for _, spec := range sc.jobSpecs {
+			j := newJob(s, spec)
+			s.jobs = append(s.jobs, j)
+			jobs.Go(func() { j.run(ctx) })
+		}
+		f(s)
+	})
+}
+
+func (s *simulation) createNamespaces() {
+	require.True(s.t, s.fleet.awaitHealthy(), "the cluster did not start")
+	for _, name := range s.namespaces() {
+		require.NoError(s.t, s.fleet.administer(func(ctx context.Context, a *admin.Client) error {
+			spec := admin.NamespaceSpec{Name: name, Origin: storeName + "/" + dataDir + "/" + name, Writable: true}
+			if s.rollsBack {
+				spec.RollbackAfter = rollbackAfter
+			}
+			_, err := a.CreateNamespace(ctx, spec)
+			return err
+		}))
+		if s.listed {
+			c, err := s.dial(s.t.Context(), "kvctl", "operator", name)
+			require.NoError(s.t, err)
+			_, err = c.Refresh(s.t.Context(), nil, client.RefreshOptions{})
+			require.NoError(s.t, errors.Join(err, c.Close()))
+		}
+	}
+}
+
+// runRound lets the events happen, and then checks that the jobs go on. It does nothing once a
+// promise has been broken, because further failures would only follow from that.
+func (s *simulation) runRound(events []event) {
+	if s.failed() {
+		return
+	}
+	o := newOperator(s)
+	var running sync.WaitGroup
+	for _, e := range events {
+		running.Go(func() {
+			time.Sleep(e.at)
+			s.run(e)
+		})
+	}
+	running.Wait()
+	o.settle()
+}
+
+// A timeline records what happened, and which promises were broken.
+type timeline struct {
+	t     *testing.T
+	start time.Time
+
+	mu     sync.Mutex
+	lines  []string
+	broken map[promise]string // the first violation of each
+}
+
+func newTimeline(t *testing.T) *timeline {
+	return &timeline{t: t, start: time.Now(), broken: map[promise]string{}}
+}
+
+func (l *timeline) logf(format string, args ...any) {
+	const maxLine = 240
+	text := strings.ReplaceAll(fmt.Sprintf(format, args...), "\n", "; ")
+	line := fmt.Sprintf("%7.1fs  %.*s", time.Since(l.start).Seconds(), maxLine, text)
+	if testing.Verbose() {
+		fmt.Fprintln(l.t.Output(), line)
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.lines = append(l.lines, line)
+}
+
+func (l *timeline) violate(p promise, format string, args ...any) {
+	text := fmt.Sprintf(format, args...)
+	l.mu.Lock()
+	_, known := l.broken[p]
+	if !known {
+		l.broken[p] = text
+	}
+	l.mu.Unlock()
+	if !known {
+		l.logf("BROKEN: %s", text)
+	}
+}
+
+func (l *timeline) failed() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.broken) > 0
+}
+
+func (l *timeline) summary() (text string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, p := range slices.Sorted(maps.Keys(l.broken)) {
+		text += fmt.Sprintf("\nbroken promise: %s: %s", p, l.broken[p])
+	}
+	return text
+}
+
+func (l *timeline) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Join(l.lines, "\n")
+}
