@@ -16,7 +16,7 @@ import (
 
 // auxRollback is the kind of the auxiliary record that maps a layout.WatermarkKey to a Timeline, of
 // which only LastRollback is set.
-const auxRollback = 'R'
+const auxRollback = 'B'
 
 func loadLastRollback(r stateReader, namespace uint32) (uint64, error) {
 	timeline := &kvdv1.Timeline{}

@@ -208,6 +208,8 @@ func (s *Shard) Validate(it engine.Item) error {
 		return checkQueueItem(it)
 	case auxLease, auxLock, auxLockState, auxReservation:
 		return checkLockItem(it)
+	case auxExpiry, auxSuperseded, auxKeyChanges, auxOrigin, auxReplacements, auxRollback:
+		// Every kind is listed, so that the compiler rejects two with the same value.
 	}
 	return nil
 }

@@ -103,6 +103,15 @@ func TestQueueKeepsReplacedValues(t *testing.T) {
 	require.False(t, r.survivesSweep(1, 4000))
 }
 
+func TestSnapshotKeepsTheLatestRollback(t *testing.T) {
+	r := newFixture(t, defaultWriterLimits, 8<<20)
+	r.step(kvdv1.WriteBackOp_ACTION_ROLLBACK, r.putWriteBack("k", "lost").Version, "")
+
+	restored := newFixture(t, defaultWriterLimits, 8<<20)
+	r.send(restored)
+	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_ROLLED_BACK, restored.putWriteBack("marker", "").Outcome)
+}
+
 func TestChangeWaitsForWhatPrecededItsArrival(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	first := r.putWriteBack("a", "").Version
