@@ -163,6 +163,28 @@ func TestClusterThatReleasedItsLeaseNeedsTheState(t *testing.T) {
 	})
 }
 
+func TestRevivedClusterDoesNotVouchForItsSuccessor(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		timeline := old.dial("runs").Timeline()
+		old.terminate()
+		next := s.start(1)
+		runs := next.redial(timeline)
+		next.commit(runs, "step-1")
+		setHook(next.files, failWith(origin.ErrUnavailable))
+		require.NoError(t, next.save(runs, "lost"))
+		next.kill()
+
+		setHook(old.states, failWith(origin.ErrDenied))
+		old.run()
+		runs = old.redial(timeline)
+		require.ErrorContains(t, old.flush(runs, time.Minute), "cannot read whether another has taken it")
+		setHook(old.states, nil)
+		require.ErrorIs(t, old.flush(runs, time.Minute), client.ErrReplaced)
+	})
+}
+
 func TestUnrelatedClusterFencesEarlierClients(t *testing.T) {
 	testutil.Slow(t)
 	for _, state := range []string{"", "states/other"} {

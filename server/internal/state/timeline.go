@@ -43,7 +43,8 @@ import (
 //     the next (leaderTerm.takeOver).
 //  2. A cluster whose newest record may be released acknowledges no write without a permit
 //     (leaderTerm.setReleased). It could otherwise restart while the state is unreachable, accept
-//     writes and be lost, and its successor would see a clean stop.
+//     writes and be lost, and its successor would see a clean stop. Nor does it answer a flush
+//     without reading the state (Service.CheckNoSuccessor).
 //  3. A cluster that has rolled a namespace back does not count as stopping cleanly. It notes that
 //     in the meta group first (Service.RecordRollback), and its later records have a min_generation
 //     above its own (leaderTerm.minGeneration). A successor does not have the shard that recorded
@@ -110,6 +111,25 @@ func (s *Service) ResolveTimeline(ns *kvdv1.NamespaceInfo, t *kvdv1.Timeline) (l
 		return 0, rpcerr.Fenced(ns.GetName(), event)
 	}
 	return 0, nil
+}
+
+// CheckNoSuccessor returns a status error if a successor may have accepted writes from this
+// cluster's clients. That is possible only after a clean stop, since any other takeover fences them.
+// A cluster that is started again does not know of the successor until it has read the state, and
+// its empty upload queues say nothing about those writes.
+func (s *Service) CheckNoSuccessor(ctx context.Context) error {
+	if !s.cfg.StateLease.Get().GetReleased() {
+		return nil
+	}
+	switch r := s.readNewest(ctx); {
+	case r == nil:
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_AWAITING_LEASE, s.cfg.permitDuration()/8,
+			"this cluster has released the lease on state %s, and cannot read whether another has taken it; "+
+				"see kvctl cluster health", s.cfg.name())
+	case r.GetClusterId() != s.cfg.Spec.GetClusterId():
+		return errReplaced(s.cfg.name(), describeLeaseHolder(r))
+	}
+	return nil
 }
 
 // FencedTimelines returns a function that reports whether the clients of a writable namespace with

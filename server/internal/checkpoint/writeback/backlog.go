@@ -43,6 +43,9 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 	if err != nil {
 		return nil, err
 	}
+	if err := s.cfg.Permits.CheckNoSuccessor(ctx); err != nil {
+		return nil, err
+	}
 	b, err := s.backlog(ctx, ns, req)
 	if err != nil {
 		return nil, err

@@ -128,6 +128,9 @@ type Permits interface {
 	// ResolveTimeline returns the log index of the latest rollback of a namespace that a client with
 	// the given timeline knows of, or a status error if the client may flush nothing.
 	ResolveTimeline(*kvdv1.NamespaceInfo, *kvdv1.Timeline) (lastRollback uint64, err error)
+	// CheckNoSuccessor returns a status error if another cluster may have accepted writes from this
+	// one's clients.
+	CheckNoSuccessor(context.Context) error
 	// RecordRollback must succeed before a namespace is rolled back.
 	RecordRollback(ctx context.Context, namespace uint32) error
 }
