@@ -144,6 +144,29 @@ func TestUnreportedLossFencesEarlierClients(t *testing.T) {
 	})
 }
 
+func TestStopWithUnreportedWritesIsNotClean(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		runs := c.dial("runs")
+		c.commit(runs, "step-1")
+		time.Sleep(2 * testLease)
+		setHook(c.states, failWith(origin.ErrDenied))
+		setHook(c.files, failWith(origin.ErrDenied))
+		require.NoError(t, c.save(runs, "step-2"))
+		c.kill()
+		setHook(c.states, nil)
+		c.run()
+		time.Sleep(testLease)
+		c.stop()
+
+		setHook(c.files, nil)
+		c.wipe()
+		c.awaitReasons(health.PossibleLoss)
+		requireFenced(t, runs, "step-1")
+	})
+}
+
 // A successor would take the loss of this cluster for a clean stop.
 func TestClusterThatReleasedItsLeaseNeedsTheState(t *testing.T) {
 	testutil.Slow(t)

@@ -10,6 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
 // cleanAttempts is how often markClean starts over because a node has requested a permit in the
@@ -57,21 +58,42 @@ func (t *leaderTerm) findClean(ctx context.Context) map[uint32]uint64 {
 		}
 	}
 	t.mu.Unlock()
+	ids := slices.Sorted(maps.Keys(idle))
+	for i, err := range t.checkClean(ctx, ids) {
+		if err != nil {
+			delete(idle, ids[i])
+		}
+	}
+	return idle
+}
+
+// checkClean returns the result of Queues.CheckClean for each of the given namespaces.
+func (t *leaderTerm) checkClean(ctx context.Context, ids []uint32) []error {
 	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
 	defer cancel()
-	ids := slices.Sorted(maps.Keys(idle))
 	errs := make([]error, len(ids))
 	var wg sync.WaitGroup
 	for i, id := range ids {
 		wg.Go(func() { errs[i] = t.cfg.Queues.CheckClean(ctx, id) })
 	}
 	wg.Wait()
-	for i, id := range ids {
-		if errs[i] != nil {
-			delete(idle, id)
+	return errs
+}
+
+// listUnreported makes the next record list the namespaces that have queued writes although the
+// newest one omits them. Such writes were acknowledged while the state was unreachable, and need no
+// permit for as long as their origin is. The lease must not be released over them.
+func (t *leaderTerm) listUnreported(ctx context.Context) {
+	listed := t.appended().GetDirty()
+	ids := slices.DeleteFunc(t.writableNamespaces(), func(id uint32) bool { return slices.Contains(listed, id) })
+	errs := t.checkClean(ctx, ids)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for i, err := range errs {
+		if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_DIRTY {
+			t.noteRequestLocked(ids[i], t.cfg.NodeID)
 		}
 	}
-	return idle
 }
 
 // removeCleanLocked takes a namespace whose upload queue was found empty off r's dirty list. It

@@ -658,6 +658,7 @@ func (t *leaderTerm) grant(namespace uint32, node uint64) (duration time.Duratio
 // save also releases the cluster's lease on uploading, so that another cluster can take over at
 // once.
 func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
+	t.listUnreported(ctx)
 	t.mu.Lock()
 	t.mu.stopping[node]++
 	t.mu.Unlock()
