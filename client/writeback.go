@@ -26,7 +26,7 @@ func (c *Client) WritesBack() bool { return c.objects.WritesBack() }
 // that lacks files. The cluster therefore fences every Client that was opened before a rollback of its
 // namespace, or before its cluster was replaced, whether or not it has written anything: its changes and
 // flushes fail with [ErrFenced] from then on. A replacement fences nobody if every cluster since the Client
-// was opened has stopped cleanly, with everything uploaded and without any rollback.
+// was opened has stopped cleanly, with everything uploaded and without a rollback of the namespace.
 type Timeline = conn.Timeline
 
 // MaxTimelineSize is the length in bytes of the longest [Timeline].

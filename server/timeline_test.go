@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -226,6 +227,8 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
+		c.create(admin.NamespaceSpec{Name: "other", Origin: "files/other", Writable: true})
+		other := c.dial("other")
 		runs := c.dial("runs")
 		c.commit(runs, "step-1")
 		setHook(c.files, failWith(origin.ErrUnavailable))
@@ -247,6 +250,7 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 		time.Sleep(time.Second)
 		require.True(t, c.holds(), "the lease was released")
 		requireFenced(t, runs, "step-1")
+		c.commit(other, "step-1")
 	})
 }
 

@@ -179,6 +179,10 @@ type leaderTerm struct {
 		// returned. The record's waits are counted down from then.
 		first   *kvdv1.StateRecord
 		firstAt time.Time
+		// snapshot is the latest one that this leaderTerm has tried to name in a record, and
+		// snapshotName is the name of its blob.
+		snapshot     *kvdv1.StateSnapshot
+		snapshotName string
 		// lease is when the cluster's right to upload ends unless it is renewed.
 		lease deadline
 		// listed has the namespaces that the newest lease record in the bucket is certain to list
@@ -456,7 +460,6 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 // cluster is stopping with nothing dirty.
 func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
 	next := t.recordAfter(last)
-	next.MinGeneration = t.minGeneration(last)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if edit != nil {
@@ -482,7 +485,8 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	// mark for one more renewal interval. Otherwise a renewal by the remaining nodes would clear
 	// it.
 	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
-	next.Released = len(next.Dirty) == 0 && next.PermitWaitMs == 0 && (losingQuorum || stillReleased)
+	mayRelease := len(next.Dirty) == 0 && next.PermitWaitMs == 0 && t.rollbacksSavedLocked(next)
+	next.Released = mayRelease && (losingQuorum || stillReleased)
 	return next
 }
 

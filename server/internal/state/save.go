@@ -203,6 +203,8 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			r.Snapshot = blob
 			r.SnapshotNumber = r.Number
 		}
+		t.mu.snapshot = snapshot
+		t.mu.snapshotName = blob.GetName()
 		for id, serial := range clean {
 			t.removeCleanLocked(r, id, serial)
 		}

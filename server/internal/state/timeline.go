@@ -2,6 +2,7 @@ package state
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -45,10 +46,10 @@ import (
 //     (leaderTerm.setReleased). It could otherwise restart while the state is unreachable, accept
 //     writes and be lost, and its successor would see a clean stop. Nor does it answer a flush
 //     without reading the state (Service.CheckNoSuccessor).
-//  3. A cluster that has rolled a namespace back does not count as stopping cleanly. It notes that
-//     in the meta group first (Service.RecordRollback), and its later records have a min_generation
-//     above its own (leaderTerm.minGeneration). A successor does not have the shard that recorded
-//     the rollback, and would otherwise accept the clients that it fenced.
+//  3. A cluster raises a namespace's own min_generation before it rolls that back
+//     (Service.RecordRollback), and releases the lease only with a snapshot that has the new value
+//     (leaderTerm.rollbacksSavedLocked). A successor does not have the shard that recorded the
+//     rollback, and would otherwise accept the clients that it fenced.
 
 // lastRollbackTimeout is how long a node looks for the leader that knows a namespace's latest
 // rollback. It is below the time that a client gives a node to open a session.
@@ -107,7 +108,10 @@ func (s *Service) ResolveTimeline(ns *kvdv1.NamespaceInfo, t *kvdv1.Timeline) (l
 		return 0, err
 	}
 	lease := s.cfg.StateLease.Get()
-	if t.GetGeneration() < lease.GetMinGeneration() || t.GetGeneration() >= lease.GetGeneration() {
+	// The caller may have read ns before the takeover loaded the last snapshot.
+	loaded := s.cfg.Meta.Namespaces.ByID(ns.GetId())
+	minGeneration := max(lease.GetMinGeneration(), loaded.GetMinGeneration())
+	if t.GetGeneration() < minGeneration || t.GetGeneration() >= lease.GetGeneration() {
 		return 0, rpcerr.Fenced(ns.GetName(), event)
 	}
 	return 0, nil
@@ -149,20 +153,25 @@ func (s *Service) FencedTimelines(ctx context.Context, ns *kvdv1.NamespaceInfo) 
 }
 
 // RecordRollback must succeed before a namespace is rolled back. It makes the cluster's successors
-// fence all clients that were opened in this cluster or an earlier one.
+// fence the namespace's clients that were opened in this cluster or an earlier one.
 func (s *Service) RecordRollback(ctx context.Context, namespace uint32) error {
 	req := &kvdv1.UpdateNamespaceRequest{NamespaceId: namespace, MinGeneration: s.Generation() + 1}
 	_, err := s.cfg.Meta.UpdateNamespace(ctx, req)
 	return err
 }
 
-// minGeneration returns the min_generation for the record that renews the lease after last.
-func (t *leaderTerm) minGeneration(last *kvdv1.StateRecord) uint64 {
-	generation := last.GetMinGeneration()
-	for _, ns := range t.cfg.Meta.Namespaces.List() {
-		generation = max(generation, ns.GetMinGeneration())
+// rollbacksSavedLocked reports whether the snapshot that r names is known to show all rollbacks
+// that this cluster has begun.
+func (t *leaderTerm) rollbacksSavedLocked(r *kvdv1.StateRecord) bool {
+	saved := map[uint32]uint64{}
+	if r.GetSnapshot().GetName() == t.mu.snapshotName {
+		for _, ns := range t.mu.snapshot.GetCluster().GetNamespaces() {
+			saved[ns.GetId()] = ns.GetMinGeneration()
+		}
 	}
-	return generation
+	return !slices.ContainsFunc(t.cfg.Meta.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
+		return ns.GetMinGeneration() > max(r.GetGeneration(), saved[ns.GetId()])
+	})
 }
 
 // setReleased records in the meta group whether the newest record may be released. It must be set
