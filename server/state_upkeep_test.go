@@ -303,6 +303,29 @@ func lateCreateReturns(t *testing.T, lifetime time.Duration) (returned bool) {
 	return returned
 }
 
+// The upload of a flushed file may have been a retry, whose first request is still in flight.
+func TestDeletesWaitAfterTheLossOfACleanCluster(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		old.commit(old.dial("runs"), "DONE")
+		time.Sleep(2 * testLease)
+		old.kill()
+
+		next := s.start(1)
+		next.awaitReasons()
+		runs := next.dial("runs")
+		_, err := runs.Delete(next.ctx, []byte("DONE"))
+		require.NoError(t, err)
+		require.NoError(t, next.save(runs, "step-2"))
+		time.Sleep(5 * time.Second)
+		require.True(t, s.has("runs/DONE"))
+		require.NoError(t, next.flush(runs, 2*time.Minute))
+		require.False(t, s.has("runs/DONE"))
+		require.True(t, s.has("runs/step-2"))
+	})
+}
+
 func TestReplacedClusterIsRecoveredWithAnotherState(t *testing.T) {
 	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {

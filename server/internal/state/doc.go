@@ -73,11 +73,11 @@
 // uploader read before that check (see package origin), so it fails while B has left the key in any
 // other state. But a key can return to the state that the request expects: if A's "create if
 // absent" stalls, and B writes that key and then deletes it, the late create would bring the
-// deleted object back. So B deletes nothing in a namespace that was dirty until
+// deleted object back. So unless A has released the lease, B deletes nothing until
 // Config.RequestLifetime after the takeover (StateRecord.delete_wait_ms). Some risks remain. An
 // origin may ignore conditions, or take longer. B may write the very bytes again that a late
-// request expects. And a request can still be in flight in a clean namespace, if its retry has
-// succeeded just before A was lost.
+// request expects. And a request can still be in flight after a release, if its retry has succeeded
+// just before A stopped.
 //
 // # The cost of an old state
 //

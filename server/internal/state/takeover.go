@@ -135,8 +135,9 @@ func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) erro
 	if t.recovered() {
 		r.Dirty = slices.Compact(slices.Sorted(slices.Values(append(r.Dirty, t.writableNamespaces()...))))
 	}
-	if len(last.GetDirty()) > 0 {
-		r.Unsettled = slices.Compact(slices.Sorted(slices.Values(append(r.Unsettled, last.GetDirty()...))))
+	// A clean namespace can have a request in flight too, whose retry has succeeded.
+	if !last.GetReleased() {
+		r.Unsettled = slices.Compact(slices.Sorted(slices.Values(append(r.Unsettled, t.writableNamespaces()...))))
 		r.DeleteWaitMs = t.cfg.RequestLifetime.Milliseconds()
 	}
 	if err := t.write(ctx, r); err != nil {

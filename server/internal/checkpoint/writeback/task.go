@@ -43,8 +43,8 @@ import (
 //  4. checkLateRequests makes the key's next change wait until that time. Pruning keeps the key's
 //     record for as long.
 //
-// A successor does not have its predecessor's Raft log, so all of its deletes in a namespace that
-// had uploads left wait for that long after the takeover (see package state).
+// A successor does not have its predecessor's Raft log, so unless that has stopped cleanly, all of
+// its deletes wait for that long after the takeover (see package state).
 //
 // A multipart upload needs no wait, because a late request cannot complete an upload that has been
 // completed or aborted.
