@@ -320,7 +320,7 @@ func TestDeletesWaitAfterTheLossOfACleanCluster(t *testing.T) {
 		require.NoError(t, next.save(runs, "step-2"))
 		time.Sleep(5 * time.Second)
 		require.True(t, s.has("runs/DONE"))
-		require.NoError(t, next.flush(runs, 2*time.Minute))
+		next.terminate() // outlasts the wait, although that is longer than the flush timeout
 		require.False(t, s.has("runs/DONE"))
 		require.True(t, s.has("runs/step-2"))
 	})

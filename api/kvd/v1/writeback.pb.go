@@ -323,8 +323,11 @@ type Backlog struct {
 	Pieces         *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
 	DepartingNodes []uint64     `protobuf:"varint,26,rep,packed,name=departing_nodes,json=departingNodes,proto3" json:"departing_nodes,omitempty"` // They answer, but are about to stop.
 	LastRollback   uint64       `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`              // See Timeline.last_rollback.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// A change is waiting until an earlier request can no longer arrive in the origin, which takes a
+	// bounded time.
+	AwaitsLateRequest bool `protobuf:"varint,61,opt,name=awaits_late_request,json=awaitsLateRequest,proto3" json:"awaits_late_request,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Backlog) Reset() {
@@ -488,6 +491,13 @@ func (x *Backlog) GetLastRollback() uint64 {
 		return x.LastRollback
 	}
 	return 0
+}
+
+func (x *Backlog) GetAwaitsLateRequest() bool {
+	if x != nil {
+		return x.AwaitsLateRequest
+	}
+	return false
 }
 
 // DirtyPieces describes the copies of the pieces that an origin does not have yet.
@@ -2478,7 +2488,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x12\n" +
 	"\x04wait\x18\x04 \x01(\bR\x04wait\x12\x14\n" +
 	"\x05flush\x18\x05 \x01(\bR\x05flush\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\x95\x05\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\xc5\x05\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -2504,7 +2514,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\flost_changes\x18\x18 \x01(\x03R\vlostChanges\x12+\n" +
 	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\x12'\n" +
 	"\x0fdeparting_nodes\x18\x1a \x03(\x04R\x0edepartingNodes\x12#\n" +
-	"\rlast_rollback\x18< \x01(\x04R\flastRollback\"\xbc\x01\n" +
+	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12.\n" +
+	"\x13awaits_late_request\x18= \x01(\bR\x11awaitsLateRequest\"\xbc\x01\n" +
 	"\vDirtyPieces\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.kvd.v1.DirtyPieces.GroupR\x06groups\x12%\n" +
 	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x12\x18\n" +

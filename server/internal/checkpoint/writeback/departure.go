@@ -68,6 +68,10 @@ func (d *departure) update(resp *kvdv1.DepartResponse, asked time.Time) {
 	if !d.needsOrigin() || dep.GetDirtyPieces() < d.dependence.GetDirtyPieces() {
 		d.uploaded = time.Now()
 	}
+	// This wait ends by itself, but can be longer than the timeout.
+	if b.GetAwaitsLateRequest() {
+		d.uploaded = time.Now()
+	}
 	moved := dep.GetOpenPieces() < d.dependence.GetOpenPieces()
 	appeared := d.dependence.GetOpenPieces() == 0
 	if moved || appeared || dep.GetReceiving() {

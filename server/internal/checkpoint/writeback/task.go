@@ -74,6 +74,8 @@ type task struct {
 	sent       atomic.Int64 // the number of bytes that the origin has received as parts
 	failure    atomic.Pointer[failure]
 	cannotCopy atomic.Bool // whether a server-side copy of the value has failed
+	// unsettledUntil is when checkLateRequests expects to let the change proceed, or nil.
+	unsettledUntil atomic.Pointer[time.Time]
 }
 
 // A failure describes a task's latest unsuccessful attempt.
@@ -553,6 +555,7 @@ func (t *task) checkLateRequests(ctx context.Context) error {
 	if wait <= 0 || chaos.Broken(chaos.LateRequestIgnored) {
 		return nil
 	}
+	t.unsettledUntil.Store(new(time.Now().Add(wait)))
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE,
 		"an earlier request for %q may be in flight, and could undo the next one; waiting another %v for it to expire",
 		t.key(), wait.Round(time.Second))

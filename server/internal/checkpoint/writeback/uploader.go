@@ -322,6 +322,9 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 			break
 		}
 		b.SentBytes = min(b.SentBytes+t.sent.Load(), b.Bytes)
+		if until := t.unsettledUntil.Load(); until != nil && time.Now().Before(*until) {
+			b.AwaitsLateRequest = true
+		}
 		if f := t.failure.Load(); f != nil && !f.isLoss() && b.Error == nil {
 			b.BlockedKey = []byte(t.key())
 			b.Error = f.err
