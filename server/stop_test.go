@@ -87,7 +87,7 @@ func TestPreemptedPartnersHandOverTheirPieces(t *testing.T) {
 
 func TestSaveOutlastsItsHolders(t *testing.T) {
 	testutil.Slow(t)
-	withFleet(t, 5, 0, func(t *testing.T, w placedFixture) {
+	withPlaced(t, 5, func(t *testing.T, w placedFixture) {
 		value := randomValue(12 * smallPiece)
 		file, err := w.runs.Create(w.ctx, []byte("a"))
 		require.NoError(t, err)
@@ -101,6 +101,9 @@ func TestSaveOutlastsItsHolders(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, file.Close())
 		w.requireValue("a", value)
+	}, func(cfg *Config) {
+		cfg.FlushTimeout = testFlushTimeout
+		cfg.Replication = 5 // so that the shard keeps its quorum without any two servers
 	})
 }
 
