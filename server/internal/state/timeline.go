@@ -118,9 +118,9 @@ func (s *Service) ResolveTimeline(ns *kvdv1.NamespaceInfo, t *kvdv1.Timeline) (l
 }
 
 // CheckNoSuccessor returns a status error if a successor may have accepted writes from this
-// cluster's clients. That is possible only after a clean stop, since any other takeover fences them.
-// A cluster that is started again does not know of the successor until it has read the state, and
-// its empty upload queues say nothing about those writes.
+// cluster's clients. That is possible only after a clean stop, since any other takeover fences
+// them. A cluster that is started again does not know of the successor until it has read the state,
+// and its empty upload queues say nothing about those writes.
 func (s *Service) CheckNoSuccessor(ctx context.Context) error {
 	if !s.cfg.StateLease.Get().GetReleased() {
 		return nil
