@@ -95,7 +95,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		found := false
 		err = s.runJob(cmd, verb, func(j *job) error {
 			if j.client.WritesBack() {
-				items, err := j.listInWriteOrder(src)
+				items, err := c.listSources(j, src)
 				if err != nil {
 					return err
 				}
@@ -131,6 +131,21 @@ func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (
 		return sdk.Rename(ctx, src, dst, c.opts...)
 	}
 	return sdk.Copy(ctx, src, dst, c.opts...)
+}
+
+// listSources lists the keys with a prefix in the order of their writes. A rename fails if that omits any names,
+// because it would split the directory in two.
+func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
+	if !c.rename {
+		return j.listInWriteOrder(prefix)
+	}
+	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix))
+	if err == nil && skipped.Count > 0 {
+		return nil, fmt.Errorf("mv %q would leave behind %s that kvd cannot serve, such as %s; "+
+			"fix that in the origin and run kvctl refresh, or rename the directory there",
+			prefix, plural(uint64(skipped.Count), "name"), skipped.Example)
+	}
+	return items, err
 }
 
 // inOrder copies or renames the items of Client.ListInWriteOrder. It stops at the first error, because

@@ -113,3 +113,14 @@ def test_move_between_namespaces(cluster, key):
     fs.mv(f"default/{key}", f"{key}/a")
     assert not fs.exists(f"default/{key}")
     assert (fs.cat(f"{key}/a"), fs.metadata(f"{key}/a")) == (b"value", {"k": "v"})
+
+
+@pytest.mark.parametrize("source", ["run", "run/*", "ru?"])
+def test_move_leaves_no_skipped_name_behind(cluster, origin, key, write, source):
+    write({"run/model": b"weights", "run/logs/Icon\r": b"", "other/model": b"weights"})
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=files/{key}", "--writable")
+    fs = fsspec.filesystem("kvd")
+    with pytest.raises(kvd.InvalidError, match="Icon"):
+        fs.mv(f"n{key}/{source}", f"n{key}/done/", recursive=True)
+    fs.mv(f"n{key}/other", f"n{key}/moved", recursive=True)
+    assert fs.find(f"n{key}") == [f"n{key}/moved/model", f"n{key}/run/model"]

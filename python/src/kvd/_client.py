@@ -690,6 +690,14 @@ class Client:
         view._is_view = True
         return view
 
+    def _skipped(self, prefix: str) -> dict[str, Any]:
+        """List a prefix, and return the count and an example of the names that this omits."""
+        fields = [encode_key(prefix), b"", b""]
+        parts = self._pool.stream(Op.LIST, fields, {"keys_only": True}, self._scope_for(None))
+        trailers = [trailer for _, trailer in parts]
+        skipped: dict[str, Any] = trailers[-1]["result"]
+        return skipped
+
     def _open_listing(self, prefix: bytes, scope: Scope) -> dict[str, Any]:
         """Describe the listing of a prefix, which it makes first if necessary."""
         _, trailer = self._pool.run(Connection.call, Op.LISTING, [prefix], None, scope)

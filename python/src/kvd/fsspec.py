@@ -576,7 +576,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> None:
         """Rename files. Each target changes atomically, but a directory moves file by file.
 
-        It takes effect at once, even in a transaction.
+        It takes effect at once, even in a transaction. If a directory has names that kvd cannot
+        serve, such as a broken link, it raises `InvalidError` and moves nothing.
         """
         # Do not use the base class's mv. After copying, it deletes everything that matches path1,
         # which can include the new copies.
@@ -591,10 +592,15 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         # The sources include directories, which disappear as their files move.
         sources = self._strip_protocol([source for source, _ in pairs])
         targets = self._strip_protocol([target for _, target in pairs])
+        directories = {parent for source in sources for parent in _ancestors(source)}
+        if recursive:
+            # The plan lacks a directory that has only skipped names, or is given as "directory/*".
+            patterns = self._strip_protocol(path1 if isinstance(path1, list) else [path1])
+            named = {re.sub(r"/\*+$", "", pattern) for pattern in patterns}
+            self._check_movable(named | directories.intersection(sources))
         if len(pairs) > 1 and self._writes_back(sources + targets) and not {*sources} & {*targets}:
             self._move_in_write_order(dict(zip(sources, targets, strict=True)))
             return
-        directories = {parent for source in sources for parent in _ancestors(source)}
 
         def move(source: str, target: str) -> None:
             try:
@@ -605,6 +611,23 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
         self._in_order(move, pairs)
         self._empty_directories.difference_update(sources)
+
+    def _check_movable(self, paths: set[str]) -> None:
+        """Raise `InvalidError` if listings skip a name below one of the paths."""
+
+        def check(path: str) -> None:
+            with self._resolve(path) as (client, key):
+                if not client._pool.writes_back:
+                    return
+                skipped = client._skipped(key and key + "/")
+            if skipped["count"]:
+                raise InvalidError(
+                    f"moving {path!r} would leave behind {skipped['count']} names that kvd cannot "
+                    f"serve, such as {skipped['example']}; fix them in the origin and refresh, or "
+                    "rename the directory there"
+                )
+
+        self._map(check, [path for path in paths if paths.isdisjoint(_ancestors(path))])
 
     def _writes_back(self, paths: list[str]) -> bool:
         """Report whether the paths are all in one writable cache namespace."""
