@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -37,7 +38,7 @@ func TestOriginFaultStatus(t *testing.T) {
 	requireStatus(patient, http.StatusOK)
 }
 
-func TestSkippedNamesAreLogged(t *testing.T) {
+func TestSkippedNamesAreReported(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, false)
 	c.objects.Put("good", nil)
@@ -47,7 +48,16 @@ func TestSkippedNamesAreLogged(t *testing.T) {
 	defer log.Close()
 	g := c.newGateway(t, Config{})
 	g.log = slog.New(slog.NewTextHandler(log, nil))
-	require.Equal(t, []string{"good"}, serve(t, g).keys(&s3.ListObjectsV2Input{Bucket: new("cache")}))
+	e := serve(t, g)
+	require.Equal(t, []string{"good"}, e.keys(&s3.ListObjectsV2Input{Bucket: new("cache")}))
+	for query, count := range map[string]string{"": "1", "?list-type=2": "1", "?prefix=good": ""} {
+		resp, err := http.DefaultClient.Do(e.request(time.Now(), "GET", "/cache"+query, nil))
+		require.NoError(t, err)
+		status, body := readResponse(t, resp)
+		require.Equal(t, http.StatusOK, status, body)
+		require.Equal(t, count, resp.Header.Get("X-Kvd-Skipped-Count"), query)
+		require.Equal(t, count != "", strings.Contains(resp.Header.Get("X-Kvd-Skipped-Example"), "Icon"), query)
+	}
 	text, err := os.ReadFile(log.Name())
 	require.NoError(t, err)
 	require.Contains(t, string(text), "Icon")

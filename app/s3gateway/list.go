@@ -3,6 +3,7 @@ package s3gateway
 import (
 	"context"
 	"net/url"
+	"strconv"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -32,10 +33,13 @@ type page struct {
 	skipped   client.Skipped
 }
 
-// list returns a page. S3 has no way to tell a client that names are missing from it, so the log does.
+// list returns a page. S3 has no way to say that names are missing from it, so kvd's own response headers
+// do. Most clients ignore those, so the log says it too.
 func (r *request) list(bucket string, q listQuery) (page, error) {
 	p, err := r.fetchPage(bucket, q)
 	if p.skipped.Count > 0 {
+		r.http.Set("X-Kvd-Skipped-Count", strconv.FormatInt(p.skipped.Count, 10))
+		r.http.Set("X-Kvd-Skipped-Example", url.PathEscape(p.skipped.Example))
 		r.log.Warn("a listing omits names in the origin that kvd cannot serve",
 			"bucket", bucket, "prefix", q.prefix, "count", p.skipped.Count, "example", p.skipped.Example)
 	}
