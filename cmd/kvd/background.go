@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"syscall"
 )
 
@@ -32,6 +34,7 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 		return fmt.Errorf("open the log: %w; choose another file with --log-file", err)
 	}
 	defer func() { _ = log.Close() }()
+	logStart, _ := log.Seek(0, io.SeekEnd) // fails only if the log is not a regular file
 	r, w, err := os.Pipe()
 	if err != nil {
 		return err
@@ -50,6 +53,7 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(os.Interrupt) })()
 	report, _ := io.ReadAll(r) // a failure counts as no report
 	if string(report) == readyReport {
+		copyWarnings(out, log.Name(), logStart)
 		fmt.Fprintf(out, "mounted %s; process %d logs to %s\n", dir, cmd.Process.Pid, log.Name())
 		return nil
 	}
@@ -58,6 +62,25 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 		return fmt.Errorf("the background process ended (%v); see %s", err, log.Name())
 	}
 	return errors.New(string(report))
+}
+
+// copyWarnings copies the warnings that follow an offset in a log, so that the user sees those of the start as
+// in the foreground. It copies nothing if the log cannot be read back.
+func copyWarnings(out io.Writer, logFile string, offset int64) {
+	info, err := os.Stat(logFile)
+	if err != nil || !info.Mode().IsRegular() {
+		return
+	}
+	log, err := os.Open(logFile)
+	if err != nil {
+		return
+	}
+	defer func() { _ = log.Close() }()
+	for lines := bufio.NewScanner(io.NewSectionReader(log, offset, info.Size()-offset)); lines.Scan(); {
+		if _, warning, ok := strings.Cut(lines.Text(), " level=WARN "); ok {
+			fmt.Fprintln(out, "warning:", warning)
+		}
+	}
 }
 
 // openLog opens the named file, or by default one that is named after the mount point.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math"
 	"net"
 	"net/url"
@@ -311,6 +312,11 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		return err
 	}
 	defer func() { _ = c.Close() }()
+	if cfg.AllowOther && c.Unconfined() {
+		return usageError{fmt.Errorf("--allow-other: the cluster follows symbolic links that leave %s, so other users "+
+			"could read any file that its user can; start kvd dev with --store, or mount the URL with --cache-dir",
+			cfg.Source)}
+	}
 	if kept := p.keptRevision(point, cfg); kept != "" {
 		cfg.Client, err = p.reopenRevision(ctx, c, kept, point)
 	} else {
@@ -326,7 +332,24 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if isNew && c.Prefix() != "" && !c.Writable() && isKnownEmpty(ctx, cfg.Client) {
 		return s.errEmpty(cfg.Source)
 	}
+	if isNew && cfg.Client.Revision() != "" {
+		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, log)
+	}
 	return p.serve(ctx, point, cfg, nodeFailed)
+}
+
+// warnOfSkipped reports the names that c's revision lacks under prefix, before a job can miss them. It ignores
+// errors, because the mount also reports such names when their directory is listed.
+func warnOfSkipped(ctx context.Context, c *client.Client, prefix string, log *slog.Logger) {
+	ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
+	defer cancel()
+	listing, err := c.Listing(ctx, []byte(prefix))
+	if err != nil {
+		return
+	}
+	if skipped, err := listing.Skipped(ctx); err == nil && skipped.Count > 0 {
+		log.Warn("hiding names that the mount cannot serve", "count", skipped.Count, "example", skipped.Example)
+	}
 }
 
 // emptyCheckTimeout keeps an outage of the origin from delaying a mount for long.

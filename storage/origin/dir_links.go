@@ -1,12 +1,15 @@
 package origin
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path"
 	"path/filepath"
+	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -23,7 +26,9 @@ var (
 		ErrInvalidKey)
 	errDeniedLink = fmt.Errorf("%w: the user that runs kvd may not reach the target of the symbolic link; "+
 		"grant access, or remove the link", ErrInvalidKey)
-	errCycle = fmt.Errorf("%w: a symbolic link makes the directory contain itself; remove the link", ErrInvalidKey)
+	errCycle            = fmt.Errorf("%w: a symbolic link makes the directory contain itself; remove the link", ErrInvalidKey)
+	errWriteThroughLink = fmt.Errorf("%w: its directory is behind a symbolic link that is absolute or leaves the "+
+		"origin, which kvd follows only for reading; write to the link's target instead", ErrInvalidKey)
 	// Listing such a directory could need an answer from the very node that lists it.
 	errKvdMount = fmt.Errorf("%w: it leads to a directory in a kvd mount; remove the link, or use that mount directly",
 		ErrInvalidKey)
@@ -32,6 +37,7 @@ var (
 // Unconfined returns a store whose directories also follow links that leave the origin, for reading only.
 // It is for a node that only the user who runs it can reach.
 func (s Store) Unconfined() Store {
+	s.unconfined = strings.HasPrefix(s.URL, "file://")
 	open := s.Open
 	s.Open = func(path string) (Driver, error) {
 		driver, err := open(path)
@@ -41,6 +47,12 @@ func (s Store) Unconfined() Store {
 		return driver, err
 	}
 	return s
+}
+
+// IsUnconfined reports whether reads of the origin with the given name follow links that leave it.
+func IsUnconfined(stores []Store, name string) bool {
+	s, _ := storeOf(stores, name)
+	return s.unconfined
 }
 
 // follow calls op, a method of root. os.Root rejects all absolute symbolic links, so after such an
@@ -116,4 +128,34 @@ func (d *dirDriver) openToRead(root *os.Root, name string) (*os.File, error) {
 func checkParent(root *os.Root, key string) error {
 	_, err := follow(root, path.Dir(key), root.Stat)
 	return err
+}
+
+// linkCheckTimeout limits how long a file system that hangs can delay CheckLinks.
+const linkCheckTimeout = time.Second
+
+// CheckLinks returns [ErrInvalidKey] if key is in a directory that an unconfined origin can read but not write,
+// because of a symbolic link. It lets a cluster refuse a change that it could never upload.
+//
+// Changes are accepted during an outage, so CheckLinks returns nil if the file system does not answer.
+// Only the check of the write itself keeps it inside the origin.
+func (o *Origin) CheckLinks(ctx context.Context, key string) error {
+	d, isDir := o.driver.(*dirDriver)
+	dir := path.Dir(key)
+	if !isDir || !d.unconfined || dir == "." || o.monitor.inOutage() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, linkCheckTimeout)
+	defer cancel()
+	behindLink, _ := inRoot(ctx, d, func(root *os.Root) (bool, error) {
+		if _, err := root.Stat(dir); !errors.Is(classifyFileError(err), errEscapes) {
+			return false, nil
+		}
+		// A link to a file can be deleted, and an earlier change that is not yet uploaded may do that.
+		_, err := os.Stat(d.dir() + "/" + dir + "/.")
+		return !errors.Is(err, unix.ENOTDIR), nil
+	})
+	if behindLink {
+		return errWriteThroughLink
+	}
+	return nil
 }

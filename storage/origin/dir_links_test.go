@@ -25,9 +25,15 @@ func TestUnconfinedDir(t *testing.T) {
 		w := Write{Key: key, ID: "1", Approve: anyVersion}
 		_, err := o.Put(t.Context(), w, nil)
 		require.ErrorIs(t, err, ErrInvalidKey, key)
-		require.ErrorIs(t, o.Delete(t.Context(), w), ErrInvalidKey, key)
+		require.ErrorIs(t, o.CheckLinks(t.Context(), key), ErrInvalidKey, key)
 	}
-	_, err := o.Put(t.Context(), Write{Key: "a", ID: "1", Approve: anyVersion}, []byte("new"))
+	require.ErrorIs(t, o.Delete(t.Context(), Write{Key: "class/b", Approve: anyVersion}), ErrInvalidKey)
+	for _, key := range []string{"a", "a/", "a/new", "file/new", "new/new"} {
+		require.NoError(t, o.CheckLinks(t.Context(), key), key)
+	}
+	_, _, err := o.Inspect(t.Context(), "class/b")
+	require.NoError(t, err, "a copy inspects its source")
+	_, err = o.Put(t.Context(), Write{Key: "a", ID: "1", Approve: anyVersion}, []byte("new"))
 	require.NoError(t, err)
 	target := open(t, DirStore("test", outside), "test")
 	require.Equal(t, []string{"a", "class/b", "!class/back"}, listKeys(t, target, "", ""))

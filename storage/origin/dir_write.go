@@ -127,9 +127,6 @@ func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, er
 		writeID string
 	}
 	found, err := inRoot(ctx, d, func(root *os.Root) (inspection, error) {
-		if err := checkParent(root, key); err != nil {
-			return inspection{}, err
-		}
 		f, err := d.openRegular(root, key)
 		if err != nil {
 			return inspection{}, err
@@ -149,7 +146,8 @@ func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, er
 			return inspection{object: obj}, nil
 		}
 		id, valid := strings.CutPrefix(string(attribute[:n]), current)
-		if !valid {
+		// A file outside the origin can be the source of a copy, but not the result of a write to this origin.
+		if !valid || errors.Is(checkParent(root, key), errEscapes) {
 			return inspection{object: obj}, nil
 		}
 		// The writer may have crashed before it synced the name.

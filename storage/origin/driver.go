@@ -75,6 +75,8 @@ type Store struct {
 	// URL is the store's canonical URL (see [ParseURL]), or empty if it has none. Service tells apart the
 	// servers or accounts at which equal URLs name different objects.
 	URL, Service string
+
+	unconfined bool // see Unconfined
 }
 
 // A Location is the place of an origin in a bucket. It is zero for a directory.

@@ -315,6 +315,7 @@ type SessionOpened struct {
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                    // See NamespaceInfo.origin.
 	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                               // See NamespaceInfo.writable.
 	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
+	Unconfined     bool                   `protobuf:"varint,31,opt,name=unconfined,proto3" json:"unconfined,omitempty"`                           // The origin is a directory, and reads follow symbolic links that leave it.
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"` // How long a replaced value stays readable without a hold.
 	OriginTtlMs    uint64                 `protobuf:"varint,50,opt,name=origin_ttl_ms,json=originTtlMs,proto3" json:"origin_ttl_ms,omitempty"`    // If not zero, reads follow the origin. See server.Config.OriginTTL.
 	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`          // See FetchResponse.table.
@@ -502,6 +503,13 @@ func (x *SessionOpened) GetMaxNameBytes() uint32 {
 		return x.MaxNameBytes
 	}
 	return 0
+}
+
+func (x *SessionOpened) GetUnconfined() bool {
+	if x != nil {
+		return x.Unconfined
+	}
+	return false
 }
 
 func (x *SessionOpened) GetChunkGraceMs() uint64 {
@@ -1864,7 +1872,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopology\x12\x1a\n" +
 	"\awarning\x18\x04 \x01(\tH\x00R\awarningB\a\n" +
-	"\x05event\"\xa7\a\n" +
+	"\x05event\"\xc7\a\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1891,7 +1899,10 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06prefix\x18\x13 \x01(\tR\x06prefix\x12\x16\n" +
 	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
-	"\x0emax_name_bytes\x18\x1e \x01(\rR\fmaxNameBytes\x12$\n" +
+	"\x0emax_name_bytes\x18\x1e \x01(\rR\fmaxNameBytes\x12\x1e\n" +
+	"\n" +
+	"unconfined\x18\x1f \x01(\bR\n" +
+	"unconfined\x12$\n" +
 	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\x12\"\n" +
 	"\rorigin_ttl_ms\x182 \x01(\x04R\voriginTtlMs\x123\n" +
 	"\vchunk_table\x18) \x01(\v2\x12.kvd.v1.IndexTableR\n" +

@@ -49,6 +49,7 @@ type FS struct {
 	baseID         uint64        // inodes with lower IDs predate the mount's latest restart
 	kernel         Kernel
 	logLimiter     *rate.Limiter
+	skipLimiter    *rate.Limiter              // for hidden names, which only the log reports, so failures must not crowd them out
 	hiddenWarning  sync.Once                  // logs that /proc does not show a writer
 	owner          atomic.Pointer[fuse.Owner] // the user and group that own all files
 
@@ -72,6 +73,7 @@ func New(cfg Config, kernel Kernel) *FS {
 		kernel:        kernel,
 		immutable:     cfg.Client.Revision() != "",
 		logLimiter:    rate.NewLimiter(1, 100),
+		skipLimiter:   rate.NewLimiter(1, 100),
 	}
 	fs.owner.Store(&fuse.Owner{Uid: cfg.UID, Gid: cfg.GID})
 	fs.followsAppends = cfg.Client.Writable() && !fs.immutable

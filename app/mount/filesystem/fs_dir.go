@@ -118,7 +118,7 @@ func (fs *FS) seek(d *dirHandle, position uint64) ([]entry, error) {
 		if err != nil {
 			return nil, err
 		}
-		if skipped.Count > 0 && fs.logLimiter.Allow() {
+		if skipped.Count > 0 && fs.skipLimiter.Allow() {
 			fs.cfg.Logger.Warn("hiding names that the mount cannot serve",
 				"directory", d.cursor.dir, "count", skipped.Count, "example", skipped.Example)
 		}

@@ -194,6 +194,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		Shards:     o.GetShards(),
 		Origin:     o.GetOrigin(),
 		WritesBack: o.GetWritable(),
+		Unconfined: o.GetUnconfined(),
 		Timeline:   o.GetTimeline(),
 		maxKey:     int(o.GetMaxKeyBytes()),
 		maxName:    int(o.GetMaxNameBytes()),
@@ -210,7 +211,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 	}
 	have := c.namespace.Load()
 	if have.Seed != k.Seed || have.Shards != k.Shards || have.ID != k.ID ||
-		have.Immutable != k.Immutable {
+		have.Immutable != k.Immutable || have.Unconfined != k.Unconfined {
 		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; close this client and dial again",
 			conn.ErrIncompatible)
 	}

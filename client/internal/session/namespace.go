@@ -19,6 +19,7 @@ type Namespace struct {
 	Prefix     string          // of the keys under the URL that the client has asked for, if any
 	Origin     string          // empty for a replicated namespace
 	WritesBack bool            // has an origin and is writable
+	Unconfined bool            // reads follow symbolic links that leave the origin
 	Timeline   *kvdv1.Timeline // of the client's first session; sent with every change and flush
 	Immutable  bool
 	OneSided   bool

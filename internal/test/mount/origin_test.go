@@ -97,6 +97,39 @@ func TestLinksThatLeaveTheURL(t *testing.T) {
 		requireConfined(t, ns.mount("--snapshot"))
 		require.Contains(t, ns.mustRun(t, "ls", "links/"), `"links/a"`)
 		require.Contains(t, ns.mustRun(t, "dump", "", tempDir(t)), "skipped 2 names")
+
+		point := tempDir(t)
+		t.Cleanup(func() { _ = syscall.Unmount(point, syscall.MNT_DETACH) })
+		out, err := kvdCommand("mount", ns.name, point, ns.endpoints(), "--snapshot", "--background").CombinedOutput()
+		require.NoError(t, err, "%s", out)
+		require.Regexp(t, "warning: .*hiding names.* count=2 ", string(out))
+	})
+	t.Run("private cluster", func(t *testing.T) {
+		c := ownCluster(t, 1, "--own-user-only")
+		linkedTree(t, c.origin)
+		ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/snapshot", Writable: true})
+		m := ns.mount()
+		require.Equal(t, "c\nb\na\n", shell(t, m.dir, readAll))
+
+		for _, name := range []string{"class/b", "class/new"} {
+			require.ErrorIs(t, os.WriteFile(m.path(name), []byte("new"), 0o644), syscall.EPERM, name)
+		}
+		require.ErrorIs(t, os.Mkdir(m.path("class/dir"), 0o755), syscall.EPERM)
+		require.ErrorIs(t, os.Remove(m.path("class/b")), syscall.EPERM)
+		for _, size := range []int{1, 3 * mib} {
+			_, err := ns.Put(t.Context(), []byte("class/dir/new"), make([]byte, size))
+			require.ErrorContains(t, err, "only for reading")
+		}
+		ns.mustRun(t, "cp", "class/b", "copy")
+		shell(t, m.dir, "rm links/a; mkdir links/a; echo new >links/a/file")
+		ns.mustRun(t, "flush")
+		require.Equal(t, "b\nb\nnew\n", shell(t, c.origin, "cat blobs/class/* snapshot/copy snapshot/links/a/file"))
+
+		forOthers := kvdCommand("mount", ns.name, tempDir(t), ns.endpoints(), "--allow-other", "--background")
+		out, err := forOthers.CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(out), "other users could read any file")
+		c.namespace(t, admin.NamespaceSpec{}).mount("--allow-other") // has no links to follow
 	})
 }
 
@@ -108,6 +141,28 @@ func TestRenameLeavesNoSkippedNameBehind(t *testing.T) {
 	require.ErrorIs(t, syscall.Rename(m.path("run"), m.path("done")), syscall.EIO)
 	require.Contains(t, m.log(), "run/logs/latest")
 	require.Equal(t, "run\nrun/logs\nrun/logs/latest\nrun/model\n", shell(t, dir, "find * | sort"))
+}
+
+func TestPrefixMoveLeavesNoSkippedNameBehind(t *testing.T) {
+	c := ownCluster(t, 1)
+	shell(t, c.origin, "mkdir -p runs/run/logs; echo weights >runs/run/model; ln -s gone runs/run/logs/latest")
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/runs", Writable: true})
+	m := ns.mount()
+	requireRefused := func() {
+		out, err := ns.run("mv", "--prefix", "run/", "done/")
+		require.Error(t, err)
+		require.Contains(t, out, "run/logs/latest")
+		require.ErrorIs(t, syscall.Rename(m.path("run"), m.path("done")), syscall.EIO)
+		require.Equal(t, []string{"run/model"}, ns.keys())
+	}
+	requireRefused()
+	ns.mustRun(t, "refresh") // Listings now come from a revision.
+	requireRefused()
+
+	shell(t, c.origin, "rm -r runs/run/logs")
+	ns.mustRun(t, "refresh")
+	ns.mustRun(t, "mv", "--prefix", "run/", "done/")
+	require.Equal(t, []string{"done/model"}, ns.keys())
 }
 
 func TestDirectoryKeepsModes(t *testing.T) {

@@ -395,6 +395,15 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	return o, nil
 }
 
+// CheckLinks implements kv.WriteBack.
+func (s *Service) CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) error {
+	o, err := s.origin(ns)
+	if err != nil {
+		return nil // Another node may be able to upload the change. If not, GetBacklog says why.
+	}
+	return o.CheckLinks(ctx, name)
+}
+
 func (s *Service) shardOf(ns *kvdv1.NamespaceInfo) uint32 {
 	return s.cfg.Shards.ShardOf(layout.WatermarkKey(ns.GetId()))
 }

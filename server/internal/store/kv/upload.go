@@ -49,6 +49,9 @@ func (s *Service) BeginUpload(
 		if err := s.checkNewObject(ns, req.GetKey(), req.GetMultipart().GetAttributes()); err != nil {
 			return nil, err
 		}
+		if err := s.checkLinks(ctx, ns, req.GetKey()); err != nil {
+			return nil, err
+		}
 	}
 	if req.GetMultipart() == nil {
 		return s.updateUpload(ctx, p, req, op, s.uploadTTL)

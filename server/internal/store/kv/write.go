@@ -122,6 +122,9 @@ func (s *Service) checkPut(
 		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
 			return nil, nil, err
 		}
+		if err := s.checkLinks(ctx, ns, op.GetKey()); err != nil {
+			return nil, nil, err
+		}
 		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = s.arrival(op.GetKey())
 		op.SourceKey = req.GetSourceKey()
@@ -194,7 +197,7 @@ func (s *Service) Delete(
 		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
 			return nil, err
 		}
-		if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
+		if err := cmp.Or(s.cfg.WriteBack.CheckLoss(ns.GetId()), s.checkLinks(ctx, ns, op.GetKey())); err != nil {
 			return nil, err
 		}
 		op.Generation = s.cfg.Permits.Generation()
