@@ -57,8 +57,8 @@ func (c *Client) ShardOf(key []byte) uint32 {
 func (c *Client) Origin() string { return c.cluster.Namespace().Origin }
 
 // Unconfined reports whether the origin is a directory, and the cluster follows symbolic links that
-// leave it. Whoever can create a link there and read through this Client can then read any file that
-// the cluster's user can, so a program must not serve such a namespace to other users.
+// leave it. Whoever can create a link there and read through this Client can then read any file
+// that the cluster's user can, so a program must not serve such a namespace to other users.
 func (c *Client) Unconfined() bool { return c.cluster.Namespace().Unconfined }
 
 // Writable reports whether the namespace accepts writes. The Client's token may still forbid them.

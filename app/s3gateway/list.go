@@ -33,8 +33,8 @@ type page struct {
 	skipped   client.Skipped
 }
 
-// list returns a page. S3 has no way to say that names are missing from it, so kvd's own response headers
-// do. Most clients ignore those, so the log says it too.
+// list returns a page. S3 has no way to say that names are missing from it, so kvd's own response
+// headers do. Most clients ignore those, so the log says it too.
 func (r *request) list(bucket string, q listQuery) (page, error) {
 	p, err := r.fetchPage(bucket, q)
 	if p.skipped.Count > 0 {

@@ -133,8 +133,8 @@ func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (
 	return sdk.Copy(ctx, src, dst, c.opts...)
 }
 
-// listSources lists the keys with a prefix in the order of their writes. A rename fails if that omits any names,
-// because it would split the directory in two.
+// listSources lists the keys with a prefix in the order of their writes. A rename fails if that
+// omits any names, because it would split the directory in two.
 func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
 	if !c.rename {
 		return j.listInWriteOrder(prefix)

@@ -64,8 +64,8 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 	return errors.New(string(report))
 }
 
-// copyWarnings copies the warnings that follow an offset in a log, so that the user sees those of the start as
-// in the foreground. It copies nothing if the log cannot be read back.
+// copyWarnings copies the warnings that follow an offset in a log, so that the user sees those of
+// the start as in the foreground. It copies nothing if the log cannot be read back.
 func copyWarnings(out io.Writer, logFile string, offset int64) {
 	info, err := os.Stat(logFile)
 	if err != nil || !info.Mode().IsRegular() {

@@ -338,8 +338,8 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	return p.serve(ctx, point, cfg, nodeFailed)
 }
 
-// warnOfSkipped reports the names that c's revision lacks under prefix, before a job can miss them. It ignores
-// errors, because the mount also reports such names when their directory is listed.
+// warnOfSkipped reports the names that c's revision lacks under prefix, before a job can miss them.
+// It ignores errors, because the mount also reports such names when their directory is listed.
 func warnOfSkipped(ctx context.Context, c *client.Client, prefix string, log *slog.Logger) {
 	ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
 	defer cancel()

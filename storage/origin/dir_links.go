@@ -22,13 +22,13 @@ import (
 var (
 	errEscapes = fmt.Errorf("%w: a symbolic link does not lead to a file inside the origin; "+
 		"remove it, or use an origin that also contains its target", ErrInvalidKey)
+	errWriteThroughLink = fmt.Errorf("%w: its directory is behind a symbolic link that is absolute or leaves the "+
+		"origin, which kvd follows only for reading; write to the link's target instead", ErrInvalidKey)
 	errBrokenLink = fmt.Errorf("%w: the target of the symbolic link does not exist; restore it, or remove the link",
 		ErrInvalidKey)
 	errDeniedLink = fmt.Errorf("%w: the user that runs kvd may not reach the target of the symbolic link; "+
 		"grant access, or remove the link", ErrInvalidKey)
-	errCycle            = fmt.Errorf("%w: a symbolic link makes the directory contain itself; remove the link", ErrInvalidKey)
-	errWriteThroughLink = fmt.Errorf("%w: its directory is behind a symbolic link that is absolute or leaves the "+
-		"origin, which kvd follows only for reading; write to the link's target instead", ErrInvalidKey)
+	errCycle = fmt.Errorf("%w: a symbolic link makes the directory contain itself; remove the link", ErrInvalidKey)
 	// Listing such a directory could need an answer from the very node that lists it.
 	errKvdMount = fmt.Errorf("%w: it leads to a directory in a kvd mount; remove the link, or use that mount directly",
 		ErrInvalidKey)
@@ -133,11 +133,12 @@ func checkParent(root *os.Root, key string) error {
 // linkCheckTimeout limits how long a file system that hangs can delay CheckLinks.
 const linkCheckTimeout = time.Second
 
-// CheckLinks returns [ErrInvalidKey] if key is in a directory that an unconfined origin can read but not write,
-// because of a symbolic link. It lets a cluster refuse a change that it could never upload.
+// CheckLinks returns [ErrInvalidKey] if key is in a directory that an unconfined origin can read
+// but not write, because of a symbolic link. It lets a cluster refuse a change that it could never
+// upload.
 //
-// Changes are accepted during an outage, so CheckLinks returns nil if the file system does not answer.
-// Only the check of the write itself keeps it inside the origin.
+// Changes are accepted during an outage, so CheckLinks returns nil if the file system does not
+// answer. Only the check of the write itself keeps it inside the origin.
 func (o *Origin) CheckLinks(ctx context.Context, key string) error {
 	d, isDir := o.driver.(*dirDriver)
 	dir := path.Dir(key)
@@ -150,7 +151,8 @@ func (o *Origin) CheckLinks(ctx context.Context, key string) error {
 		if _, err := root.Stat(dir); !errors.Is(classifyFileError(err), errEscapes) {
 			return false, nil
 		}
-		// A link to a file can be deleted, and an earlier change that is not yet uploaded may do that.
+		// A link to a file can be deleted, and an earlier change that is not yet uploaded may do
+		// that.
 		_, err := os.Stat(d.dir() + "/" + dir + "/.")
 		return !errors.Is(err, unix.ENOTDIR), nil
 	})

@@ -146,7 +146,8 @@ func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, er
 			return inspection{object: obj}, nil
 		}
 		id, valid := strings.CutPrefix(string(attribute[:n]), current)
-		// A file outside the origin can be the source of a copy, but not the result of a write to this origin.
+		// A file outside the origin can be the source of a copy, but not the result of a write to
+		// this origin.
 		if !valid || errors.Is(checkParent(root, key), errEscapes) {
 			return inspection{object: obj}, nil
 		}

@@ -49,9 +49,11 @@ type FS struct {
 	baseID         uint64        // inodes with lower IDs predate the mount's latest restart
 	kernel         Kernel
 	logLimiter     *rate.Limiter
-	skipLimiter    *rate.Limiter              // for hidden names, which only the log reports, so failures must not crowd them out
-	hiddenWarning  sync.Once                  // logs that /proc does not show a writer
-	owner          atomic.Pointer[fuse.Owner] // the user and group that own all files
+	// skipLimiter limits warnings of hidden names. Only the log reports those, so failures must not
+	// use up their share.
+	skipLimiter   *rate.Limiter
+	hiddenWarning sync.Once                  // logs that /proc does not show a writer
+	owner         atomic.Pointer[fuse.Owner] // the user and group that own all files
 
 	files   fileTable
 	handles registry[handle]

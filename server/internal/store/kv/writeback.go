@@ -91,9 +91,9 @@ func checkWriteBackKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	return nil
 }
 
-// checkLinks refuses a change of a write-back key that lies behind a symbolic link in the origin. Reads show
-// such a directory like any other, but the change would block all later uploads. Other origins hide the
-// directory, and their writes do not wait for a file system.
+// checkLinks refuses a change of a write-back key that lies behind a symbolic link in the origin.
+// Reads show such a directory like any other, but the change would block all later uploads. Other
+// origins hide the directory, and their writes do not wait for a file system.
 func (s *Service) checkLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte) error {
 	if !origin.IsUnconfined(s.cfg.Stores, ns.GetOrigin()) {
 		return nil
