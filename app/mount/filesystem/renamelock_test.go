@@ -6,10 +6,12 @@ import (
 	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestRenameLockCoversOnlyItsDirectory(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		root := &inode{}
 		in := func(parent *inode) *inode { return &inode{dentry: dentry{parent: parent}} }
 		dir := in(root)
