@@ -1,6 +1,8 @@
+import contextlib
 import gc
 import multiprocessing
 import pickle
+import re
 import subprocess
 import sys
 import threading
@@ -12,6 +14,7 @@ import pytest
 from fsspec.tests import abstract
 
 import kvd
+from cluster import BIN, eventually, running, unused_host
 
 
 class Fixtures(abstract.AbstractFixtures):
@@ -217,3 +220,38 @@ file.write(b"value")
         child.join()
         assert not fs.exists(fs_path)
         files[0].discard()
+
+
+def test_threads_children_and_pickles_are_fenced_with_their_process(tmp_path):
+    endpoints = f"{unused_host()}:27400"
+    (tmp_path / "runs").mkdir()
+
+    @contextlib.contextmanager
+    def new_cluster(data_dir):
+        flags = f"--listen={endpoints}", "--shards=1", f"--store=runs=file://{tmp_path}/runs"
+        create = "namespace", "create", "runs", "--origin=runs", "--writable"
+        with running(BIN / "kvd", "start", f"--data-dir={tmp_path / data_dir}", *flags):
+            eventually(lambda: kvd.Client(endpoints=endpoints), kvd.Error).close()
+            subprocess.run([BIN / "kvctl", f"--endpoints={endpoints}", *create], check=True)
+            yield
+
+    def require_refusal():
+        # An agent that has seen the first cluster does not even talk to the second.
+        with pytest.raises((kvd.FencedError, kvd.WrongClusterError)):
+            fsspec.filesystem("kvd", endpoints=endpoints).pipe("runs/done", b"")
+
+    with new_cluster("first"):
+        fs = fsspec.filesystem("kvd", endpoints=endpoints)
+        fs.pipe("runs/shard", b"data")
+    with new_cluster("second"):
+        with ThreadPoolExecutor() as threads:
+            threads.submit(require_refusal).result()
+        child = multiprocessing.get_context("fork").Process(target=require_refusal)
+        child.start()
+        child.join()
+        assert child.exitcode == 0
+
+        write = "import pickle, sys; pickle.load(sys.stdin.buffer).pipe('runs/done', b'')"
+        command = sys.executable, "-c", write
+        other = subprocess.run(command, input=pickle.dumps(fs), capture_output=True, check=False)
+        assert re.search(b"FencedError|WrongClusterError", other.stderr)

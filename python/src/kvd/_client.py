@@ -130,6 +130,7 @@ class Client:
         server_name: str | None = None,
         require_tls: bool = False,
         allow_plaintext_reads: bool = False,
+        _timeline: str = "",  # of an earlier client, with which this one is fenced
     ) -> None:
         if not isinstance(namespace, str):
             raise TypeError(f"namespace must be str, not {type(namespace).__name__}")
@@ -171,6 +172,7 @@ class Client:
             "transport": transport,
             "allow_plaintext_token": allow_plaintext_token,
             "allow_plaintext_reads": allow_plaintext_reads,
+            "timeline": _timeline,
         }
         flags = ("tls", "require_", "allow_", "writable", "embedded")
         for name, value in settings.items():

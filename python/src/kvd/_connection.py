@@ -344,6 +344,11 @@ class Pool:
             self.release(connection)
         yield part
 
+    @property
+    def timeline(self) -> str:
+        """The history of writes that the client has seen. It is empty unless it can be fenced."""
+        return str(self._settings["timeline"])
+
     def release(self, connection: Connection) -> None:
         if connection.ready and not self._closed and len(self._idle) < _MAX_IDLE:
             self._idle.append(connection)

@@ -53,6 +53,11 @@ _IGNORED_OPTIONS = {
 # fsspec makes a file system for each thread, so they cannot belong to an instance.
 _empty_directories: dict[str, set[str]] = {}
 
+# The timeline on which this process first opened each namespace, by cluster address. All its file
+# systems use it. Otherwise a job that was fenced after a loss would write its completion marker
+# from another thread or a forked child, each of which gets a new file system.
+_timelines: dict[str, dict[str, str]] = {}
+
 
 class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     """Presents namespaces as top-level directories and keys as files.
@@ -88,6 +93,14 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._clients: dict[str, Client] = {}
         cluster = str(options.get("endpoints") or os.getenv("KVD_ENDPOINTS"))
         self._empty_directories = _empty_directories.setdefault(cluster, set())
+        self._timelines = _timelines.setdefault(cluster, {})
+
+    def __reduce__(self) -> Any:
+        return *super().__reduce__()[:2], self._timelines
+
+    def __setstate__(self, timelines: dict[str, str]) -> None:
+        for namespace, timeline in timelines.items():
+            self._timelines.setdefault(namespace, timeline)
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -110,9 +123,15 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if top not in self._clients:
             namespace, _, revision = top.partition("@")
             self._clients[top] = (
-                self._client(namespace).at(revision) if revision else Client(top, **self._options)
+                self._client(namespace).at(revision) if revision else self._connect(namespace)
             )
         return self._clients[top]
+
+    def _connect(self, namespace: str) -> Client:
+        client = Client(namespace, _timeline=self._timelines.get(namespace, ""), **self._options)
+        if timeline := client._pool.timeline:
+            self._timelines.setdefault(namespace, timeline)
+        return client
 
     def _map(self, call: Callable[..., T], *arguments: Iterable[Any]) -> list[T]:
         """Like `map`, but make up to `batch_size` calls at the same time."""
