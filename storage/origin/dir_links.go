@@ -18,6 +18,9 @@ import (
 // may. A node therefore follows only links that stay inside the origin, unless it acts for just the user who
 // runs it. Then a link gives that user nothing new, and it is followed for reading. No write ever leaves the
 // origin: writing or deleting a link's name replaces or removes the link.
+//
+// Clients see a link to a directory as that directory, so a program that means to remove or rename
+// the link deletes each file below it instead. No delete therefore passes through such a link.
 
 var (
 	errEscapes = fmt.Errorf("%w: a symbolic link does not lead to a file inside the origin; "+
@@ -28,7 +31,10 @@ var (
 		ErrInvalidKey)
 	errDeniedLink = fmt.Errorf("%w: the user that runs kvd may not reach the target of the symbolic link; "+
 		"grant access, or remove the link", ErrInvalidKey)
-	errCycle = fmt.Errorf("%w: a symbolic link makes the directory contain itself; remove the link", ErrInvalidKey)
+	errCycle = fmt.Errorf("%w: a symbolic link makes the directory contain itself; remove the link",
+		ErrInvalidKey)
+	errDeleteThroughLink = fmt.Errorf("%w: it is behind a symbolic link to a directory, through which kvd never "+
+		"deletes; delete it under the link's target, or remove or rename the link in the origin itself", ErrInvalidKey)
 	// Listing such a directory could need an answer from the very node that lists it.
 	errKvdMount = fmt.Errorf("%w: it leads to a directory in a kvd mount; remove the link, or use that mount directly",
 		ErrInvalidKey)
@@ -130,34 +136,80 @@ func checkParent(root *os.Root, key string) error {
 	return err
 }
 
+// checkDelete returns errDeleteThroughLink if key is below a link to a directory inside the origin,
+// or is the marker of such a link. It leaves links that lead outside to root, which refuses them.
+func checkDelete(root *os.Root, key string) error {
+	for end := range len(key) {
+		if key[end] != '/' {
+			continue
+		}
+		dir := key[:end]
+		info, err := root.Lstat(dir)
+		if err != nil {
+			return err
+		}
+		if info.Mode()&fs.ModeSymlink == 0 {
+			continue
+		}
+		target, err := follow(root, dir, root.Stat)
+		if err == nil && target.IsDir() {
+			return errDeleteThroughLink
+		}
+		return err
+	}
+	return nil
+}
+
+// isReadOnlyDir reports whether a link lets the driver read the directory dir but not write to it.
+func (d *dirDriver) isReadOnlyDir(root *os.Root, dir string) bool {
+	if _, err := root.Stat(dir); !errors.Is(classifyFileError(err), errEscapes) {
+		return false
+	}
+	if !d.unconfined {
+		target, err := follow(root, dir, root.Stat)
+		return err == nil && target.IsDir()
+	}
+	// A link to a file can be deleted, and an earlier change that is not yet uploaded may do that.
+	_, err := os.Stat(d.dir() + "/" + dir + "/.")
+	return !errors.Is(err, unix.ENOTDIR)
+}
+
+// A ChangeKind says what a change does to its key.
+type ChangeKind uint8
+
+const (
+	PutChange    ChangeKind = iota // creates or replaces the object
+	DeleteChange                   // removes the object
+)
+
 // linkCheckTimeout limits how long a file system that hangs can delay CheckLinks.
 const linkCheckTimeout = time.Second
 
-// CheckLinks returns [ErrInvalidKey] if key is in a directory that an unconfined origin can read
-// but not write, because of a symbolic link. It lets a cluster refuse a change that it could never
-// upload.
+// CheckLinks returns [ErrInvalidKey] if a symbolic link forbids a change of key: a delete below a
+// link to a directory, or any change in a directory that the origin can only read. It lets a
+// cluster refuse a change that it could never upload.
 //
-// Changes are accepted during an outage, so CheckLinks returns nil if the file system does not
-// answer. Only the check of the write itself keeps it inside the origin.
-func (o *Origin) CheckLinks(ctx context.Context, key string) error {
+// Changes are accepted during an outage, so CheckLinks returns nil if the file system does not answer.
+// Only the check of the change itself protects the link's target.
+func (o *Origin) CheckLinks(ctx context.Context, key string, kind ChangeKind) error {
 	d, isDir := o.driver.(*dirDriver)
 	dir := path.Dir(key)
-	if !isDir || !d.unconfined || dir == "." || o.monitor.inOutage() {
+	if !isDir || dir == "." || o.monitor.inOutage() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, linkCheckTimeout)
 	defer cancel()
-	behindLink, _ := inRoot(ctx, d, func(root *os.Root) (bool, error) {
-		if _, err := root.Stat(dir); !errors.Is(classifyFileError(err), errEscapes) {
-			return false, nil
+	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
+		if kind == DeleteChange && errors.Is(checkDelete(root, key), errDeleteThroughLink) {
+			return struct{}{}, errDeleteThroughLink
 		}
-		// A link to a file can be deleted, and an earlier change that is not yet uploaded may do
-		// that.
-		_, err := os.Stat(d.dir() + "/" + dir + "/.")
-		return !errors.Is(err, unix.ENOTDIR), nil
+		if d.isReadOnlyDir(root, dir) {
+			return struct{}{}, errWriteThroughLink
+		}
+		return struct{}{}, nil
 	})
-	if behindLink {
-		return errWriteThroughLink
+	if errors.Is(err, errWriteThroughLink) || errors.Is(err, errDeleteThroughLink) {
+		return err
 	}
 	return nil
 }

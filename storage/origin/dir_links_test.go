@@ -25,11 +25,11 @@ func TestUnconfinedDir(t *testing.T) {
 		w := Write{Key: key, ID: "1", Approve: anyVersion}
 		_, err := o.Put(t.Context(), w, nil)
 		require.ErrorIs(t, err, ErrInvalidKey, key)
-		require.ErrorIs(t, o.CheckLinks(t.Context(), key), ErrInvalidKey, key)
+		require.ErrorIs(t, o.CheckLinks(t.Context(), key, PutChange), ErrInvalidKey, key)
 	}
 	require.ErrorIs(t, o.Delete(t.Context(), Write{Key: "class/b", Approve: anyVersion}), ErrInvalidKey)
 	for _, key := range []string{"a", "a/", "a/new", "file/new", "new/new"} {
-		require.NoError(t, o.CheckLinks(t.Context(), key), key)
+		require.NoError(t, o.CheckLinks(t.Context(), key, PutChange), key)
 	}
 	_, _, err := o.Inspect(t.Context(), "class/b")
 	require.NoError(t, err, "a copy inspects its source")
@@ -40,4 +40,37 @@ func TestUnconfinedDir(t *testing.T) {
 	data, err := os.ReadFile(outside + "/a")
 	require.NoError(t, err)
 	require.Equal(t, "../blobs/a", string(data))
+}
+
+func TestNoDeleteThroughLink(t *testing.T) {
+	_, dir := tree(t, "run/step10/model", "run/step10/shards/0")
+	for name, target := range map[string]string{
+		"run/latest": "step10", "absolute": dir + "/run/step10", "run/best": "step10/model",
+	} {
+		require.NoError(t, os.Symlink(target, filepath.Join(dir, name)))
+	}
+	ctx := t.Context()
+	remove := func(o *Origin, key string) error {
+		return o.Delete(ctx, Write{Key: key, Approve: func(Object, string) error { return nil }})
+	}
+	confined := open(t, DirStore("test", dir), "test")
+	require.NoError(t, os.Mkdir(dir+"/run/step10/empty", 0o755))
+	for _, o := range []*Origin{confined, open(t, DirStore("test", dir).Unconfined(), "test")} {
+		for _, key := range []string{"run/latest/model", "run/latest/shards/0", "run/latest/empty/", "absolute/model"} {
+			require.ErrorIs(t, o.CheckLinks(ctx, key, DeleteChange), ErrInvalidKey, key)
+			require.ErrorIs(t, remove(o, key), errDeleteThroughLink, key)
+			_, err := os.Stat(filepath.Join(dir, key))
+			require.NoError(t, err)
+		}
+		require.ErrorIs(t, o.CheckLinks(ctx, "run/latest/", DeleteChange), errDeleteThroughLink)
+		require.NoError(t, o.CheckLinks(ctx, "run/latest/model", PutChange))
+		require.ErrorIs(t, o.CheckLinks(ctx, "absolute/", PutChange), errWriteThroughLink)
+		for _, key := range []string{"run/step10/model", "run/best", "run/best/new", "new/new"} {
+			require.NoError(t, o.CheckLinks(ctx, key, DeleteChange), key)
+		}
+	}
+	require.NoError(t, remove(confined, "run/best"))
+	require.FileExists(t, dir+"/run/step10/model")
+	require.NoError(t, remove(confined, "run/step10/model"))
+	require.NoFileExists(t, dir+"/run/step10/model")
 }

@@ -76,6 +76,9 @@ func (d *dirDriver) putMarker(ctx context.Context, key, source string) (version 
 // deleteMarker removes a directory now if it is empty, and otherwise lets it go with its last object.
 func (d *dirDriver) deleteMarker(ctx context.Context, key string) error {
 	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
+		if err := checkDelete(root, key); err != nil {
+			return struct{}{}, err
+		}
 		dir, err := openFile(root, key+".")
 		if err != nil {
 			return struct{}{}, err

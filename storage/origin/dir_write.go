@@ -289,6 +289,9 @@ func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
 		if err := d.checkVersion(root, key, version); err != nil {
 			return struct{}{}, err
 		}
+		if err := checkDelete(root, key); err != nil {
+			return struct{}{}, err
+		}
 		if err := expired(ctx); err != nil {
 			return struct{}{}, err
 		}

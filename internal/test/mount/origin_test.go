@@ -133,6 +133,34 @@ func TestLinksThatLeaveTheURL(t *testing.T) {
 	})
 }
 
+func TestNoDeleteThroughLink(t *testing.T) {
+	const setup = `mkdir step10; echo weights >step10/model; ln -s step10 latest; ln -s "$PWD/step10" absolute`
+	check := func(t *testing.T, dir string, m *mounted, flush func()) {
+		require.ErrorIs(t, os.RemoveAll(m.path("latest")), syscall.EPERM)
+		require.ErrorIs(t, os.RemoveAll(m.path("absolute")), syscall.EPERM)
+		require.Contains(t, m.log(), "never deletes")
+		require.ErrorIs(t, syscall.Rename(m.path("latest"), m.path("prev")), syscall.EPERM)
+		shell(t, m.dir, "echo new >latest/new; mkdir latest/dir; echo later >later")
+		flush()
+		require.Equal(t, "weights\nnew\nlater\n", shell(t, dir, "cat step10/model step10/new later"))
+		require.NoError(t, os.Remove(m.path("step10/model")))
+		flush()
+		require.NoFileExists(t, dir+"/step10/model")
+	}
+	t.Run("embedded", func(t *testing.T) {
+		t.Setenv("XDG_DATA_HOME", tempDir(t))
+		dir := tempDir(t)
+		shell(t, dir, setup)
+		check(t, dir, start(t, tempDir(t), nil, "file://"+dir, "--memory=512MiB", "--writable"), func() {})
+	})
+	t.Run("cluster", func(t *testing.T) {
+		c := ownCluster(t, 1)
+		shell(t, c.origin, "mkdir run; cd run; "+setup)
+		ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/run", Writable: true})
+		check(t, c.origin+"/run", ns.mount(), func() { ns.mustRun(t, "flush") })
+	})
+}
+
 func TestRenameLeavesNoSkippedNameBehind(t *testing.T) {
 	t.Setenv("XDG_DATA_HOME", tempDir(t))
 	dir := tempDir(t)

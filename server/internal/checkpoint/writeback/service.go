@@ -396,12 +396,12 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 }
 
 // CheckLinks implements kv.WriteBack.
-func (s *Service) CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) error {
+func (s *Service) CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name string, kind origin.ChangeKind) error {
 	o, err := s.origin(ns)
 	if err != nil {
 		return nil // Another node may be able to upload the change. If not, GetBacklog says why.
 	}
-	return o.CheckLinks(ctx, name)
+	return o.CheckLinks(ctx, name, kind)
 }
 
 func (s *Service) shardOf(ns *kvdv1.NamespaceInfo) uint32 {

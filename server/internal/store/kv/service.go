@@ -77,9 +77,9 @@ type WriteBack interface {
 	// CheckLoss returns a status error while an acknowledged write to the namespace has lost its
 	// data before reaching the origin.
 	CheckLoss(namespace uint32) error
-	// CheckLinks returns an error if a symbolic link in the namespace's origin is known to keep the
-	// object with the given name from being written or deleted.
-	CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) error
+	// CheckLinks returns an error if a symbolic link in the namespace's origin is known to forbid a
+	// change of the object with the given name.
+	CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name string, kind origin.ChangeKind) error
 	// BlockedReason says why a namespace's uploads to its origin are blocked, or returns "" if they
 	// are not.
 	BlockedReason(namespace uint32) string

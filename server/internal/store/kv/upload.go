@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // BeginUpload starts the chunked upload of a large value. It can be committed only to the requested
@@ -49,7 +50,7 @@ func (s *Service) BeginUpload(
 		if err := s.checkNewObject(ns, req.GetKey(), req.GetMultipart().GetAttributes()); err != nil {
 			return nil, err
 		}
-		if err := s.checkLinks(ctx, ns, req.GetKey()); err != nil {
+		if err := s.checkLinks(ctx, ns, req.GetKey(), origin.PutChange); err != nil {
 			return nil, err
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // maxTTLMs caps a TTL so that the expiry time cannot overflow.
@@ -122,7 +123,7 @@ func (s *Service) checkPut(
 		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
 			return nil, nil, err
 		}
-		if err := s.checkLinks(ctx, ns, op.GetKey()); err != nil {
+		if err := s.checkLinks(ctx, ns, op.GetKey(), origin.PutChange); err != nil {
 			return nil, nil, err
 		}
 		op.Generation = s.cfg.Permits.Generation()
@@ -197,7 +198,10 @@ func (s *Service) Delete(
 		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
 			return nil, err
 		}
-		if err := cmp.Or(s.cfg.WriteBack.CheckLoss(ns.GetId()), s.checkLinks(ctx, ns, op.GetKey())); err != nil {
+		if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
+			return nil, err
+		}
+		if err := s.checkLinks(ctx, ns, op.GetKey(), origin.DeleteChange); err != nil {
 			return nil, err
 		}
 		op.Generation = s.cfg.Permits.Generation()
