@@ -32,6 +32,9 @@ var (
 	// ErrUnavailable means that the store is unreachable, overloaded or failing, or has stopped
 	// accepting the node's credentials. It is the only error that an Origin retries.
 	ErrUnavailable = errors.New("unavailable")
+	// ErrTransient is the case of ErrUnavailable in which a configuration that has worked is rejected,
+	// as when credentials have expired. See [Classifier].
+	ErrTransient = fmt.Errorf("%w", ErrUnavailable)
 	// ErrOverloaded is the case of ErrUnavailable in which the store asks for fewer requests.
 	ErrOverloaded = fmt.Errorf("%w: overloaded", ErrUnavailable)
 	// ErrRateLimited is the case of ErrOverloaded in which a quota of requests is used up. The store

@@ -28,7 +28,7 @@ func MaybeTransient(err error) error { return maybeTransient{err} }
 // concurrent use, and its zero value has seen no request.
 type Classifier struct{ worked atomic.Bool }
 
-// Classify takes the outcome of a request, which may be nil. It returns [ErrUnavailable] for an error that
+// Classify takes the outcome of a request, which may be nil. It returns [ErrTransient] for an error that
 // is marked with [MaybeTransient] if an earlier request was served, and otherwise returns err.
 func (c *Classifier) Classify(err error) error {
 	if !IsFault(err) {
@@ -36,7 +36,7 @@ func (c *Classifier) Classify(err error) error {
 		return err
 	}
 	if _, marked := errors.AsType[maybeTransient](err); marked && c.worked.Load() {
-		return Answered(fmt.Errorf("%w: it worked before, but now reports %v", ErrUnavailable, err))
+		return Answered(fmt.Errorf("%w: it worked before, but now reports %v", ErrTransient, err))
 	}
 	return err
 }

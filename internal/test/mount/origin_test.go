@@ -8,9 +8,12 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -53,6 +56,32 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 			check(t, m, b.server, m.kvctl)
 		})
 	}
+}
+
+func TestFirstUseOfURLWaitsForExpiredCredentials(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucketFixture(t, "used/1", "data/1", "out/1")
+	c := b.startCluster()
+	c.namespace(t, admin.NamespaceSpec{Origin: "s3/used"})
+
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Expired})
+	// The fault outlasts the retries of one check of an origin.
+	renewal := time.AfterFunc(5*time.Second, func() { b.server.SetFaults(s3test.Faults{}) })
+	defer renewal.Stop()
+	var dials errgroup.Group
+	for url, writable := range map[string]bool{"s3://bucket/data": false, "s3://bucket/out": true} {
+		cfg := c.config()
+		cfg.Namespace = url
+		cfg.Writable = writable
+		dials.Go(func() error {
+			sdk, err := client.Dial(t.Context(), cfg)
+			if err != nil {
+				return err
+			}
+			return sdk.Close()
+		})
+	}
+	require.NoError(t, dials.Wait())
 }
 
 // linkedTree returns a directory whose entries are links to files beside it, as in the Hub's cache.

@@ -155,6 +155,9 @@ func (s *Service) check(
 		// because they do wait until the throttling ends.
 		s.cfg.Logger.Warn("accepting an origin without checking it", "err", err)
 		return nil
+	case errors.Is(err, origin.ErrTransient):
+		// The store has worked, so its configuration is no mistake, and the caller should retry.
+		return ToStatus(fmt.Errorf("node %d: %w", s.cfg.NodeID, err))
 	case errors.Is(err, origin.ErrDenied):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_DENIED, "node %d: %v", s.cfg.NodeID, err)
 	case errors.Is(err, origin.ErrFull):
