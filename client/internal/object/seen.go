@@ -227,15 +227,17 @@ func (f *originFinder) describeUnlisted(
 		return
 	}
 	u.Description, u.Err = askBriefly(ctx, f, ask)
-	switch {
-	case !errors.Is(u.Err, conn.ErrOriginUnavailable):
-	case len(last.items) == 0:
-		u.Err = conn.ErrNotFound
-	default:
-		it := last.items[0]
-		u.Description = layout.Description{Size: it.Size, ModTime: it.ModTime, Version: string(it.originVersion)}
-		u.Err = nil
+	if !errors.Is(u.Err, conn.ErrOriginUnavailable) {
+		return
 	}
+	f.cluster.WarnStale(q.name, last.asked, u.Err)
+	if len(last.items) == 0 {
+		u.Err = conn.ErrNotFound
+		return
+	}
+	it := last.items[0]
+	u.Description = layout.Description{Size: it.Size, ModTime: it.ModTime, Version: string(it.originVersion)}
+	u.Err = nil
 }
 
 // recallKey returns the cached answer about a key, or nil. A marker is listed in its own directory.
@@ -300,6 +302,7 @@ func (f *originFinder) firstPage(ctx context.Context, q Query, asked question, l
 	if !errors.Is(err, conn.ErrOriginUnavailable) {
 		return first, err
 	}
+	f.cluster.WarnStale(asked.name, last.asked, err)
 	if q.recalled != nil {
 		*q.recalled = true
 	}

@@ -32,6 +32,15 @@ func (c *Cluster) WarnBlocked(cause string) {
 	}
 }
 
+// WarnStale logs that a lookup or listing of name got the origin's answer from the time asked,
+// because the origin cannot give a new one.
+func (c *Cluster) WarnStale(name string, asked time.Time, cause error) {
+	if c.staleWarning.due() {
+		c.cfg.Logger.Warn("using earlier listings, which lack what other programs have since changed in the origin",
+			"namespace", c.cfg.Namespace, "name", name, "age", time.Since(asked).Round(time.Second), "cause", cause.Error())
+	}
+}
+
 func (c *Cluster) warnWaiting(cause error) {
 	if c.waitWarning.due() {
 		c.cfg.Logger.Warn("writes are waiting for room", "namespace", c.cfg.Namespace, "cause", cause.Error())

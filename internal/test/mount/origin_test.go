@@ -58,6 +58,22 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 	}
 }
 
+func TestEarlierListingIsLogged(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucketFixture(t, "run/first.ckpt")
+	m := b.namespace().mount("--ttl=1ns")
+	require.Equal(t, "first.ckpt\n", shell(t, m.dir, "ls run"))
+	b.Put("run/outside.ckpt", nil)
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Expired})
+	require.Equal(t, "first.ckpt\nsaved.ckpt\n", shell(t, m.dir, "echo weights >run/saved.ckpt; ls run"))
+	require.Contains(t, m.log(), "using earlier listings")
+
+	b.server.SetFaults(s3test.Faults{})
+	testutil.Eventually(t, "the listing is current", func() bool {
+		return strings.Contains(shell(t, m.dir, "ls run"), "outside.ckpt")
+	})
+}
+
 func TestFirstUseOfURLWaitsForExpiredCredentials(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucketFixture(t, "used/1", "data/1", "out/1")
