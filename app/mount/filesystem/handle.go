@@ -38,7 +38,8 @@ import (
 //  4. If the opener is killed instead, the changes are discarded, and children that outlive it can
 //     no longer write. Two kinds of handles are exempt, and are committed as in step 3: those that
 //     append, which cannot damage earlier contents, and those that are a standard output or error,
-//     because a killed job's output says why it died. The file of "dd of=FILE" is not among them.
+//     because a killed job's output says why it died. The file of "tee FILE" counts as an output,
+//     and that of "dd of=FILE" does not.
 //  5. The RELEASE of the last writable handle commits whatever remains, such as writes through a
 //     memory mapping after close. An error can then only be logged.
 //
@@ -123,7 +124,11 @@ func newHandle(f *file, flags uint32, opener fuseconn.Thread) *handle {
 		return h
 	}
 	h.opener = opener.Process()
-	h.isData = opener.OpensDataAsOutput()
+	program := opener.Program()
+	h.isData = program.OpensDataAsOutput()
+	if program.CopiesOutput() {
+		h.output = confirmedOutput
+	}
 	h.writers = map[fuseconn.Thread]fuseconn.Process{}
 	f.openers.add(h.opener)
 	f.addWriter(h.log)

@@ -136,14 +136,24 @@ func (t Thread) HasOutput(f File) bool {
 	})
 }
 
+// A Program is the name of the command that a thread runs.
+type Program string
+
+// Program returns the thread's program, or "" if /proc does not show it.
+func (t Thread) Program() Program { return Program(t.status("Name")) }
+
 // reopeningPrograms open the file that an argument names, as in "dd of=FILE" or "sort -o FILE", as
 // their standard output. They make the same system calls as a shell that redirects its output, so
 // only their names tell them apart.
-var reopeningPrograms = []string{"dd", "shuf", "sort", "uniq"}
+var reopeningPrograms = []Program{"dd", "shuf", "sort", "uniq"}
 
-// OpensDataAsOutput reports whether the thread runs a program that makes the data files it opens
-// its standard output. That does not concern "dd >FILE", where the shell opens the file.
-func (t Thread) OpensDataAsOutput() bool { return slices.Contains(reopeningPrograms, t.status("Name")) }
+// OpensDataAsOutput reports whether the program makes the data files that it opens its standard
+// output. That does not concern "dd >FILE", where the shell opens the file.
+func (p Program) OpensDataAsOutput() bool { return slices.Contains(reopeningPrograms, p) }
+
+// CopiesOutput reports whether the files that the program opens receive the output of another, as
+// in "job | tee FILE".
+func (p Program) CopiesOutput() bool { return p == "tee" }
 
 // IsOutput reports whether f is the standard output or error of any process. It returns false if
 // /proc does not tell in time.

@@ -68,14 +68,15 @@ func TestKilledShell(t *testing.T) {
 	}
 }
 
-// Each program has a data file as its descriptor 1.
-func TestDataIsNotTakenForOutput(t *testing.T) {
+// The descriptors of these programs do not tell whether their file is an output.
+func TestDataIsToldFromOutput(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount()
 	const save = `import os, time; os.close(1); f = open("f", "wb", 0); f.write(b"new"); time.sleep(600)`
 	for _, tt := range []struct{ name, command, want string }{
 		{"dd", "dd bs=3 of=f", "old"},
 		{"redirected dd", "dd bs=3 >f", "new"},
+		{"tee", "tee f", "new"},
 		{"closed output", "python3 -ISc '" + save + "'", "old"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
