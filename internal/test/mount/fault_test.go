@@ -98,6 +98,20 @@ func TestDataIsToldFromOutput(t *testing.T) {
 	}
 }
 
+// The writes of two openers cannot be separated, and those of the killed one must not be committed.
+func TestKilledSecondOpenerFailsTheFirst(t *testing.T) {
+	ns := newNamespace(t)
+	m := ns.mount()
+	ns.put("f", "old")
+	f := m.create("f", "parent")
+	child := exec.Command("python3", "-ISc",
+		`import os, sys; f = open(sys.argv[1], "r+b", 0); f.write(b"half"); os.kill(os.getpid(), 9)`, m.path("f"))
+	require.ErrorContains(t, child.Run(), "killed")
+	require.Contains(t, m.log(), "changes were not saved")
+	require.ErrorIs(t, f.Close(), syscall.EIO)
+	require.Equal(t, "old", ns.stored("f"))
+}
+
 func TestKilledLockHolderLeavesTheFileToItsOpener(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount()
