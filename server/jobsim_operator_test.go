@@ -116,7 +116,7 @@ func (o *operator) attend(namespace string) error {
 		o.logf("the operator rolls %s back", namespace)
 		err = o.rollBack(ctx, c)
 	case errors.Is(alarm, client.ErrOriginConflict) && causes.revived:
-		err = o.keepBucketVersion(ctx, c)
+		err = o.keepWhatTheBucketHas(ctx, c)
 	}
 	return errors.Join(alarm, err)
 }
@@ -130,7 +130,17 @@ func (o *operator) rollBack(ctx context.Context, c *session) error {
 	return c.RollBack(ctx, plan)
 }
 
-func (o *operator) keepBucketVersion(ctx context.Context, c *session) error {
+// keepWhatTheBucketHas answers a conflict with a rollback if kvd offers one, and otherwise discards
+// the changes of the one key.
+func (o *operator) keepWhatTheBucketHas(ctx context.Context, c *session) error {
+	plan, err := c.PlanRollback(ctx)
+	if err != nil {
+		return err
+	}
+	if plan.Changes > 0 {
+		o.logf("the operator rolls back the recovered changes of %s", c.Namespace())
+		return o.rollBack(ctx, c)
+	}
 	backlog, err := c.Backlog(ctx)
 	if err != nil {
 		return err

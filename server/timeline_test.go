@@ -306,6 +306,75 @@ func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
 	})
 }
 
+// The old cluster dies with a marker queued, and its successor deletes the incomplete checkpoint.
+func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		recoverFrom := func(old *stateCluster) *stateCluster {
+			c := s.configure(1)
+			_, err := Recover(c.ctx, []string{old.cfgs[0].DataDir}, c.cfgs[0].DataDir)
+			require.NoError(t, err)
+			c.run()
+			within(t, 2*testLease, "the takeover", func() bool { return c.holds() })
+			return c
+		}
+		requireConflict := func(c *stateCluster, key string) {
+			t.Helper()
+			time.Sleep(5 * time.Second)
+			require.False(t, s.has("runs/"+key))
+			err := c.flush(c.dial("runs"), time.Minute)
+			require.ErrorIs(t, err, client.ErrOriginConflict)
+			require.ErrorContains(t, err, key)
+			require.ErrorContains(t, err, "resolve --rollback")
+		}
+		old := s.startFirst(1)
+		runs := old.dial("runs")
+		old.commit(runs, "step-1/shard")
+		old.commit(runs, "latest")
+		setHook(old.files, failWith(origin.ErrUnavailable))
+		for _, key := range []string{"notes", "step-1/DONE", "latest"} {
+			require.NoError(t, old.save(runs, key))
+		}
+		old.kill()
+
+		next := s.start(1)
+		next.awaitReasons(health.PossibleLoss)
+		require.NoError(t, next.admin.AcknowledgeLoss(next.ctx, "runs"))
+		runs = next.dial("runs")
+		_, err := runs.Delete(next.ctx, []byte("step-1/shard"))
+		require.NoError(t, err)
+		_, err = runs.Put(next.ctx, []byte("latest"), []byte("of the successor"))
+		require.NoError(t, err)
+		require.NoError(t, next.flush(runs, 5*time.Minute))
+		next.terminate()
+
+		first := recoverFrom(old)
+		requireConflict(first, "notes")
+		require.NoError(t, first.dial("runs").Resolve(first.ctx, []byte("notes"), client.Overwrite))
+		requireConflict(first, "step-1/DONE")
+		require.True(t, s.has("runs/notes"))
+		first.kill()
+
+		// No cluster comes between these two, but the marker is still outdated.
+		c := recoverFrom(first)
+		requireConflict(c, "step-1/DONE")
+		runs = c.dial("runs")
+		plan, err := runs.PlanRollback(c.ctx)
+		require.NoError(t, err)
+		require.EqualValues(t, 2, plan.Changes)
+		require.NoError(t, runs.RollBack(c.ctx, plan))
+		require.NoError(t, c.admin.AcknowledgeLoss(c.ctx, "runs"))
+		requireFenced(t, runs, "notes")
+
+		runs = c.dial("runs")
+		c.commit(runs, "step-2/shard")
+		require.False(t, s.has("runs/step-1/DONE"))
+		latest, err := runs.Stat(c.ctx, []byte("latest"))
+		require.NoError(t, err)
+		require.EqualValues(t, len("of the successor"), latest.Size)
+	})
+}
+
 func TestReplacedClusterMovesToAnotherState(t *testing.T) {
 	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {

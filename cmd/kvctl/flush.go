@@ -148,6 +148,9 @@ earlier changes, and the namespace then has what the origin has. Its open client
 gateways can then no longer write, so restart them and their jobs. If the nodes can come back, start
 them instead: the uploads then continue by themselves.
 
+--rollback also discards the changes that kvd recover has brought back after another cluster used the
+origin. Each of those waits for that, or for --overwrite.
+
 Requires admin permission on the namespace.`,
 		Example: `  kvctl -n runs resolve run-42/latest --overwrite
 

@@ -608,10 +608,13 @@ type StateRecord struct {
 	Released bool   `protobuf:"varint,9,opt,name=released,proto3" json:"released,omitempty"`              // Another cluster need not wait.
 	// Every cluster from this generation on has released the lease to the next. The clients of lower
 	// generations are fenced.
-	MinGeneration  uint64     `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
-	Dirty          []uint32   `protobuf:"varint,10,rep,packed,name=dirty,proto3" json:"dirty,omitempty"`                                  // The namespaces whose origins may lack acknowledged writes, sorted.
-	Snapshot       *StateBlob `protobuf:"bytes,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`                                    // A StateSnapshot. Unset until the first one is saved.
-	SnapshotNumber uint64     `protobuf:"varint,12,opt,name=snapshot_number,json=snapshotNumber,proto3" json:"snapshot_number,omitempty"` // The number of the first record that named it.
+	MinGeneration uint64 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
+	// The generation of the latest recovered cluster that did not take the lease from the one that it
+	// was recovered from. The queued changes of lower generations are outdated.
+	MinUploadGeneration uint64     `protobuf:"varint,61,opt,name=min_upload_generation,json=minUploadGeneration,proto3" json:"min_upload_generation,omitempty"`
+	Dirty               []uint32   `protobuf:"varint,10,rep,packed,name=dirty,proto3" json:"dirty,omitempty"`                                  // The namespaces whose origins may lack acknowledged writes, sorted.
+	Snapshot            *StateBlob `protobuf:"bytes,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`                                    // A StateSnapshot. Unset until the first one is saved.
+	SnapshotNumber      uint64     `protobuf:"varint,12,opt,name=snapshot_number,json=snapshotNumber,proto3" json:"snapshot_number,omitempty"` // The number of the first record that named it.
 	// The records below this number have been deleted, and so have the blobs that were begun before
 	// it, unless they are in use or obsolete.
 	Collected uint64 `protobuf:"varint,13,opt,name=collected,proto3" json:"collected,omitempty"`
@@ -724,6 +727,13 @@ func (x *StateRecord) GetReleased() bool {
 func (x *StateRecord) GetMinGeneration() uint64 {
 	if x != nil {
 		return x.MinGeneration
+	}
+	return 0
+}
+
+func (x *StateRecord) GetMinUploadGeneration() uint64 {
+	if x != nil {
+		return x.MinUploadGeneration
 	}
 	return 0
 }
@@ -854,12 +864,13 @@ type StateLease struct {
 	// The number of a record that the state has had. A state without one so high has lost records.
 	Number      uint64 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
 	LeaseHolder string `protobuf:"bytes,5,opt,name=lease_holder,json=leaseHolder,proto3" json:"lease_holder,omitempty"` // Describes the cluster that holds the lease, unless this one does.
-	// These two are those of the record that led to the status.
-	Generation    uint64 `protobuf:"varint,60,opt,name=generation,proto3" json:"generation,omitempty"`
-	MinGeneration uint64 `protobuf:"varint,61,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
-	Released      bool   `protobuf:"varint,62,opt,name=released,proto3" json:"released,omitempty"` // The newest record may be released.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// These three are those of the record that led to the status.
+	Generation          uint64 `protobuf:"varint,60,opt,name=generation,proto3" json:"generation,omitempty"`
+	MinGeneration       uint64 `protobuf:"varint,61,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
+	MinUploadGeneration uint64 `protobuf:"varint,63,opt,name=min_upload_generation,json=minUploadGeneration,proto3" json:"min_upload_generation,omitempty"`
+	Released            bool   `protobuf:"varint,62,opt,name=released,proto3" json:"released,omitempty"` // The newest record may be released.
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *StateLease) Reset() {
@@ -937,6 +948,13 @@ func (x *StateLease) GetGeneration() uint64 {
 func (x *StateLease) GetMinGeneration() uint64 {
 	if x != nil {
 		return x.MinGeneration
+	}
+	return 0
+}
+
+func (x *StateLease) GetMinUploadGeneration() uint64 {
+	if x != nil {
+		return x.MinUploadGeneration
 	}
 	return 0
 }
@@ -1055,7 +1073,7 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\fStopResponse\"\x13\n" +
 	"\x11ProbeStateRequest\"=\n" +
 	"\x12ProbeStateResponse\x12'\n" +
-	"\x0frecords_missing\x18\x01 \x01(\bR\x0erecordsMissing\"\x9c\x05\n" +
+	"\x0frecords_missing\x18\x01 \x01(\bR\x0erecordsMissing\"\xd0\x05\n" +
 	"\vStateRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x1b\n" +
 	"\thash_seed\x18\x02 \x01(\x04R\bhashSeed\x12\x16\n" +
@@ -1069,7 +1087,8 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\aaddress\x18\a \x01(\tR\aaddress\x12\x19\n" +
 	"\blease_ms\x18\b \x01(\x03R\aleaseMs\x12\x1a\n" +
 	"\breleased\x18\t \x01(\bR\breleased\x12%\n" +
-	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12\x14\n" +
+	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x122\n" +
+	"\x15min_upload_generation\x18= \x01(\x04R\x13minUploadGeneration\x12\x14\n" +
 	"\x05dirty\x18\n" +
 	" \x03(\rR\x05dirty\x12-\n" +
 	"\bsnapshot\x18\v \x01(\v2\x11.kvd.v1.StateBlobR\bsnapshot\x12'\n" +
@@ -1085,7 +1104,7 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\tStateBlob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x1c\n" +
-	"\tchecksums\x18\x03 \x03(\x06R\tchecksums\"\xec\x02\n" +
+	"\tchecksums\x18\x03 \x03(\x06R\tchecksums\"\xa0\x03\n" +
 	"\n" +
 	"StateLease\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
@@ -1097,7 +1116,8 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18< \x01(\x04R\n" +
 	"generation\x12%\n" +
-	"\x0emin_generation\x18= \x01(\x04R\rminGeneration\x12\x1a\n" +
+	"\x0emin_generation\x18= \x01(\x04R\rminGeneration\x122\n" +
+	"\x15min_upload_generation\x18? \x01(\x04R\x13minUploadGeneration\x12\x1a\n" +
 	"\breleased\x18> \x01(\bR\breleased\"Z\n" +
 	"\x06Status\x12\x16\n" +
 	"\x12STATUS_UNSPECIFIED\x10\x00\x12\x12\n" +

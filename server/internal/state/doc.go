@@ -43,6 +43,11 @@
 //  6. If the old cluster's leader later reads a record of another cluster, it commits the status
 //     "replaced" to its meta group, which is final (leaderTerm.markReplaced).
 //
+// A cluster that "kvd recover" has built is a successor that has the old upload queues. It goes on
+// uploading them only if it takes the lease from the cluster that it was recovered from. Otherwise
+// it raises the record's min_upload_generation, which later records keep, and the queued changes
+// wait for an operator (see writeback/conflict.go).
+//
 // # Why two clusters never upload at once
 //
 // Suppose that cluster A sends record 7 at time T, and cluster B takes over by creating record 8.

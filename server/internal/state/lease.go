@@ -582,12 +582,13 @@ func (t *leaderTerm) markReplaced(ctx context.Context, r *kvdv1.StateRecord) err
 
 func (t *leaderTerm) newStateLease(status kvdv1.StateLease_Status, r *kvdv1.StateRecord) *kvdv1.StateLease {
 	lease := &kvdv1.StateLease{
-		Name:          t.cfg.name(),
-		ClusterId:     t.cfg.Spec.GetClusterId(),
-		Status:        status,
-		Number:        r.GetNumber(),
-		Generation:    r.GetGeneration(),
-		MinGeneration: r.GetMinGeneration(),
+		Name:                t.cfg.name(),
+		ClusterId:           t.cfg.Spec.GetClusterId(),
+		Status:              status,
+		Number:              r.GetNumber(),
+		Generation:          r.GetGeneration(),
+		MinGeneration:       r.GetMinGeneration(),
+		MinUploadGeneration: r.GetMinUploadGeneration(),
 	}
 	if status != held {
 		lease.LeaseHolder = describeLeaseHolder(r)

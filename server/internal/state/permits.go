@@ -90,6 +90,19 @@ func (s *Service) DeleteWait(ctx context.Context, namespace uint32) (time.Durati
 	return p.deleteWait, err
 }
 
+// MinUploadGeneration returns the lowest generation whose queued changes may be uploaded without an
+// operator's decision. The answer never changes once this cluster holds the lease, and there is
+// none before. Its errors are those of AwaitUploadable.
+func (s *Service) MinUploadGeneration() (uint64, error) {
+	if !s.cfg.hasState() {
+		return 0, nil
+	}
+	if err := s.cfg.checkLeaseHeld(); err != nil {
+		return 0, s.uploadError(err)
+	}
+	return s.cfg.StateLease.Get().GetMinUploadGeneration(), nil
+}
+
 // awaitPermit returns a valid permit, or the zero value if the cluster needs none.
 func (s *Service) awaitPermit(ctx context.Context, namespace uint32) (permitResult, error) {
 	for s.cfg.hasState() {
@@ -104,15 +117,20 @@ func (s *Service) awaitPermit(ctx context.Context, namespace uint32) (permitResu
 		if err == nil {
 			err = a.err
 		}
-		switch {
-		case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_REPLACED:
-			return permitResult{}, fmt.Errorf("%w: %s", origin.ErrDenied, rpcerr.Item(err).GetMessage())
-		case err != nil:
-			return permitResult{}, fmt.Errorf("%w: uploads wait for the lease on state %s: %s",
-				origin.ErrUnavailable, s.cfg.name(), rpcerr.Item(err).GetMessage())
+		if err != nil {
+			return permitResult{}, s.uploadError(err)
 		}
 	}
 	return permitResult{}, nil
+}
+
+// uploadError converts the reason why this node may not upload to an error of package origin.
+func (s *Service) uploadError(err error) error {
+	message := rpcerr.Item(err).GetMessage()
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_REPLACED {
+		return fmt.Errorf("%w: %s", origin.ErrDenied, message)
+	}
+	return fmt.Errorf("%w: uploads wait for the lease on state %s: %s", origin.ErrUnavailable, s.cfg.name(), message)
 }
 
 // isLeaseError reports whether err says that this cluster does not hold the lease that lets it

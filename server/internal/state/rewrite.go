@@ -74,6 +74,7 @@ func (t *leaderTerm) rewrite(ctx context.Context, cause error) error {
 	r.Number = lease.GetNumber() + skippedRecords
 	r.Generation = lease.GetGeneration()
 	r.MinGeneration = lease.GetMinGeneration()
+	r.MinUploadGeneration = lease.GetMinUploadGeneration()
 	r.Collected = lease.GetNumber() - min(lease.GetNumber(), progressInterval)
 	r.Dirty = t.writableNamespaces()
 	r.PermitWaitMs = t.cfg.LeaseDuration.Milliseconds()

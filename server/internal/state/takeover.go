@@ -135,6 +135,10 @@ func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) erro
 	if t.recovered() {
 		r.Dirty = slices.Compact(slices.Sorted(slices.Values(append(r.Dirty, t.writableNamespaces()...))))
 	}
+	// The recovered queues know nothing of what another cluster has done to the origins since.
+	if t.recovered() && last.GetClusterId() != t.cfg.Spec.GetRecoveredFrom() {
+		r.MinUploadGeneration = r.Generation
+	}
 	// A clean namespace can have a request in flight too, whose retry has succeeded.
 	if !last.GetReleased() {
 		r.Unsettled = slices.Compact(slices.Sorted(slices.Values(append(r.Unsettled, t.writableNamespaces()...))))

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"time"
 
@@ -46,6 +47,24 @@ import (
 //
 // Treating every outside change as a conflict would be simpler, but a bucket's lifecycle rules
 // would then stop the uploads while saves kept succeeding.
+//
+// # Outdated changes
+//
+// "kvd recover" can bring back a queue after another cluster has held the lease. Its changes are
+// then outdated, and no look at their own keys shows whether they are still right. For example, the
+// queue has only the marker of step 1, and the other cluster has deleted that step's files as
+// incomplete. The marker's key is absent as expected, yet it must not be uploaded.
+//
+// Each outdated change is therefore a conflict, unless the origin already has its result. An
+// operator either overwrites it, or rolls the namespace back as after a loss (loss.go).
+
+var errOutdated = errors.New("kvd recover has brought this change back after another cluster used the origin")
+
+// isOutdated reports whether a change is outdated, and no operator has allowed its upload.
+// minGeneration is the result of Cluster.MinUploadGeneration.
+func isOutdated(c *kvdv1.Change, minGeneration uint64) bool {
+	return c.Generation < minGeneration && c.Condition != kvdv1.Change_CONDITION_NONE
+}
 
 // staleAfter is how long a write or delete can stay queued for upload and still replace an object
 // in the origin that this cluster has not seen before. After that, the training job may have moved

@@ -535,6 +535,8 @@ func (*node) Alone() bool { return false }
 
 func (*node) DeleteWait(context.Context) (time.Duration, error) { return 0, nil }
 
+func (*node) MinUploadGeneration() (uint64, error) { return 0, nil }
+
 func (w *world) newMonitor(cluster pieces.Cluster) *pieces.Monitor {
 	log := slog.New(slog.DiscardHandler)
 	return pieces.NewMonitor(pieces.MonitorConfig{Namespace: 1, Shard: w.shard, Cluster: cluster, Logger: log})

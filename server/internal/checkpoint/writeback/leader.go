@@ -137,6 +137,9 @@ func (l *leader) DeleteWait(ctx context.Context) (time.Duration, error) {
 	return l.cfg.Permits.DeleteWait(ctx, l.ns.GetId())
 }
 
+// MinUploadGeneration implements Cluster.
+func (l *leader) MinUploadGeneration() (uint64, error) { return l.cfg.Permits.MinUploadGeneration() }
+
 // Alone implements Cluster. It reports whether the cluster has no other node.
 func (l *leader) Alone() bool { return l.cfg.Members.Alone() }
 

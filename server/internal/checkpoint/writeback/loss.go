@@ -165,7 +165,7 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 			"kvctl -n %[1]s resolve --rollback to return to what the origin has", u.name, keys)
 }
 
-// rollBack returns a plan to drop from the upload queue the first write whose data is lost, and all
+// rollBack returns a plan to drop from the upload queue the first lost or outdated change, and all
 // later writes and deletes. It carries out the plan only if req names the same range of Raft log
 // indexes, which shows that the operator has seen the plan, and if everything before that range has
 // been uploaded. Each affected key then reverts to the object that the origin has.
@@ -179,21 +179,21 @@ func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*k
 		return plan, err
 	}
 	err = u.whilePaused(ctx, func() error {
-		var begun []*kvdv1.Change
-		plan, begun, err = u.planRollback()
+		var uncertain []*kvdv1.Change
+		plan, uncertain, err = u.planRollback()
 		if err != nil || !isDue(plan) {
 			return err
 		}
 		if err := u.cluster.RecordRollback(ctx); err != nil {
 			return err
 		}
-		steps := append(u.cleanUp(ctx, begun),
+		steps := append(u.cleanUp(ctx, uncertain),
 			&kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ROLLBACK, Index: plan.From})
 		if err := u.cluster.Commit(ctx, steps...); err != nil {
 			return err
 		}
 		plan.Done = true
-		u.log.Warn("rolled back a lost change and all later ones", "changes", plan.Changes, "bytes", plan.Bytes)
+		u.log.Warn("rolled back a lost or outdated change and all later ones", "changes", plan.Changes, "bytes", plan.Bytes)
 		return nil
 	})
 	return plan, err
@@ -234,19 +234,22 @@ func (s *Service) rollBackUnattended(l *leader) {
 	}
 }
 
-// planRollback returns a plan for discarding the first queued write whose data is lost, and all
-// writes and deletes that are queued after it. begun lists those of them for which requests have
-// already been sent to the origin.
-func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Change, err error) {
+// planRollback returns a plan for discarding the first queued change that is lost or outdated, and
+// all that are queued after it. uncertain lists those of them whose keys may have something else in
+// the origin than the cluster has recorded, because of its own requests or another cluster's.
+func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, uncertain []*kvdv1.Change, err error) {
 	plan = &kvdv1.RollbackPlan{}
 	lostIndexes := u.lostIndexes()
-	if len(lostIndexes) == 0 {
+	minGeneration, _ := u.cluster.MinUploadGeneration() // without the lease, no change counts as outdated
+	if len(lostIndexes) == 0 && minGeneration == 0 {
 		return plan, nil, nil
 	}
 	var earlier int64
+	listedKeys := map[string]bool{}
 	err = u.queue.Scan(0, func(c *kvdv1.Change) bool {
 		_, lost := slices.BinarySearch(lostIndexes, c.Index)
-		if plan.From == 0 && !lost {
+		outdated := isOutdated(c, minGeneration)
+		if plan.From == 0 && !lost && !outdated {
 			earlier++
 			return true
 		}
@@ -257,7 +260,13 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 		plan.Through = max(plan.Through, c.Version)
 		plan.Changes++
 		plan.Bytes += c.Size
-		if len(plan.Listed) < listedChanges {
+		// Only listed keys are looked up for being outdated, which bounds the rollback's log entry.
+		listed := len(plan.Listed) < listedChanges
+		if hasBegun(c) || (outdated && listed && !listedKeys[string(c.Key)]) {
+			uncertain = append(uncertain, c)
+		}
+		if listed {
+			listedKeys[string(c.Key)] = true
 			plan.Listed = append(plan.Listed, &kvdv1.RollbackPlan_Change{
 				Key:    layout.WriteBackName(c.Key),
 				Delete: c.Delete,
@@ -265,15 +274,12 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 				Lost:   lost,
 			})
 		}
-		if hasBegun(c) {
-			begun = append(begun, c)
-		}
 		return true
 	})
 	if err != nil {
 		return nil, nil, rpcerr.FromEngine(err)
 	}
-	return plan, begun, nil
+	return plan, uncertain, nil
 }
 
 // hasBegun reports whether the origin may already have received a request for a queued write or
@@ -281,20 +287,21 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 func hasBegun(c *kvdv1.Change) bool { return c.UploadId != "" || c.Attempts > 0 }
 
 // cleanUp aborts the multipart uploads of the given queued changes, and returns the Raft operations
-// that drop the changes from the queue. If a put or delete was already sent for a change, it may
-// have taken effect without an answer, so the operation also records the object that the origin has
-// now. cleanUp ignores failures, so that changes can be dropped while the origin is down.
-func (u *uploader) cleanUp(ctx context.Context, begun []*kvdv1.Change) []*kvdv1.WriteBackOp_Step {
+// that drop the changes from the queue. If a request may have taken effect without an answer, or
+// another cluster may have changed the key, the operation also records the object that the origin
+// has now. cleanUp ignores failures, so that changes can be dropped while the origin is down.
+func (u *uploader) cleanUp(ctx context.Context, changes []*kvdv1.Change) []*kvdv1.WriteBackOp_Step {
 	ctx, cancel := context.WithTimeout(ctx, cleanUpTimeout)
 	defer cancel()
-	steps := make([]*kvdv1.WriteBackOp_Step, len(begun))
+	steps := make([]*kvdv1.WriteBackOp_Step, len(changes))
+	minGeneration, _ := u.cluster.MinUploadGeneration() // as in planRollback
 	var g errgroup.Group
 	g.SetLimit(cleanUpConcurrency)
-	for i, c := range begun {
+	for i, c := range changes {
 		g.Go(func() error {
 			u.abortDiscarded(ctx, c)
 			steps[i] = &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index}
-			if c.Attempts > 0 {
+			if c.Attempts > 0 || isOutdated(c, minGeneration) {
 				steps[i].Origin = u.inspectDiscarded(ctx, c.Key)
 			}
 			return nil

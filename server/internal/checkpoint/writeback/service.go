@@ -122,6 +122,9 @@ type Permits interface {
 	// DeleteWait returns how much longer a request of an earlier cluster may arrive in a namespace's
 	// origin.
 	DeleteWait(ctx context.Context, namespace uint32) (time.Duration, error)
+	// MinUploadGeneration returns the generation below which queued changes are outdated. It fails
+	// unless the cluster may upload.
+	MinUploadGeneration() (uint64, error)
 	// ReportClean says that a namespace's upload queue is empty, so that a successor of this
 	// cluster need not suspect a loss. It returns within a few seconds, and before ctx's deadline.
 	ReportClean(ctx context.Context, namespace uint32)

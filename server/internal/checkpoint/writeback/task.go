@@ -217,6 +217,10 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
 			"run "+resolve+" with --overwrite to replace the origin's version, "+
 				"or with --discard to keep it and drop all queued changes of the key")
+	case errors.Is(err, errOutdated):
+		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
+			"run kvctl -n "+t.name+" resolve --rollback to return to what the origin has, "+
+				"or "+resolve+" --overwrite to upload the change anyway")
 	case isInvalidKey(err):
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, readthrough.ItemError(err).GetMessage(),
 			"make room for the name in the origin, or run "+resolve+" --discard")
@@ -643,6 +647,13 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	w.Approve = func(current origin.Object, writeID string) error {
 		if err := t.checkEarlier(t.index); err != nil {
 			return err
+		}
+		minGeneration, err := t.cluster.MinUploadGeneration()
+		if err != nil {
+			return err
+		}
+		if isOutdated(t.change, minGeneration) {
+			return errOutdated
 		}
 		known, err := t.queue.OriginState(t.storedKey)
 		if err != nil {

@@ -113,6 +113,9 @@ type Cluster interface {
 	Alone() bool
 	// DeleteWait returns how much longer a request of an earlier cluster may arrive in the origin.
 	DeleteWait(context.Context) (time.Duration, error)
+	// MinUploadGeneration returns the generation below which queued changes are outdated. It fails
+	// unless the cluster may upload.
+	MinUploadGeneration() (uint64, error)
 }
 
 // uploaderConfig configures an uploader. All fields are required.
