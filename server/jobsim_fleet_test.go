@@ -155,10 +155,11 @@ func (f *fleet) spawn(name string, cfg server.Config) *process {
 
 // serve does what cmd/kvd does. running ends with either signal, and alive with SIGKILL.
 func serve(alive, running context.Context, cfg server.Config) error {
+	notDisposable := server.CheckDisposable(cfg)
 	node, err := server.Start(running, cfg)
 	if err != nil {
 		if running.Err() != nil {
-			return nil
+			return notDisposable
 		}
 		return err
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 
 // These errors say that a node has stopped, but that an origin may lack acknowledged writes.
@@ -43,6 +44,16 @@ func (n *Node) Shutdown(ctx context.Context) error {
 		left = append(left, n.Leave(stop)...)
 	}
 	return errors.Join(n.Stop(stop), notUploaded(left))
+}
+
+// CheckDisposable stands in for [Node.Shutdown] if a node is told to stop while it is not serving,
+// and so cannot ask the cluster what depends on it. It returns an error that wraps [ErrNotUploaded]
+// unless the node's disks cannot have writes that an origin lacks.
+func CheckDisposable(cfg Config) error {
+	if len(cfg.Stores) == 0 || !datadir.HasData(cfg.DataDir) {
+		return nil
+	}
+	return fmt.Errorf("the node was not serving, so its disks may have writes that are not uploaded; %w", ErrNotUploaded)
 }
 
 // notUploaded returns an ErrNotUploaded that describes the backlogs, or nil if there are none. A

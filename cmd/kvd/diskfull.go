@@ -21,8 +21,8 @@ const (
 )
 
 // awaitDiskSpace handles the error that stopped a node. If the error means that the disk holding
-// the data directory is full, it waits for free space and then returns errRestart. It returns nil if
-// ctx ends during the wait. Other errors are returned unchanged.
+// the data directory is full, it waits for free space and then returns errRestart. If ctx ends during
+// the wait, it returns the result of server.CheckDisposable. Other errors are returned unchanged.
 //
 // The node restarts instead of retrying the write, because the kernel may have dropped the pages of
 // a failed sync. Everything that the node acknowledged is intact.
@@ -42,5 +42,5 @@ func awaitDiskSpace(ctx context.Context, err error, cfg server.Config, log *slog
 			return errRestart
 		}
 	}
-	return nil
+	return server.CheckDisposable(cfg)
 }

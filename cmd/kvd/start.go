@@ -213,7 +213,8 @@ func newStart() *cobra.Command {
 		Short: "Run a node",
 		Long: `Run a node. On SIGTERM or SIGINT, the node serves the saves that need it, and waits until other nodes
 or the origins have all writes. Then it transfers leadership, finishes in-flight requests and exits,
-with status 5 if it had to give up. A second signal ends the wait.
+with status 5 if it had to give up. A second signal ends the wait. A node with a --store that is
+stopped before it serves cannot tell what its data is needed for, and exits with status 5 if it has any.
 
 Every flag can also be set in the environment (KVD_DATA_DIR for --data-dir) or in the --config
 file (shards: 64). Flags override the environment, which overrides the file.`,
@@ -282,6 +283,8 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if httpServer != nil {
 		defer func() { _ = httpServer.Close() }()
 	}
+	// Only data from an earlier run counts, and Start creates some.
+	notDisposable := server.CheckDisposable(cfg)
 	node, err := server.Start(ctx, cfg)
 	if ctx.Err() == nil && slices.Contains(s.transports, "verbs") {
 		// Inspect the RDMA devices only after Start, because the data directory must be locked
@@ -293,7 +296,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	switch {
 	case err != nil && ctx.Err() != nil:
 		log.Info("stopped while starting", "err", err)
-		return nil
+		return notDisposable
 	case err != nil:
 		return awaitDiskSpace(ctx, err, cfg, log)
 	}

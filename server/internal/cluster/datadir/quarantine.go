@@ -45,6 +45,17 @@ type Quarantine struct {
 	Peers       []string `json:"peers"` // last known addresses of the other nodes
 }
 
+// HasData reports whether a node may have stored data in the directory at path, including data that
+// it has quarantined. It needs no lock.
+func HasData(path string) bool {
+	for _, name := range []string{IdentityFile, quarantineDir} {
+		if _, err := os.Stat(filepath.Join(path, name)); !errors.Is(err, fs.ErrNotExist) {
+			return true
+		}
+	}
+	return false
+}
+
 // MarkDamaged durably records that the data must not be used again. It moves no files, because the
 // storage engine may still be open. The next call to MoveToQuarantine moves them.
 func (d *Dir) MarkDamaged(q Quarantine) error {
