@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"errors"
 	"os"
 	"path/filepath"
@@ -372,6 +373,32 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 		latest, err := runs.Stat(c.ctx, []byte("latest"))
 		require.NoError(t, err)
 		require.EqualValues(t, len("of the successor"), latest.Size)
+	})
+}
+
+func TestRecoveredClusterLoadsTheStateBeforeItServes(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		runs := old.dial("runs")
+		old.commit(runs, "step-1")
+		_, err := runs.Refresh(old.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		old.terminate()
+		next := s.start(1)
+		next.commit(next.dial("runs"), "step-2")
+		next.terminate()
+
+		c := s.configure(1)
+		_, err = Recover(c.ctx, []string{old.cfgs[0].DataDir}, c.cfgs[0].DataDir)
+		require.NoError(t, err)
+		setHook(c.states, func(context.Context, string) error {
+			time.Sleep(400 * time.Millisecond)
+			return nil
+		})
+		c.run()
+		_, err = c.dial("runs").Get(c.ctx, []byte("step-2"))
+		require.NoError(t, err, "the old cluster's listing must not hide it")
 	})
 }
 

@@ -110,5 +110,11 @@ func (c *Client) ProposeState(ctx context.Context, op *kvdv1.StateOp) (applied b
 // configured to load none. Until then, a node must not tell a client that a token, namespace or
 // dataset revision does not exist, because it may be about to be loaded.
 func (l *StateLease) Restored(spec *kvdv1.ClusterSpec) bool {
-	return l.Get() != nil || (spec.GetState() == "" && spec.GetStateFrom() == "")
+	lease := l.Get()
+	// A recovered cluster starts with the metadata of the old one, whose listings of the origins
+	// would hide the files that a successor has uploaded since.
+	if lease.GetName() != "" && spec.GetRecoveredFrom() != "" {
+		return lease.GetClusterId() == spec.GetClusterId()
+	}
+	return lease != nil || (spec.GetState() == "" && spec.GetStateFrom() == "")
 }
