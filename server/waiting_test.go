@@ -68,8 +68,10 @@ func TestHungDrivesLoseNothing(t *testing.T) {
 		value := randomValue(smallPiece)
 		w.refusal.Store(&origin.ErrUnavailable)
 		w.writeFrom(0, "data", value)
+		// The origin keeps refusing, because the uploader may already have the value in memory.
 		setFault(faultfs.Hung, drives...)
-		w.refusal.Store(nil)
+		_, err := w.runs.Get(w.ctx, []byte("data"))
+		require.ErrorIs(t, err, client.ErrUnavailable)
 		w.awaitReason(health.LackingCopies)
 		time.Sleep(40 * time.Second) // longer than unreachable holders get
 
@@ -83,6 +85,7 @@ func TestHungDrivesLoseNothing(t *testing.T) {
 		w.store("done", nil)
 
 		setFault(faultfs.None, drives...)
+		w.refusal.Store(nil)
 		w.flush()
 		w.requireOrigin(map[string][]byte{"data": value, "done": {}})
 		w.awaitHolders(10*time.Second, "both copies", func(nodes []uint64) bool { return len(nodes) == 2 })
