@@ -286,7 +286,8 @@ input()
         # RssShmem is left out: it counts the pages of the nodes that the agent has read.
         status = Path(f"/proc/{agent}/status").read_text().splitlines()
         kib = {line.split()[0]: int(line.split()[1]) for line in status if line.endswith("kB")}
-        assert kib["RssAnon:"] + kib["RssFile:"] <= 128 << 10
+        # A buffer for each file would take 600 MiB. The margin is for uncollected garbage.
+        assert kib["RssAnon:"] + kib["RssFile:"] <= 256 << 10
 
 
 def test_open_file_survives_an_interrupt(client, key, during_next_call):
