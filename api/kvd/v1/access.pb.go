@@ -1434,14 +1434,17 @@ func (x *ReportReadsRequest) GetLoaders() []*LoaderUsage {
 // LoaderUsage describes the data loader workers of one rank of a training job since the previous
 // report. A client sends it to only one node. Times are summed over the workers.
 type LoaderUsage struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Job           string                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
-	Rank          uint32                 `protobuf:"varint,2,opt,name=rank,proto3" json:"rank,omitempty"`
-	Samples       uint64                 `protobuf:"varint,3,opt,name=samples,proto3" json:"samples,omitempty"`
-	ElapsedNs     uint64                 `protobuf:"varint,4,opt,name=elapsed_ns,json=elapsedNs,proto3" json:"elapsed_ns,omitempty"`       // Includes the next two.
-	WaitNs        uint64                 `protobuf:"varint,5,opt,name=wait_ns,json=waitNs,proto3" json:"wait_ns,omitempty"`                // Waiting for kvd.
-	TransformNs   uint64                 `protobuf:"varint,6,opt,name=transform_ns,json=transformNs,proto3" json:"transform_ns,omitempty"` // Turning values into samples.
-	BlockedNs     uint64                 `protobuf:"varint,7,opt,name=blocked_ns,json=blockedNs,proto3" json:"blocked_ns,omitempty"`       // Age of the oldest read that is still unfinished; not a sum.
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Job         string                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
+	Rank        uint32                 `protobuf:"varint,2,opt,name=rank,proto3" json:"rank,omitempty"`
+	Samples     uint64                 `protobuf:"varint,3,opt,name=samples,proto3" json:"samples,omitempty"`
+	ElapsedNs   uint64                 `protobuf:"varint,4,opt,name=elapsed_ns,json=elapsedNs,proto3" json:"elapsed_ns,omitempty"`       // Includes the next two.
+	WaitNs      uint64                 `protobuf:"varint,5,opt,name=wait_ns,json=waitNs,proto3" json:"wait_ns,omitempty"`                // Waiting for kvd.
+	TransformNs uint64                 `protobuf:"varint,6,opt,name=transform_ns,json=transformNs,proto3" json:"transform_ns,omitempty"` // Turning values into samples.
+	BlockedNs   uint64                 `protobuf:"varint,7,opt,name=blocked_ns,json=blockedNs,proto3" json:"blocked_ns,omitempty"`       // Age of the oldest read that is still unfinished; not a sum.
+	// The time for which the rank's training loop was observed. Zero if the client cannot see the loop.
+	LoopElapsedNs uint64 `protobuf:"varint,8,opt,name=loop_elapsed_ns,json=loopElapsedNs,proto3" json:"loop_elapsed_ns,omitempty"`
+	LoopWaitNs    uint64 `protobuf:"varint,9,opt,name=loop_wait_ns,json=loopWaitNs,proto3" json:"loop_wait_ns,omitempty"` // The part of that in which the loop waited for a batch.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1521,6 +1524,20 @@ func (x *LoaderUsage) GetTransformNs() uint64 {
 func (x *LoaderUsage) GetBlockedNs() uint64 {
 	if x != nil {
 		return x.BlockedNs
+	}
+	return 0
+}
+
+func (x *LoaderUsage) GetLoopElapsedNs() uint64 {
+	if x != nil {
+		return x.LoopElapsedNs
+	}
+	return 0
+}
+
+func (x *LoaderUsage) GetLoopWaitNs() uint64 {
+	if x != nil {
+		return x.LoopWaitNs
 	}
 	return 0
 }
@@ -1977,7 +1994,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x12\n" +
 	"\x04hits\x18\x02 \x03(\x06R\x04hits\x12)\n" +
 	"\x05usage\x18\x03 \x01(\v2\x13.kvd.v1.ClientUsageR\x05usage\x12-\n" +
-	"\aloaders\x18\x04 \x03(\v2\x13.kvd.v1.LoaderUsageR\aloaders\"\xc7\x01\n" +
+	"\aloaders\x18\x04 \x03(\v2\x13.kvd.v1.LoaderUsageR\aloaders\"\x91\x02\n" +
 	"\vLoaderUsage\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\tR\x03job\x12\x12\n" +
 	"\x04rank\x18\x02 \x01(\rR\x04rank\x12\x18\n" +
@@ -1987,7 +2004,10 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\await_ns\x18\x05 \x01(\x04R\x06waitNs\x12!\n" +
 	"\ftransform_ns\x18\x06 \x01(\x04R\vtransformNs\x12\x1d\n" +
 	"\n" +
-	"blocked_ns\x18\a \x01(\x04R\tblockedNs\"\xa5\x01\n" +
+	"blocked_ns\x18\a \x01(\x04R\tblockedNs\x12&\n" +
+	"\x0floop_elapsed_ns\x18\b \x01(\x04R\rloopElapsedNs\x12 \n" +
+	"\floop_wait_ns\x18\t \x01(\x04R\n" +
+	"loopWaitNs\"\xa5\x01\n" +
 	"\vClientUsage\x12\x14\n" +
 	"\x05reads\x18\x01 \x01(\x04R\x05reads\x12\x1d\n" +
 	"\n" +

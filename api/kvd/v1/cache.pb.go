@@ -415,7 +415,10 @@ type FetchRequest struct {
 	ReadAhead bool `protobuf:"varint,6,opt,name=read_ahead,json=readAhead,proto3" json:"read_ahead,omitempty"`
 	// The ID of the revision that the client has opened, if any. If that has a tag, the node also reads
 	// versions that are no longer current in the origin.
-	Revision      string `protobuf:"bytes,20,opt,name=revision,proto3" json:"revision,omitempty"`
+	Revision string `protobuf:"bytes,20,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The client is unlikely to need more of these chunks than their ranges, so the node may read only
+	// those from the origin.
+	Random        bool `protobuf:"varint,30,opt,name=random,proto3" json:"random,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -490,6 +493,13 @@ func (x *FetchRequest) GetRevision() string {
 		return x.Revision
 	}
 	return ""
+}
+
+func (x *FetchRequest) GetRandom() bool {
+	if x != nil {
+		return x.Random
+	}
+	return false
 }
 
 type FetchResponse struct {
@@ -1121,7 +1131,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
-	"\bverified\x18\b \x01(\bR\bverified\"\xc6\x04\n" +
+	"\bverified\x18\b \x01(\bR\bverified\"\xde\x04\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1129,7 +1139,8 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\tone_sided\x18\x05 \x01(\bR\boneSided\x12\x1d\n" +
 	"\n" +
 	"read_ahead\x18\x06 \x01(\bR\treadAhead\x12\x1a\n" +
-	"\brevision\x18\x14 \x01(\tR\brevision\x1a\xa3\x01\n" +
+	"\brevision\x18\x14 \x01(\tR\brevision\x12\x16\n" +
+	"\x06random\x18\x1e \x01(\bR\x06random\x1a\xa3\x01\n" +
 	"\x05Chunk\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\fR\aversion\x12\x12\n" +
