@@ -97,20 +97,26 @@ const (
 	// Like MODE_READ_CACHED, but the node also gets from their owners the chunks that the clients on
 	// its own host are reading through it, or are about to.
 	FetchRequest_MODE_RELAY FetchRequest_Mode = 9
+	// Like MODE_WARM, for any reader. It evicts no more of other namespaces than a read would.
+	FetchRequest_MODE_PREFETCH FetchRequest_Mode = 10
+	// Evict the chunks before any others when space is needed, unless they are read again.
+	FetchRequest_MODE_RELEASE FetchRequest_Mode = 11
 )
 
 // Enum value maps for FetchRequest_Mode.
 var (
 	FetchRequest_Mode_name = map[int32]string{
-		0: "MODE_UNSPECIFIED",
-		1: "MODE_READ",
-		3: "MODE_WARM",
-		4: "MODE_LOCATE",
-		5: "MODE_DROP",
-		6: "MODE_READ_REPLICATED",
-		7: "MODE_READ_THROUGH",
-		8: "MODE_READ_CACHED",
-		9: "MODE_RELAY",
+		0:  "MODE_UNSPECIFIED",
+		1:  "MODE_READ",
+		3:  "MODE_WARM",
+		4:  "MODE_LOCATE",
+		5:  "MODE_DROP",
+		6:  "MODE_READ_REPLICATED",
+		7:  "MODE_READ_THROUGH",
+		8:  "MODE_READ_CACHED",
+		9:  "MODE_RELAY",
+		10: "MODE_PREFETCH",
+		11: "MODE_RELEASE",
 	}
 	FetchRequest_Mode_value = map[string]int32{
 		"MODE_UNSPECIFIED":     0,
@@ -122,6 +128,8 @@ var (
 		"MODE_READ_THROUGH":    7,
 		"MODE_READ_CACHED":     8,
 		"MODE_RELAY":           9,
+		"MODE_PREFETCH":        10,
+		"MODE_RELEASE":         11,
 	}
 )
 
@@ -1131,7 +1139,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
-	"\bverified\x18\b \x01(\bR\bverified\"\xde\x04\n" +
+	"\bverified\x18\b \x01(\bR\bverified\"\x83\x05\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1147,7 +1155,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
 	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x1b\n" +
-	"\tupload_id\x18\x06 \x01(\fR\buploadId\"\xb1\x01\n" +
+	"\tupload_id\x18\x06 \x01(\fR\buploadId\"\xd6\x01\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +
@@ -1158,7 +1166,10 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x11MODE_READ_THROUGH\x10\a\x12\x14\n" +
 	"\x10MODE_READ_CACHED\x10\b\x12\x0e\n" +
 	"\n" +
-	"MODE_RELAY\x10\t\"\xc1\x04\n" +
+	"MODE_RELAY\x10\t\x12\x11\n" +
+	"\rMODE_PREFETCH\x10\n" +
+	"\x12\x10\n" +
+	"\fMODE_RELEASE\x10\v\"\xc1\x04\n" +
 	"\rFetchResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12(\n" +
 	"\x05table\x18\x02 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\x126\n" +
