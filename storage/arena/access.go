@@ -21,6 +21,16 @@ func (s *Shard) Touch(key []byte) {
 	}
 }
 
+// Release makes a key that is in memory cold until its next read, so that any miss may replace it.
+func (s *Shard) Release(key []byte) {
+	h := s.hash(key)
+	s.n.mu.Lock()
+	defer s.n.mu.Unlock()
+	if b, ok := s.findLocked(h, key); ok {
+		b.slab.accessed[b.i] = s.n.a.accesses.Load() - maxIdle - 1
+	}
+}
+
 // RecordReads records one-sided reads that a client reported. Its arguments are the layout.KeyTag
 // of each key, which need not be valid, and the total size of the values read. It returns whether
 // the namespace has had enough memory recently.

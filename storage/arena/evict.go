@@ -75,8 +75,11 @@ func (n *Namespace) allocLocked(req request) (block, bool) {
 				return block{}, false
 			}
 			// Track the evicted key. If it is read again, its long idle time raises the threshold
-			// at which objects count as cold, so fewer are evicted.
-			n.mu.history.gaps.observe(victim.slab.hashes[victim.i], victim.slab.accessed[victim.i], false)
+			// at which objects count as cold, so fewer are evicted. The idle time of a released key
+			// says nothing about the readers.
+			if n.idleLocked(victim) <= maxIdle {
+				n.mu.history.gaps.observe(victim.slab.hashes[victim.i], victim.slab.accessed[victim.i], false)
+			}
 			return n.allocBlockLocked(p.class)
 		}
 	}

@@ -240,10 +240,19 @@ func (c *Cache) Put(k Key, data []byte) bool {
 	return d.put(&h, data)
 }
 
-// Store stores a chunk, evicting others even if they are in use, and waits until it is written. It
-// returns [ErrFull], [ErrNoDrive] or ctx's error if the chunk may not be stored. It does not retain
-// data.
-func (c *Cache) Store(ctx context.Context, k Key, data []byte) error {
+// An Eviction says which chunks that are in use a write may evict if there is no other room.
+type Eviction int
+
+// Each Eviction allows what the previous one does.
+const (
+	evictFair Eviction = iota // those of a namespace with more than its fair share
+	EvictOwn                  // those of the write's namespace
+	EvictAny
+)
+
+// Store stores a chunk and waits until it is written. It returns [ErrFull], [ErrNoDrive] or ctx's
+// error if the chunk may not be stored. It does not retain data.
+func (c *Cache) Store(ctx context.Context, k Key, data []byte, evicts Eviction) error {
 	h := k.hash()
 	p, ok := c.find(&h, false)
 	if ok && p.queued == nil {
@@ -256,7 +265,15 @@ func (c *Cache) Store(ctx context.Context, k Key, data []byte) error {
 	if d == nil {
 		return ErrNoDrive
 	}
-	return d.store(ctx, &h, data)
+	return d.store(ctx, &h, data, evicts)
+}
+
+// Release makes a chunk one of the first to be evicted, until it is next used.
+func (c *Cache) Release(k Key) {
+	h := k.hash()
+	for _, d := range c.drives {
+		d.release(&h)
+	}
 }
 
 // Delete removes a chunk. Its space is reclaimed when the drive needs it.

@@ -42,7 +42,7 @@ func TestRestart(t *testing.T) {
 		crashed.Close()
 
 		c.Close()
-		require.ErrorIs(t, c.Store(t.Context(), key(0, 99), contents(key(0, 99))), ErrNoDrive)
+		require.ErrorIs(t, c.Store(t.Context(), key(0, 99), contents(key(0, 99)), EvictAny), ErrNoDrive)
 		require.False(t, c.get(key(0, 0)))
 		smaller := c.cfg
 		smaller.Capacity = chunks(20)
@@ -75,7 +75,7 @@ func TestLimits(t *testing.T) {
 func TestChunkLargerThanCache(t *testing.T) {
 	run(t, Config{Capacity: chunks(10)}, func(t *testing.T, c *fixture) {
 		c.store(key(1, 0))
-		require.ErrorIs(t, c.Store(t.Context(), large(1), contents(large(1))), ErrFull)
+		require.ErrorIs(t, c.Store(t.Context(), large(1), contents(large(1)), EvictAny), ErrFull)
 		require.True(t, c.get(key(1, 0)))
 	})
 }

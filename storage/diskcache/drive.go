@@ -120,6 +120,21 @@ func (d *drive) find(k *hashedKey, toRead bool) (place, bool) {
 	return place{drive: d, segment: s, slot: slot, offset: int64(s.entries[slot].offset)}, true
 }
 
+func (d *drive) release(k *hashedKey) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	now := d.cache.now()
+	s, slot := d.index.find(k.Namespace, k.fingerprint)
+	if s == nil {
+		return
+	}
+	s.entries[slot].accessed = now - obsoleteAge
+	// The next survey of the segment may be many evictions away. An overestimate only brings it forward.
+	for c := range s.garbage {
+		s.garbage[c] += float64(s.recordSize(slot)) / float64(s.dataSize)
+	}
+}
+
 func (d *drive) delete(k *hashedKey) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

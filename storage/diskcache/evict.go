@@ -9,12 +9,13 @@ import (
 
 // Space is reclaimed a segment at a time, in this order:
 //
-//  1. Obsolete chunks: duplicates of what another node owns, and versions of a chunk other than the
-//     one that was read last. The other chunks of the segment are copied forward.
+//  1. Obsolete chunks: duplicates of what another node owns, released chunks, and versions of a chunk
+//     other than the one that was read last. The other chunks of the segment are copied forward.
 //  2. The least recently used segment in which no chunk is in use (see reuseEstimator).
 //  3. Chunks that are not in use, again by copying the others forward.
 //  4. The least recently used segment, but only for a warm-up, to meet a limit, or to give a
 //     namespace as much space as the largest one has.
+//  5. For a prefetch, the least recently used segment of its own namespace.
 //
 // Otherwise the new chunk is declined. A job reads each sample once per epoch, so replacing one
 // sample by another gains nothing, and in a fixed order LRU would evict each just before its next
@@ -31,6 +32,10 @@ const (
 	// chunks are declined.
 	surveyEntries  = 1 << 15
 	surveyInterval = time.Second
+
+	// obsoleteAge is the idle time, about four months, that makes a chunk obsolete. Releasing a chunk
+	// backdates it by that much, which needs no room in its entry.
+	obsoleteAge = 1 << 30
 
 	// spareSegments is the number of positions in the index that are left for copying forward.
 	spareSegments = 2 * minSegments
@@ -55,7 +60,7 @@ type demand struct {
 	ns      *namespace // nil if only the drive's limits apply
 	size    int64
 	entries int
-	force   bool // whether to evict chunks that are in use
+	evicts  Eviction
 }
 
 func (d *drive) quotaLocked(ns *namespace) int64 {
@@ -133,25 +138,35 @@ func (d *drive) chooseVictim(want demand, scope *namespace) (victim *segment, ke
 	if s := d.mostGarbageLocked(scope, unused); s != nil {
 		return s, inUse
 	}
-	all := func(*segment) bool { return true }
-	if want.force {
-		return d.leastRecentLocked(scope, all), keepNone
+	if want.evicts == EvictAny {
+		return d.leastRecentLocked(scope, anySegment), keepNone
 	}
 	// A namespace that has never been read twice would gain nothing from a fair share.
-	if scope != nil || want.ns.reuse.gap == 0 {
-		return nil, keepNone
+	if scope == nil && want.ns.reuse.gap > 0 {
+		victim = d.beyondFairShareLocked(want.ns)
 	}
-	largest := want.ns
-	for _, ns := range d.namespaces {
-		if ns.size > largest.size {
-			largest = ns
+	if victim == nil && want.evicts == EvictOwn {
+		victim = d.leastRecentLocked(want.ns, anySegment)
+	}
+	return victim, keepNone
+}
+
+func anySegment(*segment) bool { return true }
+
+// beyondFairShareLocked returns a segment of the largest namespace, unless giving its space to ns would
+// make ns the larger one.
+func (d *drive) beyondFairShareLocked(ns *namespace) *segment {
+	largest := ns
+	for _, other := range d.namespaces {
+		if other.size > largest.size {
+			largest = other
 		}
 	}
-	s := d.leastRecentLocked(largest, all)
-	if s == nil || largest.size-s.footprint() < want.ns.size+s.footprint() {
-		return nil, keepNone
+	s := d.leastRecentLocked(largest, anySegment)
+	if s == nil || largest.size-s.footprint() < ns.size+s.footprint() {
+		return nil
 	}
-	return s, keepNone
+	return s
 }
 
 func (d *drive) mostGarbageLocked(scope *namespace, c class) (most *segment) {
@@ -206,6 +221,8 @@ func (d *drive) survey(s *segment, owned func(layout.KeyHash) bool) []class {
 		e := &s.entries[slot]
 		switch {
 		case e.deleted() || !owned(layout.KeyHash{Lo: uint64(e.fingerprint.placement) << 32}) || d.supersededLocked(s, slot):
+			classes[slot] = obsolete
+		case now.since(e.accessed) >= obsoleteAge:
 			classes[slot] = obsolete
 		case !s.ns.reuse.inUse(e.accessed, now):
 			classes[slot] = unused

@@ -115,6 +115,21 @@ func TestNamespacesShare(t *testing.T) {
 	})
 }
 
+func TestEvictOwnSparesOtherNamespaces(t *testing.T) {
+	run(t, Config{Capacity: chunks(fits)}, func(t *testing.T, c *fixture) {
+		other := keys(1, 0, fits/3)
+		for range 3 {
+			c.epoch(slices.Concat(other, keys(2, 0, fits)))
+		}
+		flood := keys(2, 1000, 1000+2*fits)
+		for _, k := range flood {
+			require.NoError(t, c.Store(t.Context(), k, contents(k), EvictOwn))
+		}
+		require.Equal(t, len(other), c.count(other))
+		require.Equal(t, fits/2, c.count(flood[len(flood)-fits/2:]))
+	})
+}
+
 func TestObsoleteChunksGoFirst(t *testing.T) {
 	// In both cases, the obsolete chunks are spread over the segments and were written last.
 	oldest := keys(1, 0, 100)
@@ -140,6 +155,21 @@ func TestObsoleteChunksGoFirst(t *testing.T) {
 			return owned
 		}}, func(t *testing.T, c *fixture) {
 			c.epoch(keys(1, 0, fits))
+			c.epoch(wanted)
+			check(t, c, wanted)
+		})
+	})
+	t.Run("released", func(t *testing.T) {
+		run(t, Config{Capacity: chunks(fits)}, func(t *testing.T, c *fixture) {
+			c.epoch(keys(1, 0, fits))
+			wanted := keys(1, 1000, 1090)
+			for i, k := range keys(1, 100, fits) {
+				c.Release(k)
+				if i%2 == 1 {
+					require.True(t, c.get(k), "releasing removes nothing, and a read undoes it")
+					wanted = append(wanted, k)
+				}
+			}
 			c.epoch(wanted)
 			check(t, c, wanted)
 		})

@@ -100,7 +100,7 @@ func (c *fixture) get(k Key) bool {
 
 func (c *fixture) store(ks ...Key) {
 	for _, k := range ks {
-		require.NoError(c.t, c.Store(context.Background(), k, contents(k)))
+		require.NoError(c.t, c.Store(context.Background(), k, contents(k), EvictAny))
 	}
 }
 

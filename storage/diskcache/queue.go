@@ -28,7 +28,7 @@ type write struct {
 	buffer  *writeBuffer
 	record  []byte         // in buffer
 	encoded sync.WaitGroup // record is immutable once this is done
-	force   bool           // whether to evict chunks that are in use; protected by drive.mu
+	evicts  Eviction       // protected by drive.mu
 	done    chan struct{}  // closed after err is set
 	err     error
 }
@@ -153,8 +153,8 @@ func (q *queue) finish(w *write, err error) {
 // enqueue queues a chunk and returns its write, which is not added if the chunk was queued already. If
 // the queue is full, it returns a channel that is closed when there may be room. It returns neither
 // if the drive is out of use.
-func (d *drive) enqueue(k *hashedKey, data []byte, force bool) (w *write, added bool, shrunk <-chan struct{}) {
-	w, added, shrunk = d.reserve(k, prefixSize(len(data))+len(data), force)
+func (d *drive) enqueue(k *hashedKey, data []byte, evicts Eviction) (w *write, added bool, shrunk <-chan struct{}) {
+	w, added, shrunk = d.reserve(k, prefixSize(len(data))+len(data), evicts)
 	if added {
 		defer w.encoded.Done()
 		encodeRecord(w.record, k.identity, data)
@@ -163,7 +163,7 @@ func (d *drive) enqueue(k *hashedKey, data []byte, force bool) (w *write, added 
 }
 
 // reserve is the part of enqueue that needs the lock.
-func (d *drive) reserve(k *hashedKey, recordSize int, force bool) (w *write, added bool, shrunk <-chan struct{}) {
+func (d *drive) reserve(k *hashedKey, recordSize int, evicts Eviction) (w *write, added bool, shrunk <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	q := &d.queue
@@ -182,8 +182,9 @@ func (d *drive) reserve(k *hashedKey, recordSize int, force bool) (w *write, add
 		}
 		return nil, false, q.shrunk
 	}
-	w.force = w.force || force
-	if w.force || q.fresh >= lingerBytes || q.bytes >= q.limit/2 {
+	w.evicts = max(w.evicts, evicts)
+	awaited := w.evicts != evictFair
+	if awaited || q.fresh >= lingerBytes || q.bytes >= q.limit/2 {
 		select {
 		case d.wake <- struct{}{}:
 		default:
@@ -207,16 +208,16 @@ func (d *drive) put(k *hashedKey, data []byte) bool {
 		d.cache.declinedWrites.Add(1)
 		return false
 	}
-	w, _, _ := d.enqueue(k, data, false)
+	w, _, _ := d.enqueue(k, data, evictFair)
 	if w == nil {
 		d.cache.droppedWrites.Add(1)
 	}
 	return w != nil
 }
 
-func (d *drive) store(ctx context.Context, k *hashedKey, data []byte) error {
+func (d *drive) store(ctx context.Context, k *hashedKey, data []byte, evicts Eviction) error {
 	for {
-		w, added, shrunk := d.enqueue(k, data, true)
+		w, added, shrunk := d.enqueue(k, data, evicts)
 		if w != nil {
 			select {
 			case <-w.done:
@@ -224,7 +225,7 @@ func (d *drive) store(ctx context.Context, k *hashedKey, data []byte) error {
 				return ctx.Err()
 			}
 			if !added && errors.Is(w.err, ErrFull) {
-				continue // the writer may have declined another caller's write before it was forced
+				continue // the writer may have declined another caller's write before it could evict more
 			}
 			return w.err
 		}

@@ -216,7 +216,7 @@ func TestQueueOfHungDrive(t *testing.T) {
 		c.DropNamespace(2)
 		require.Greater(t, c.Stats().DroppedWrites, uint64(75))
 		require.Zero(t, time.Since(start))
-		require.ErrorIs(t, c.Store(t.Context(), all[99], contents(all[99])), ErrNoDrive)
+		require.ErrorIs(t, c.Store(t.Context(), all[99], contents(all[99]), EvictAny), ErrNoDrive)
 	})
 }
 

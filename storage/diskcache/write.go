@@ -132,7 +132,7 @@ func (d *drive) tidy() error {
 		}
 	}
 	for _, ns := range append(limited, nil) {
-		if err := d.makeRoom(demand{ns: ns, force: true}); err != nil && !errors.Is(err, ErrFull) {
+		if err := d.makeRoom(demand{ns: ns, evicts: EvictAny}); err != nil && !errors.Is(err, ErrFull) {
 			return err
 		}
 	}
@@ -204,7 +204,7 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 	d.mu.Unlock()
 	limits := d.segmentLimits(ns)
 	size := 0
-	force := false
+	evicts := evictFair
 	d.mu.Lock()
 	for _, w := range writes {
 		grown := size + len(w.record)
@@ -212,7 +212,7 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 			break
 		}
 		size = grown
-		force = force || w.force
+		evicts = max(evicts, w.evicts)
 		n++
 	}
 	d.mu.Unlock()
@@ -221,7 +221,7 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 		w.encoded.Wait()
 	}
 
-	err = d.makeRoom(demand{ns: ns, size: int64(alignUp(size) + n*entrySize), entries: n, force: force})
+	err = d.makeRoom(demand{ns: ns, size: int64(alignUp(size) + n*entrySize), entries: n, evicts: evicts})
 	if errors.Is(err, ErrFull) {
 		d.decline(ns, writes)
 		return n, nil

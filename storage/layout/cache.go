@@ -11,12 +11,19 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// A request to a node's cache may name at most MaxCacheBatch keys or chunks, and may load at most
-// MaxFetchBytes of chunks.
+// A request to a node's cache may name at most MaxCacheBatch keys or chunks, whose [FetchSize] may add
+// up to at most MaxFetchBytes.
 const (
 	MaxCacheBatch = 1024
 	MaxFetchBytes = 4 << 20
 )
+
+// FetchSize returns what a range of a chunk counts toward MaxFetchBytes: the blocks that it overlaps,
+// but at least an eighth of the chunk, because a miss loads all of it.
+func FetchSize(chunkLen, offset, length int) int {
+	start, end := BlockRange(chunkLen, offset, length)
+	return max(end-start, chunkLen/8)
+}
 
 // RunChunks is the length of a run: the neighboring chunks of an origin object that have the same
 // owner, which can therefore read them from the origin with one request.

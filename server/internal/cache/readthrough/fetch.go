@@ -141,6 +141,8 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 		serve = serveAsRelay
 	case kvdv1.FetchRequest_MODE_READ_CACHED:
 		serve = serveStored
+	case kvdv1.FetchRequest_MODE_PREFETCH, kvdv1.FetchRequest_MODE_RELEASE:
+		return s.maintainWithHeartbeats(stream, st, req)
 	case kvdv1.FetchRequest_MODE_LOCATE:
 		resp, err := s.maintain(ctx, st, backing, req)
 		if err != nil {
@@ -218,9 +220,7 @@ func parseChunks(
 			c.length = int(part.GetLength())
 		}
 		if mode := req.GetMode(); mode != kvdv1.FetchRequest_MODE_LOCATE && mode != kvdv1.FetchRequest_MODE_DROP {
-			// Even a small range may require loading the whole chunk, so the chunk's full size
-			// counts toward the request's size limit.
-			size += c.size
+			size += layout.FetchSize(c.size, c.skip, c.length)
 		}
 		chunks[i] = c
 	}

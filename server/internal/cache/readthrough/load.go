@@ -9,6 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -48,9 +49,12 @@ func (d readDestination) newBuffer(size int) *buffer {
 
 func (d readDestination) keep(_ context.Context, c *chunk, data []byte) { d.store.keep(c, data) }
 
-// A warmDestination caches the chunks that a warm-up job loads ahead of their use, and sends them
-// nowhere.
-type warmDestination struct{ store *store }
+// A warmDestination caches the chunks that a warm-up job or a prefetch loads ahead of their use, and
+// sends them nowhere.
+type warmDestination struct {
+	store  *store
+	evicts diskcache.Eviction
+}
 
 func (d warmDestination) cached(_ context.Context, c *chunk) bool {
 	c.result.Tier = d.store.locate(c)
@@ -63,7 +67,7 @@ func (warmDestination) newBuffer(size int) *buffer { return newHeapBuffer(size) 
 // ends by counting what is actually cached.
 func (d warmDestination) keep(ctx context.Context, c *chunk, data []byte) {
 	d.store.admit(c, data)
-	_ = d.store.disk.Store(ctx, d.store.diskKey(c), data)
+	_ = d.store.disk.Store(ctx, d.store.diskKey(c), data, d.evicts)
 }
 
 func (warmDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
@@ -71,7 +75,7 @@ func (warmDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
 // warm makes sure that chunks are in the disk tier. Their results must already say whether they are
 // in memory, on disk or not cached. A chunk that is in memory may be missing from the disk, because
 // reads drop their disk writes if the drive cannot keep up.
-func (st *store) warm(ctx context.Context, chunks []*chunk) {
+func (st *store) warm(ctx context.Context, chunks []*chunk, evicts diskcache.Eviction) {
 	var misses, resident []*chunk
 	for _, c := range chunks {
 		switch tier := c.result.GetTier(); {
@@ -81,7 +85,7 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 			resident = append(resident, c)
 		}
 	}
-	d := warmDestination{st}
+	d := warmDestination{st, evicts}
 	parallel(resident, maxDiskReads, func(c *chunk) {
 		buf := d.newBuffer(c.size)
 		defer buf.release()

@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -40,7 +41,18 @@ func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*k
 	return s.maintain(ctx, st, st, req)
 }
 
-// maintain serves a request to locate, warm or drop chunks on this node. The response has no data.
+// maintainWithHeartbeats serves a client's request to prefetch or release chunks.
+func (s *Service) maintainWithHeartbeats(stream kvdv1.Cache_FetchServer, st *store, req *kvdv1.FetchRequest) error {
+	var resp *kvdv1.FetchResponse
+	var err error
+	WithHeartbeats(stream, nil, func() { resp, err = s.maintain(stream.Context(), st, st, req) })
+	if err != nil {
+		return err
+	}
+	return stream.Send(resp)
+}
+
+// maintain serves a request in one of the modes that return no data.
 func (s *Service) maintain(
 	ctx context.Context, st *store, backing backingStore, req *kvdv1.FetchRequest,
 ) (*kvdv1.FetchResponse, error) {
@@ -62,8 +74,13 @@ func (s *Service) maintain(
 		}
 	}
 	release()
-	if req.GetMode() == kvdv1.FetchRequest_MODE_WARM {
-		st.warm(ctx, wanted)
+	switch req.GetMode() {
+	case kvdv1.FetchRequest_MODE_WARM:
+		st.warm(ctx, wanted, diskcache.EvictAny)
+	case kvdv1.FetchRequest_MODE_PREFETCH:
+		st.warm(ctx, wanted, diskcache.EvictOwn)
+	case kvdv1.FetchRequest_MODE_RELEASE:
+		st.release(wanted)
 	}
 	return resp, nil
 }

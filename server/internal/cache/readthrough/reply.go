@@ -189,7 +189,8 @@ func (r *reply) deliverInline(c *chunk, fill func(dst []byte) bool) bool {
 // deliver answers with verified blocks, by their address if the client can read them directly, and
 // otherwise over gRPC. It takes over the caller's reference to their buffer.
 func (r *reply) deliver(c *chunk, b blocks) {
-	if b.buf.slot != nil && r.mayStage() {
+	// A small range is copied, so that it does not tie up the slot of a whole chunk.
+	if b.buf.slot != nil && r.mayStage() && c.length >= c.size/2 {
 		r.deliverSlot(c, b)
 		return
 	}

@@ -293,6 +293,14 @@ func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 	return at.Place, ok
 }
 
+// release makes chunks the first that memory and drives evict.
+func (st *store) release(chunks []*chunk) {
+	for _, c := range chunks {
+		st.memory.Release(c.key[:])
+		st.disk.Release(st.diskKey(c))
+	}
+}
+
 // drop removes a chunk from this node's caches in memory, on disk and on the heap.
 func (st *store) drop(c *chunk) {
 	st.overflow.drop(c.key)

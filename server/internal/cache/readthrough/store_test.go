@@ -43,7 +43,7 @@ func TestSlotOutlivesAbandonedDiskRead(t *testing.T) {
 			_, admitted = st.admit(c, data)
 		}
 		c.key = layout.MakeCacheKey(layout.ValueID{1}, 0)
-		require.NoError(t, disk.Store(t.Context(), st.diskKey(c), data))
+		require.NoError(t, disk.Store(t.Context(), st.diskKey(c), data, diskcache.EvictAny))
 
 		st.readLocal(t.Context(), []*chunk{c}, &reply{memory: memory, oneSided: true, held: &heldSlots{}})
 		early := memory.NewSlot(staging)
