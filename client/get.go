@@ -52,7 +52,10 @@ func (c *Client) GetMany(ctx context.Context, items []Item, dst []byte, opts ...
 	for i := range items {
 		batch.Add(c.fullKey(items[i].Key), items[i].Handle, items[i].Version)
 	}
-	found := c.objects.GetMany(ctx, batch, dst, c.readOptions(opts))
+	return newResults(c.objects.GetMany(ctx, batch, dst, c.readOptions(opts)))
+}
+
+func newResults(found []read.Result) []Result {
 	results := make([]Result, len(found))
 	for i := range found {
 		r := &found[i]

@@ -9,11 +9,13 @@ import (
 	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // An Owner is a node that caches a share of the origin's objects.
 type Owner struct {
-	// ID and Weight determine the share. A node that replaces another inherits its ID.
+	// ID and Weight determine the share. A node that replaces another inherits its ID. Weight is the
+	// capacity of the node's cache in bytes, which all namespaces share.
 	ID     uint64 `json:"id"`
 	Weight uint64 `json:"weight"`
 	// Local means that the node is on this Client's host.
@@ -48,10 +50,14 @@ func describeOwner(n *session.Node, local bool) Owner {
 	return Owner{ID: owner.CacheID(n), Weight: n.Member().GetCacheWeight(), Local: local}
 }
 
-// OwnerOf returns the index in owners of the node that caches the first 4 MiB of an origin object, or -1
+// RunSize is the length in bytes, almost 4 MiB, of the runs into which an origin object is divided. Each
+// run has one owner.
+const RunSize = layout.RunChunks * layout.ChunkSize
+
+// OwnerOf returns the index in owners of the node that caches the byte at an offset of an origin object, or -1
 // if there are no owners. It sends no request, and gives the same result in every Client of the namespace.
-func (c *Client) OwnerOf(key []byte, owners []Owner) int {
-	placement := c.chunks.Scope().Placement(c.fullKey(key), 0)
+func (c *Client) OwnerOf(key []byte, offset int64, owners []Owner) int {
+	placement := c.chunks.Scope().Placement(c.fullKey(key), offset/layout.ChunkSize)
 	best := -1
 	bestScore := 0.0
 	for i, o := range owners {

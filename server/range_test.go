@@ -3,10 +3,14 @@ package server
 import (
 	"bytes"
 	"context"
+	"fmt"
+	"math"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -110,5 +114,145 @@ func TestSmallRangesLoadChunksIntoFreeMemory(t *testing.T) {
 		c.stopNode(0)
 		require.NoError(t, c.start(0))
 		require.Equal(t, client.ChunkStats{Disk: 1, Memory: 9}, readSmallRanges(t, c.sdk, key, want, 10).Chunks)
+	})
+}
+
+// randomRanges returns n ranges of a value, each of the given length.
+func randomRanges(rng *rand.Rand, key []byte, size, length, n int) []client.Range {
+	ranges := make([]client.Range, n)
+	for i := range ranges {
+		ranges[i] = client.Range{Key: key, Offset: rng.Int64N(int64(size - length + 1)), Length: int64(length)}
+	}
+	return ranges
+}
+
+// checkRanges reads ranges of one value into a buffer, and returns the client's counters for them.
+func checkRanges(t *testing.T, cl *client.Client, value []byte, ranges []client.Range) client.Stats {
+	t.Helper()
+	var want []byte
+	for _, rg := range ranges {
+		want = append(want, value[rg.Offset:][:rg.Length]...)
+	}
+	got := make([]byte, len(want))
+	before := cl.Stats()
+	for _, r := range cl.GetRanges(t.Context(), ranges, got) {
+		require.NoError(t, r.Err)
+	}
+	require.True(t, bytes.Equal(want, got), "wrong data")
+	return cl.Stats().Sub(before)
+}
+
+func TestGetRangesIsOneSided(t *testing.T) {
+	const size, sample, batch = 24 * layout.ChunkSize, 110 << 10, 6
+	check := func(t *testing.T, c *cacheFixture) {
+		key, value := c.write("shard.tar", size), randomValue(size)
+		c.refresh("")
+		rng := rand.New(rand.NewPCG(1, 2))
+		cold := checkRanges(t, c.sdk, value, randomRanges(rng, key, layout.ChunkSize, sample, batch))
+		require.EqualValues(t, layout.ChunkSize, c.driver.bytesRead.Load(), "the misses of one chunk are shared")
+		require.Zero(t, cold.ChunkRPCBytes)
+
+		c.warm(client.WarmOptions{})
+		s := c.statsOf(func() {
+			for range 16 {
+				checkRanges(t, c.sdk, value, randomRanges(rng, key, size, sample, batch))
+			}
+		})
+		require.NotZero(t, s.Chunks.OneSided)
+		require.NotZero(t, s.Chunks.Disk)
+		require.Zero(t, s.Chunks.Origin)
+		// In so small a memory, a chunk is sometimes evicted before the client has read it at its address.
+		const total = 16 * batch * sample
+		require.Less(t, s.ChunkRPCBytes, uint64(total/8))
+		require.Less(t, float64(s.ChunkBytes-s.ChunkRPCBytes), 1.4*total)
+	}
+	t.Run("simnic", func(t *testing.T) {
+		withStaging(t, func(t *testing.T, c *stagedFixture) { check(t, c.cacheFixture) })
+	})
+	for _, transport := range []string{"shm", "tcp"} {
+		t.Run(transport, func(t *testing.T) {
+			t.Parallel()
+			check(t, newTwoSlotFixture(t, transport))
+		})
+	}
+}
+
+func TestGetRanges(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		rng := rand.New(rand.NewPCG(1, 2))
+		replicated := c.dial("default")
+		for _, size := range []int{1000, 5*layout.ChunkSize + 1} {
+			key, value := c.write(fmt.Sprint(size), size), randomValue(size)
+			_, err := replicated.Put(c.ctx, key, value)
+			require.NoError(t, err)
+			for _, cl := range []*client.Client{c.sdk, replicated} {
+				checkRanges(t, cl, value, slices.Concat(
+					randomRanges(rng, key, size, 1, 200),
+					randomRanges(rng, key, size, size/3, 2),
+					[]client.Range{{Key: key, Length: int64(size)}, {Key: key, Offset: int64(size)}}))
+
+				results := cl.GetRanges(c.ctx, []client.Range{
+					{Key: key, Offset: 1, Length: int64(size)},
+					{Key: key, Offset: -1, Length: 1},
+					{Key: key, Length: -1},
+					{Key: key, Offset: math.MaxInt64, Length: math.MaxInt64},
+					{Key: []byte("missing"), Length: 1},
+					{Key: key, Length: 3},
+					{Key: key, Length: 2},
+				}, make([]byte, 2))
+				invalid := client.ErrInvalid
+				for i, want := range []error{invalid, invalid, invalid, invalid, client.ErrNotFound, client.ErrTooSmall, nil} {
+					require.ErrorIs(t, results[i].Err, want, i)
+				}
+			}
+		}
+	})
+}
+
+func TestGetRangesOfReplacedObject(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		const size = 2 * layout.ChunkSize
+		listed, unlisted := c.write("listed/a", size), c.write("unlisted", size)
+		c.refresh("listed/")
+		view, err := c.sdk.At(c.ctx, "")
+		require.NoError(t, err)
+		ends := func(key []byte) []client.Range {
+			return []client.Range{{Key: key, Length: 100}, {Key: key, Offset: size - 100, Length: 100}}
+		}
+		for _, key := range [][]byte{listed, unlisted} {
+			checkRanges(t, c.sdk, randomValue(size), ends(key)[:1])
+			c.write(string(key), size+1)
+		}
+		// The first range is still cached, but must not be returned beside a range of the new version.
+		checkRanges(t, c.sdk, randomValue(size+1), ends(unlisted))
+		require.ErrorIs(t, view.GetRanges(c.ctx, ends(listed), nil)[1].Err, client.ErrChanged)
+	})
+}
+
+// With hints, data that is several times as large as the cache leaves the origin once per epoch.
+func TestPrefetchedWindows(t *testing.T) {
+	const window, windows, sample = client.RunSize, 12, 110 << 10
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key, value := c.write("shard.tar", windows*window), randomValue(windows*window)
+		c.refresh("")
+		rng := rand.New(rand.NewPCG(1, 2))
+		var order []client.Range
+		for _, w := range slices.Concat(rng.Perm(windows), rng.Perm(windows)) {
+			order = append(order, client.Range{Key: key, Offset: int64(w) * window, Length: window})
+		}
+		for i, current := range order {
+			require.NoError(t, c.sdk.Release(c.ctx, order[max(i-1, 0):i]))
+			require.NoError(t, c.sdk.Prefetch(c.ctx, order[i:min(i+2, len(order))]))
+			samples := randomRanges(rng, key, window, sample, 8)
+			for j := range samples {
+				samples[j].Offset += current.Offset
+			}
+			require.Zero(t, checkRanges(t, c.sdk, value, samples).Chunks.Origin, "window %d", i)
+			time.Sleep(time.Second)
+		}
+		require.LessOrEqual(t, c.driver.bytesRead.Load(), int64(len(order)*window))
+	}, func(cfg *Config) {
+		cfg.ArenaBytes = 8 << 20
+		cfg.DiskCacheBytes = 3 * window
 	})
 }

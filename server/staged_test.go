@@ -127,18 +127,24 @@ func readsFrom(t *testing.T, n *Node, tier string) (sum float64) {
 	return sum
 }
 
+// newTwoSlotFixture returns one node with little memory, which its client reads over a real transport.
+func newTwoSlotFixture(t *testing.T, transport string) *cacheFixture {
+	providers := []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
+	c := newCacheFixture(t, 1, func(cfg *Config) {
+		cfg.Providers = providers
+		cfg.ArenaBytes = twoSlotArena
+	})
+	c.cfg.Transport = transport
+	c.cfg.Providers = providers
+	c.sdk = c.dial("data")
+	return c
+}
+
 func TestStagedReads(t *testing.T) {
 	for _, transport := range []string{"shm", "tcp"} {
 		t.Run(transport, func(t *testing.T) {
 			t.Parallel()
-			providers := []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
-			c := newCacheFixture(t, 1, func(cfg *Config) {
-				cfg.Providers = providers
-				cfg.ArenaBytes = twoSlotArena
-			})
-			c.cfg.Transport = transport
-			c.cfg.Providers = providers
-			c.sdk = c.dial("data")
+			c := newTwoSlotFixture(t, transport)
 			cold := c.statsOf(func() { c.epoch(c.sdk, c.write("unlisted", 100<<10)) })
 			require.Equal(t, client.ChunkStats{Origin: 1}, cold.Chunks)
 			require.Zero(t, cold.ChunkRPCBytes)

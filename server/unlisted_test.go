@@ -60,7 +60,7 @@ func TestOwnerOfNamesTheNodeThatCaches(t *testing.T) {
 		want := make([]float64, len(owners)) // the owners are in the order of the nodes
 		for _, key := range keys {
 			c.epoch(c.sdk, key)
-			want[c.sdk.OwnerOf(key, owners)] += float64(c.sizes[string(key)])
+			want[c.sdk.OwnerOf(key, 0, owners)] += float64(c.sizes[string(key)])
 		}
 		for i, n := range c.nodes {
 			require.Equal(t, i == 1, owners[i].Local)

@@ -22,11 +22,16 @@ func (c *conn) get(ctx context.Context) error {
 
 // getMany reads items into the request's shared buffer.
 func (c *conn) getMany(ctx context.Context, items []client.Item) []client.Result {
-	dst := c.buffers[c.req.slot].mem
-	if dst == nil {
-		dst = []byte{} // the values must not be allocated, since the peer could not see them
+	return c.client.GetMany(ctx, items, c.destination(), client.WithConsistency(c.req.consistency))
+}
+
+// destination returns the request's shared buffer. It is never nil, because the SDK would then allocate
+// the values where the peer cannot see them.
+func (c *conn) destination() []byte {
+	if mem := c.buffers[c.req.slot].mem; mem != nil {
+		return mem
 	}
-	return c.client.GetMany(ctx, items, dst, client.WithConsistency(c.req.consistency))
+	return []byte{}
 }
 
 // getListed is like get but reads the object versions that a listing returned. Each request field
@@ -71,9 +76,13 @@ func (c *conn) getAt(ctx context.Context) error {
 	return nil
 }
 
-// getVersions is getMany for a dataset, whose user needs another remedy if an object has changed.
+// getVersions is getMany for a dataset.
 func (c *conn) getVersions(ctx context.Context, items []client.Item) []client.Result {
-	results := c.getMany(ctx, items)
+	return c.withDatasetRemedy(c.getMany(ctx, items))
+}
+
+// withDatasetRemedy adds to the results what the user of a dataset can do if an object has changed.
+func (c *conn) withDatasetRemedy(results []client.Result) []client.Result {
 	for i := range results {
 		if err := results[i].Err; errors.Is(err, client.ErrChanged) {
 			results[i].Err = fmt.Errorf("%w; run kvctl -n %s refresh PREFIX, then create the dataset again",

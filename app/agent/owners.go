@@ -38,7 +38,7 @@ func (c *conn) ownerOf(ctx context.Context) error {
 	indexes := make([]uint16, args.Count)
 	if args.Count == 0 {
 		for _, key := range c.req.fields {
-			indexes = append(indexes, uint16(c.client.OwnerOf(key, args.Owners)))
+			indexes = append(indexes, uint16(c.client.OwnerOf(key, 0, args.Owners)))
 		}
 	} else if err := c.findListedOwners(ctx, args.Owners, args.Start, indexes); err != nil {
 		return err
@@ -65,7 +65,7 @@ func (c *conn) findListedOwners(ctx context.Context, owners []client.Owner, star
 			}
 			items, err := listing.Items(ctx, positions)
 			for i, item := range items {
-				indexes[first+i] = uint16(c.client.OwnerOf(item.Key, owners))
+				indexes[first+i] = uint16(c.client.OwnerOf(item.Key, 0, owners))
 			}
 			return err
 		})

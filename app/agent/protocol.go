@@ -48,6 +48,9 @@ const (
 	opFlush
 	opOwners
 	opOwnerOf
+	opGetRanges
+	opPrefetch
+	opRunOwners
 )
 
 const (

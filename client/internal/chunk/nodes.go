@@ -132,7 +132,7 @@ type batch struct {
 	bytes int
 }
 
-// makeBatches groups parts by node and kind. The chunks of a batch add up to at most maxBytes, unless
+// makeBatches groups parts by node and kind. The sizes of a batch add up to at most maxBytes, unless
 // there is only one or they form a run, which is never divided.
 func makeBatches(parts []*part, maxBytes int) []*batch {
 	type group struct {
@@ -159,11 +159,11 @@ func makeBatches(parts []*part, maxBytes int) []*batch {
 	return batches
 }
 
-// firstRun returns the leading parts that one request to the origin can fetch, and the size of their
-// chunks. A part of a replicated chunk is a run by itself.
+// firstRun returns the leading parts that one request to the origin can fetch, and their total
+// fetchSize. A part of a replicated chunk is a run by itself.
 func firstRun(parts []*part) (run []*part, bytes int) {
 	n := 1
-	bytes = parts[0].ChunkLen
+	bytes = parts[0].fetchSize()
 	for ; n < len(parts); n++ {
 		p := parts[n]
 		follows := p.ID == parts[0].ID && p.Index == parts[n-1].Index+1 && p.Node == parts[0].Node
@@ -171,7 +171,7 @@ func firstRun(parts []*part) (run []*part, bytes int) {
 		if !p.cached() || !follows || p.Index%layout.RunChunks == 0 {
 			break
 		}
-		bytes += p.ChunkLen
+		bytes += p.fetchSize()
 	}
 	return parts[:n], bytes
 }

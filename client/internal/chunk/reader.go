@@ -18,7 +18,7 @@ const (
 	minRequests = 8
 	// waitingFactor is how many times more requests it keeps in flight while they wait for the origin.
 	waitingFactor = 8
-	// batchBytes limits the total size of the chunks in one request to a node, unless they are one run.
+	// batchBytes limits the total fetchSize of the parts in one request to a node, unless they are one run.
 	batchBytes = layout.MaxFetchBytes / 2
 	// maxMissedLookups is the number of consecutive batches of cached chunks that must need more than
 	// a node's memory before the client stops searching the index itself. The node then does it for
@@ -207,6 +207,14 @@ type part struct {
 }
 
 func (p *part) succeeded() bool { return p.tier != kvdv1.Tier_TIER_UNSPECIFIED }
+
+// fetchSize returns what a part counts toward the size of a request.
+func (p *part) fetchSize() int {
+	if p.dst == nil {
+		return p.ChunkLen
+	}
+	return layout.FetchSize(p.ChunkLen, p.Offset, p.Length)
+}
 
 // hasOwners reports whether a value's chunks are read like cached ones, rather than from replicas.
 func hasOwners(m *layout.Manifest) bool { return m.Cached() || m.ID.InPieces() }

@@ -164,31 +164,34 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 		}
 		ranges := []chunk.Range{{Key: o.Key, Manifest: o.Manifest, Dst: dst}}
 		ns.chunks.Read(ctx, ranges)
-		switch err := ranges[0].Err; {
-		case err == nil:
+		if ranges[0].Err == nil {
 			o.Data = dst
 			return o.Record, nil
-		case errors.Is(err, conn.ErrValueLost):
-			current, lookupErr := ns.successor(ctx, o, dst) // such as the stub of a value that the origin has
-			if errors.Is(lookupErr, conn.ErrCorrupt) {
-				return read.Record{}, fmt.Errorf("get %q: %w", o.Key, err)
-			}
-			if lookupErr != nil {
-				return read.Record{}, lookupErr
-			}
-			o = current
-			continue
-		case !errors.Is(err, conn.ErrChanged):
-			return read.Record{}, err
-		case ns.origin != nil && ns.origin.fixed != nil: // a revision has no other version
-			return read.Record{}, err
 		}
-		o, err = ns.successor(ctx, o, dst)
+		o, err = ns.readInstead(ctx, o, dst, ranges[0].Err)
 		if err != nil {
 			return read.Record{}, err
 		}
 	}
 	return o.Record, nil
+}
+
+// readInstead returns the object with which to start over after a read of o's chunks has failed with
+// cause, or the error to report if there is none.
+func (ns *Namespace) readInstead(ctx context.Context, o *Object, dst []byte, cause error) (*Object, error) {
+	switch {
+	case errors.Is(cause, conn.ErrValueLost):
+		current, err := ns.successor(ctx, o, dst) // such as the stub of a value that the origin has
+		if errors.Is(err, conn.ErrCorrupt) {
+			return nil, fmt.Errorf("get %q: %w", o.Key, cause)
+		}
+		return current, err
+	case !errors.Is(cause, conn.ErrChanged):
+		return nil, cause
+	case ns.origin != nil && ns.origin.fixed != nil: // a revision has no other version
+		return nil, cause
+	}
+	return ns.successor(ctx, o, dst)
 }
 
 // successor returns the version that replaced one whose chunks are gone. It makes no stale read,

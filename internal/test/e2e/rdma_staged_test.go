@@ -55,4 +55,23 @@ func TestRDMALargerThanMemory(t *testing.T) {
 	// A chunk whose slot expires on the slow guest is asked for again, and is then in memory.
 	require.Greater(t, epoch().Chunks.Origin, uint64(samples*9/10))
 	require.Greater(t, epoch().Chunks.Disk, uint64(samples/2))
+
+	const offset, length = 40 << 10, 20 << 10
+	before := cl.Stats()
+	for batch := range slices.Chunk(keys, 4) {
+		var ranges []client.Range
+		for _, key := range batch {
+			ranges = append(ranges, client.Range{Key: key, Offset: offset, Length: length})
+		}
+		ctx, cancel := withTimeout(waitTimeout)
+		for i, r := range cl.GetRanges(ctx, ranges, nil) {
+			require.NoError(t, r.Err)
+			require.True(t, bytes.Equal(values[string(batch[i])][offset:][:length], r.Value.Data), "range of %s", batch[i])
+		}
+		cancel()
+	}
+	s := cl.Stats().Sub(before)
+	require.Greater(t, s.Chunks.Disk, uint64(samples/2))
+	require.Less(t, s.ChunkRPCBytes, uint64(samples*length/20))
+	require.Less(t, s.ChunkBytes, uint64(2*samples*length))
 }

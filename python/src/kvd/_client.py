@@ -29,6 +29,7 @@ from ._errors import (
 from ._files import Reader, Writer, describe
 from ._into import IntoFetcher, Tensor, writable_bytes
 from ._log import log
+from ._ranges import Range, RangeFetcher, encode_ranges, read_into
 from ._types import (
     Backlog,
     Change,
@@ -276,6 +277,35 @@ class Client:
         """
         fetcher = IntoFetcher(self._pool, self._scope_for(consistency))
         return fetcher.fill(encode_keys(keys), writable_bytes(out))
+
+    def get_ranges(
+        self, ranges: Iterable[Range], *, consistency: Consistency | None = None
+    ) -> builtins.list[bytes]:
+        """Like `get_many` for parts of values, each given as `(key, offset, length)` in bytes.
+
+        Only the 32 KiB blocks that a range overlaps are transferred. The result is not a snapshot,
+        even for one key, unless this client reads one revision; see `at`.
+
+        Raises:
+            NotFoundError: A key does not exist.
+            InvalidError: A range is not entirely within its value.
+        """
+        fetcher = RangeFetcher(self._pool, self._scope_for(consistency))
+        return fetcher.fetch_all(encode_ranges(ranges))
+
+    def get_ranges_into(
+        self,
+        ranges: Iterable[Range],
+        out: Buffer | Tensor,
+        *,
+        consistency: Consistency | None = None,
+    ) -> int:
+        """Like `get_ranges`, but store them back to back in `out`, and return their total size.
+
+        See `get_many_into` for what `out` can be.
+        """
+        scope = self._scope_for(consistency)
+        return read_into(self._pool, scope, encode_ranges(ranges), writable_bytes(out))
 
     def prefetch(
         self,

@@ -72,6 +72,7 @@ class Op:
     OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS, METER = range(8, 16)
     COPY, APPEND, GET_AT, LISTING, RESOLVE, REVISIONS, TAG, DELETE_TAG = range(16, 24)
     DIFF, JOB, FLUSH, OWNERS, OWNER_OF = range(24, 29)
+    GET_RANGES, PREFETCH, RUN_OWNERS = range(29, 32)
 
 
 class Scope(NamedTuple):
@@ -175,6 +176,10 @@ class Connection:
             raise AgentError("the kvd-agent helper process is not responding") from None
         except ConnectionError as error:
             raise AgentError("the kvd-agent helper process exited") from error
+
+    def has_response(self) -> bool:
+        """Report whether `receive` would return without waiting for the request."""
+        return bool(self._poller.poll(0))
 
     def receive(self) -> Response:
         """Return the response, or its next part."""

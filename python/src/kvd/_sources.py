@@ -18,6 +18,7 @@ from ._client import Client
 from ._connection import MAX_KEYS, Connection, Op
 from ._errors import InvalidError, NotListedError
 from ._locality import Numbers, Owner
+from ._ranges import EncodedRange, range_fields
 from ._types import Info, Key, decode_key, encode_key
 
 Sample = tuple[bytes, memoryview]  # key and value
@@ -216,6 +217,15 @@ class KeyList(Source):
     def _encoded_keys(self) -> Iterator[bytes]:
         for indices in batched(range(len(self)), MAX_KEYS):
             yield from map(_record_key, self.select(indices))
+
+
+def run_owners(client: Client, owners: Sequence[Owner], ranges: Iterable[EncodedRange]) -> Numbers:
+    """Return, for each run that each range overlaps, the position of its owner in `owners`."""
+    args = {"owners": [owner._asdict() for owner in owners]}
+    packed = bytearray()
+    for batch in batched(ranges, MAX_KEYS):
+        packed += client._pool.run(Connection.call, Op.RUN_OWNERS, range_fields(batch), args)[0]
+    return np.frombuffer(packed, np.uint16)
 
 
 def _prefix_of(key: bytes, prefixes: list[bytes]) -> bytes | None:
