@@ -139,7 +139,8 @@ type epochCluster struct {
 	sdk  *client.Client
 	data *dataset
 
-	namespaces int // added by newNamespace
+	spec       admin.NamespaceSpec // of the current cache
+	namespaces int                 // made by newNamespace
 }
 
 func (c *epochCluster) pids() []int { return clusterPIDs(c.Cluster) }
@@ -152,9 +153,10 @@ func (o *epochBench) startCluster(
 	if err != nil {
 		return nil, err
 	}
-	c := &epochCluster{data: d}
-	spec := admin.NamespaceSpec{Name: epochNamespace, Origin: "bench"}
-	args = append(args, "--store=bench="+origin)
+	url, _, _ := strings.Cut(origin, "?")
+	spec := admin.NamespaceSpec{Name: epochNamespace, Origin: url}
+	c := &epochCluster{data: d, spec: spec}
+	args = append(args, "--store="+origin)
 	if c.Cluster, err = o.start(ctx, dir, kvdNodes, kvdShards, args...); err != nil {
 		return nil, err
 	}

@@ -129,11 +129,22 @@ func (o *epochBench) fio(ctx context.Context) (epochResult, error) {
 	})
 }
 
-// newNamespace creates an empty cache of the cluster's origin and returns its name.
+// newNamespace replaces the cluster's cache with an empty one, and returns its name.
 func (c *epochCluster) newNamespace(ctx context.Context) (string, error) {
+	a, err := admin.Dial(client.Config{Endpoints: c.Endpoints()})
+	if err != nil {
+		return "", err
+	}
+	defer a.Close()
+	if err := a.DropNamespace(ctx, c.spec.Name); err != nil {
+		return "", err
+	}
+	// The nodes free the old cache in the background, and until then may still know it by its name.
+	c.settle(ctx)
 	c.namespaces++
-	name := fmt.Sprint("cold", c.namespaces)
-	return name, createNamespace(ctx, c.Endpoints(), admin.NamespaceSpec{Name: name, Origin: "bench"})
+	c.spec.Name = fmt.Sprint("cold", c.namespaces)
+	_, err = a.CreateNamespace(ctx, c.spec)
+	return c.spec.Name, err
 }
 
 // coldEpochs compares first epochs with copying the dataset to a local disk.
@@ -185,7 +196,7 @@ func (o *epochBench) coldEpochs(ctx context.Context) error {
 	// Nodes skip writes that their drives cannot keep up with, which s5cmd cannot do.
 	stored, err := c.diskTierBytes(ctx)
 	if err == nil {
-		o.add(measured("first epochs: bytes stored on disk", 100*float64(stored)/float64(c.namespaces*copied.bytes), "%"))
+		o.add(measured("first epochs: bytes stored on disk", 100*float64(stored)/float64(copied.bytes), "%"))
 	}
 	return err
 }

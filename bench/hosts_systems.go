@@ -153,7 +153,7 @@ func (s *kvdHosts) found(ctx context.Context, hosts []*host) (err error) {
 	); err != nil {
 		return err
 	}
-	spec := admin.NamespaceSpec{Name: epochNamespace, Origin: "bench", Writable: s.writable}
+	spec := admin.NamespaceSpec{Name: epochNamespace, Origin: "s3://" + originBucket, Writable: s.writable}
 	if _, err := s.admin.CreateNamespace(ctx, spec); err != nil {
 		return err
 	}
@@ -171,7 +171,7 @@ func (s *kvdHosts) addNodes(ctx context.Context, hosts []*host, extra ...string)
 	for _, h := range hosts {
 		args := []string{
 			"start", "--data-dir", filepath.Join(h.dir, "data"), "--listen", nodeAddress(h), "--shm-dir", h.temp,
-			"--join", strings.Join(s.endpoints, ","), "--store", "bench=" + s.store,
+			"--join", strings.Join(s.endpoints, ","), "--store", s.store,
 			"--memory=1GiB", "--log-level", s.flags.logLevel,
 		}
 		if err := h.startCache("kvd", s.flags.binary, slices.Concat(args, extra, s.flags.args)...); err != nil {

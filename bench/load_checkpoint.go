@@ -98,7 +98,7 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 					"boto3 uploads in %.2f s and downloads in %.2f s",
 				kvd.save, kvd.flush, kvd.read, boto.save, boto.read))
 			return o.verifyCheckpoint(bucket)
-		}, "--store=bench="+s3.BucketURL(originBucket))
+		}, "--store="+s3.BucketURL(originBucket))
 	}
 	if len(save) == 0 {
 		return nil // withCluster has recorded the failures
@@ -167,7 +167,7 @@ func (o *loadBench) checkpointWithBoto3(ctx context.Context, endpoint, path stri
 
 func (o *loadBench) checkpointWithKvd(ctx context.Context, c *loadCluster, path string) (t checkpointTimes, err error) {
 	if err := createNamespace(
-		ctx, c.Endpoints(), admin.NamespaceSpec{Name: checkpointNamespace, Origin: "bench", Writable: true},
+		ctx, c.Endpoints(), admin.NamespaceSpec{Name: checkpointNamespace, Origin: "s3://" + originBucket, Writable: true},
 	); err != nil {
 		return t, err
 	}

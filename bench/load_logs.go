@@ -39,7 +39,7 @@ func (o *loadBench) measureLogs(ctx context.Context) {
 	defer s3.Close()
 	s3.SetFaults(likeS3)
 	o.withCluster(ctx, "logs", func(ctx context.Context, c *loadCluster) error {
-		spec := admin.NamespaceSpec{Name: checkpointNamespace, Origin: "bench", Writable: true}
+		spec := admin.NamespaceSpec{Name: checkpointNamespace, Origin: "s3://" + originBucket, Writable: true}
 		if err := createNamespace(ctx, c.Endpoints(), spec); err != nil {
 			return err
 		}
@@ -81,7 +81,7 @@ func (o *loadBench) measureLogs(ctx context.Context) {
 		o.add(cost("1,000 appends: bytes sent to the origin", float64(logBytes)/logSize, "times the log's size"),
 			cost("checkpoint beside a log: time to the origin", median(beside)/alone, "times its time alone"))
 		return nil
-	}, "--store=bench="+s3.BucketURL(originBucket))
+	}, "--store="+s3.BucketURL(originBucket))
 }
 
 // appendLines appends to the log at a steady rate, and checks that the origin gets all lines.

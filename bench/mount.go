@@ -93,8 +93,8 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 		bed.objects = &s3test.Memory{}
 		bed.bucket = s3test.Start(map[string]s3test.Bucket{smallFileStore: bed.objects})
 		defer bed.bucket.Close()
-		c, err := o.start(ctx, r.dir, kvdNodes, mountShards, "--memory", "2GiB", "--store", "local=file://"+bed.origin,
-			"--store", smallFileStore+"="+bed.bucket.BucketURL(smallFileStore))
+		c, err := o.start(ctx, r.dir, kvdNodes, mountShards, "--memory", "2GiB", "--store", "file://"+bed.origin,
+			"--store", bed.bucket.BucketURL(smallFileStore))
 		if err != nil {
 			return err
 		}
@@ -104,7 +104,7 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 		creating, cancel := context.WithTimeout(ctx, readyTimeout)
 		defer cancel()
 		if err := createNamespace(
-			creating, bed.endpoints, admin.NamespaceSpec{Name: mountNamespace, Origin: "local"},
+			creating, bed.endpoints, admin.NamespaceSpec{Name: mountNamespace, Origin: "file://" + bed.origin},
 		); err != nil {
 			return err
 		}

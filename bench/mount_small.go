@@ -20,7 +20,7 @@ const (
 	// renameLatency is long enough that the requests which a rename sends together overlap.
 	renameLatency = 300 * time.Millisecond
 
-	// smallFileStore names both the bucket to which small files are written and the cluster's store.
+	// smallFileStore is the bucket to which small files are written.
 	smallFileStore = "small"
 )
 
@@ -30,7 +30,7 @@ func (o *mountBench) untar(ctx context.Context, bed *mountTestbed) error {
 	if err != nil {
 		return err
 	}
-	spec := admin.NamespaceSpec{Name: "untar", Origin: smallFileStore + "/cluster", Writable: true}
+	spec := admin.NamespaceSpec{Name: "untar", Origin: "s3://" + smallFileStore + "/cluster", Writable: true}
 	if err := createNamespace(ctx, bed.endpoints, spec); err != nil {
 		return err
 	}

@@ -81,7 +81,7 @@ func (o *scale) run(cmd *cobra.Command) error {
 		if err := o.reader.Data.init().write(origin); err != nil {
 			return err
 		}
-		c, err := o.start(ctx, r.dir, o.nodes, o.shards, "--memory", "4GiB", "--store", "local=file://"+origin)
+		c, err := o.start(ctx, r.dir, o.nodes, o.shards, "--memory", "4GiB", "--store", "file://"+origin)
 		if err != nil {
 			return err
 		}
@@ -98,7 +98,8 @@ func (o *scale) run(cmd *cobra.Command) error {
 // warm creates the cache namespace and loads the dataset into memory.
 func (o *scale) warm(ctx context.Context) error {
 	cfg := client.Config{Endpoints: o.reader.Addresses, Namespace: scaleNamespace}
-	err := createNamespace(ctx, cfg.Endpoints, admin.NamespaceSpec{Name: scaleNamespace, Origin: "local"})
+	url := "file://" + filepath.Join(o.benchRun.dir, "origin")
+	err := createNamespace(ctx, cfg.Endpoints, admin.NamespaceSpec{Name: scaleNamespace, Origin: url})
 	if err != nil && !errors.Is(err, client.ErrAlreadyExists) {
 		return err
 	}

@@ -50,7 +50,7 @@ func (c *Client) ShardOf(key []byte) uint32 {
 	return sh.ID
 }
 
-// Origin returns the name of the origin that the namespace caches, or "" if it is replicated.
+// Origin returns the URL that the namespace caches, which ends in a slash, or "" if it is replicated.
 //
 // Reads in a cache namespace may wait for the origin. Only the context's deadline limits that wait;
 // Config.CallTimeout applies only while no node responds.

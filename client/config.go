@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -77,8 +78,8 @@ type Config struct {
 	//
 	// It can also be a URL such as s3://bucket/prefix, and keys are then relative to that. The Client uses
 	// the writable namespace that covers the URL, or else the narrowest one. If there is none, Dial creates
-	// one, or returns ErrUnknownNamespace if the token does not allow that. It returns ErrInvalid for a URL
-	// that is outside the cluster's stores, contains a writable namespace, or names an object.
+	// one, or returns ErrDenied if the token has no grant on the URL. It returns ErrInvalid for a URL that
+	// the cluster is not set up to reach, or that names an object. See also [ErrWritablePart].
 	Namespace string
 	// Writable makes Dial consider and create only a writable namespace for a URL, and fail unless the token
 	// may write to it.
@@ -190,6 +191,9 @@ func (c Config) Validate() error {
 		return fmt.Errorf("%w: no endpoints: specify the host:port of at least one kvd node", ErrInvalid)
 	}
 	var errs []error
+	if err := objecturl.CheckName(c.Namespace); err != nil {
+		errs = append(errs, fmt.Errorf("%w namespace: %w", ErrInvalid, err))
+	}
 	if c.ReadAheadBytes < 0 {
 		errs = append(errs, fmt.Errorf("%w: ReadAheadBytes must not be negative", ErrInvalid))
 	}

@@ -107,7 +107,7 @@ func Example_cache() {
 	check(os.Mkdir(filepath.Join(dir, "train"), 0o755))
 	check(os.WriteFile(filepath.Join(dir, "train", "1.txt"), []byte("cat"), 0o644))
 	check(os.WriteFile(filepath.Join(dir, "train", "2.txt"), []byte("dog"), 0o644))
-	endpoint, stop := startNode(origin.DirStore("datasets", dir))
+	endpoint, stop := startNode(origin.DirStore(dir))
 	defer stop()
 
 	ctx := context.Background()
@@ -115,7 +115,7 @@ func Example_cache() {
 	operator, err := admin.Dial(cfg)
 	check(err)
 	defer operator.Close()
-	_, err = operator.CreateNamespace(ctx, admin.NamespaceSpec{Name: "pets", Origin: "datasets"})
+	_, err = operator.CreateNamespace(ctx, admin.NamespaceSpec{Name: "pets", Origin: "file://" + dir})
 	check(err)
 
 	cfg.Namespace = "pets"

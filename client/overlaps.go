@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/revision"
-	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 const (
@@ -36,7 +36,7 @@ type Overlap struct {
 //
 // The jobs start together, so that they continue if the caller stops waiting.
 func (c *Client) runJobEverywhere(ctx context.Context, op string, want *kvdv1.Job, progress func(Job)) (Job, error) {
-	if !session.IsURL(c.cfg.Namespace) {
+	if !objecturl.Is(c.cfg.Namespace) {
 		return c.runJob(ctx, op, want, progress)
 	}
 	origin, err := c.objects.Origin(op)
@@ -96,7 +96,7 @@ func (c *Client) openRevision(
 	ctx context.Context, origin object.Origin, name string, consistency read.Consistency,
 ) (*revision.Snapshot, error) {
 	snapshot, err := origin.Open(ctx, name, consistency)
-	if !errors.Is(err, ErrUnknownRevision) || name == "" || !session.IsURL(c.cfg.Namespace) {
+	if !errors.Is(err, ErrUnknownRevision) || name == "" || !objecturl.Is(c.cfg.Namespace) {
 		return snapshot, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, revisionSearchTimeout)
@@ -110,5 +110,5 @@ func (c *Client) openRevision(
 		}
 	}
 	return nil, fmt.Errorf("%w %.80q: it does not exist, has been collected, or was made for another URL; "+
-		"see kvctl -n %s revisions", ErrUnknownRevision, name, c.cfg.Namespace)
+		"see kvctl revisions %s", ErrUnknownRevision, name, c.cfg.Namespace)
 }

@@ -8,14 +8,14 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 // objectCheckTimeout keeps an outage of the origin from delaying Dial for long.
 const objectCheckTimeout = time.Second
 
 // IsURL reports whether a Config.Namespace is the URL of data instead of a name.
-func IsURL(namespace string) bool { return session.IsURL(namespace) }
+func IsURL(namespace string) bool { return objecturl.Is(namespace) }
 
 // Namespace returns the name of the Client's namespace.
 func (c *Client) Namespace() string { return c.cluster.Namespace().Name }
@@ -26,6 +26,11 @@ func (c *Client) Namespace() string { return c.cluster.Namespace().Name }
 // Errors, and descriptions of the whole namespace such as a [Job], a [Backlog] or a [RevisionInfo], have keys
 // with the prefix.
 func (c *Client) Prefix() string { return string(c.prefix) }
+
+// WritableURLs returns the parts of a read-only cache namespace in which reads fail with [ErrWritablePart].
+func (c *Client) WritableURLs() []string {
+	return convert(c.cluster.WritableParts(), func(part string) string { return c.Origin() + part })
+}
 
 // checkNotObject fails if the Client's URL is known to name an object, which would otherwise pass for an empty
 // directory with nothing to flush.

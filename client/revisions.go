@@ -311,7 +311,7 @@ func (v Versioning) Warning() string {
 	case v.Doubt != "":
 		return "the tag may not keep its bytes if objects are replaced or deleted: " + v.Doubt
 	}
-	return "the origin has no versioning, so the tag does not keep the bytes of objects that are replaced or deleted"
+	return "the bucket has no versioning, so the tag does not keep the bytes of objects that are replaced or deleted"
 }
 
 // Versioning has a node ask the origin of a cache namespace. It requires write permission.

@@ -99,8 +99,8 @@ func run(ctx context.Context, s settings) (err error) {
 		Hosts:  s.hosts,
 		Args: []string{
 			"--shm-dir", filepath.Join(dir, "shm"),
-			"--store", datasetName + "=" + s3.BucketURL(datasetName),
-			"--store", checkpointsName + "=" + s3.BucketURL(checkpointsName),
+			"--store", s3.BucketURL(datasetName),
+			"--store", s3.BucketURL(checkpointsName),
 		},
 	})
 	if err != nil {
@@ -109,13 +109,13 @@ func run(ctx context.Context, s settings) (err error) {
 	defer func() { err = errors.Join(err, cluster.Kill()) }()
 
 	cfg := client.Config{Endpoints: cluster.Endpoints(), Transport: s.transport, CallTimeout: 30 * time.Second}
-	reader, err := openNamespace(ctx, cfg, admin.NamespaceSpec{Name: datasetName, Origin: datasetName})
+	reader, err := openNamespace(ctx, cfg, admin.NamespaceSpec{Name: datasetName, Origin: "s3://" + datasetName})
 	if err != nil {
 		return err
 	}
 	defer func() { _ = reader.Close() }()
 	writer, err := openNamespace(ctx, cfg,
-		admin.NamespaceSpec{Name: checkpointsName, Origin: checkpointsName, Writable: true})
+		admin.NamespaceSpec{Name: checkpointsName, Origin: "s3://" + checkpointsName, Writable: true})
 	if err != nil {
 		return err
 	}

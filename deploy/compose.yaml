@@ -13,7 +13,7 @@ x-node: &node
     KVD_BOOTSTRAP_EXPECT: "3"
     # Containers that run as one of these users and mount shm:/run/kvd read over shared memory.
     KVD_SHM_UIDS: 7400,1000
-    # KVD_STORE: datasets=s3://my-bucket
+    # KVD_STORE: s3://my-bucket
   healthcheck:
     test: [CMD, kvctl, cluster, health]
     interval: 10s

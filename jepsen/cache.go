@@ -24,7 +24,16 @@ func (r *run) origin() worker.Origin {
 	return worker.Origin(filepath.Join(r.data, "origin"))
 }
 
-// mountOrigin gives each node, and the spare, its own view of the origin.
+// originURL returns the URL of what the cache and checkpoint workloads cache.
+func (r *run) originURL() string {
+	if r.origin() == "" || slices.ContainsFunc(r.kinds, nemesis.NeedsS3) {
+		return "s3://origin"
+	}
+	return "file://" + r.origin().MountPoint(1)
+}
+
+// mountOrigin gives each node, and the spare, its own view of a bucket. They share a directory, because it
+// has one URL.
 func (r *run) mountOrigin() error {
 	if r.origin() == "" {
 		return nil
@@ -32,7 +41,7 @@ func (r *run) mountOrigin() error {
 	r.origins = map[uint64]*s3test.Server{}
 	for _, n := range r.env.Nodes {
 		mount := n.ID
-		if r.losesNodes() { // a successor refuses a state whose origins are at other paths
+		if r.losesNodes() || !slices.ContainsFunc(r.kinds, nemesis.NeedsS3) {
 			mount = 1
 		}
 		dir, err := r.origin().Mount(mount)
@@ -49,7 +58,7 @@ func (r *run) mountOrigin() error {
 				map[string]s3test.Bucket{"origin": mountedBucket{s3test.Dir(r.origin().Files()), dir}})
 			url = r.origins[n.ID].BucketURL("origin")
 		}
-		n.AddFlags("--store", worker.CacheName+"="+url)
+		n.AddFlags("--store", url)
 	}
 	return nil
 }

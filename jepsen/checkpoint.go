@@ -58,7 +58,7 @@ func (r *run) serveBucket() error {
 			return err
 		}
 		r.origins[n.ID] = s3test.Serve(l, map[string]s3test.Bucket{"origin": bucket})
-		n.AddFlags("--store", worker.CacheName+"="+r.origins[n.ID].BucketURL("origin"))
+		n.AddFlags("--store", r.origins[n.ID].BucketURL("origin"))
 		n.AddFlags("--origin-request-lifetime", time.Duration(float64(requestLifetime)/r.f.tempo).String())
 	}
 	return nil

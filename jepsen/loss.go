@@ -24,7 +24,7 @@ func (r *run) prepareForLoss(cfg *env.Config) error {
 	}
 	dir := filepath.Join(r.data, "state")
 	cfg.CacheNodes = lossCacheNodes
-	cfg.Args = append(cfg.Args, "--store", "state=file://"+dir, "--state", "state/cluster", "--state-lease", "2s")
+	cfg.Args = append(cfg.Args, "--store", "file://"+dir, "--state", "file://"+dir+"/cluster", "--state-lease", "2s")
 	return os.Mkdir(dir, 0o700)
 }
 

@@ -479,6 +479,7 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 		Endpoints:   r.env.Endpoints(),
 		Clients:     clients,
 		Origin:      r.origin(),
+		OriginURL:   r.originURL(),
 		WriteBack:   r.f.writesBack(),
 		Pieces:      r.f.pieces,
 		CallTimeout: r.f.opTimeout,

@@ -87,12 +87,19 @@ type cacheFixture struct {
 
 const cacheShards = 3
 
+// filesStore returns a directory under the URL that a cacheFixture's nodes have for theirs.
+func filesStore(dir string) origin.Store {
+	store := origin.DirStore(dir)
+	store.URL = "s3://files/"
+	return store
+}
+
 func newCacheFixture(t *testing.T, nodes int, change ...func(*Config)) *cacheFixture {
 	c := &cacheFixture{ctx: t.Context(), dir: t.TempDir(), sizes: map[string]int{}}
-	dir, err := origin.DirStore("files", c.dir).Open("")
+	dir, err := origin.DirStore(c.dir).Open("")
 	require.NoError(t, err)
 	c.driver = &faultyDriver{Driver: dir}
-	store := origin.Store{Name: "files", Open: func(string) (origin.Driver, error) { return c.driver, nil }}
+	store := origin.Store{URL: "s3://files/", Open: func(string) (origin.Driver, error) { return c.driver, nil }}
 	c.testCluster = startCluster(t, nodes, cacheShards,
 		append(change, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })...)
 	eventually(t, "all shards have leaders", func() bool {
@@ -123,8 +130,10 @@ func withCache(t *testing.T, nodes int, f func(*testing.T, *cacheFixture), chang
 	virtual(t, func(t *testing.T) { f(t, newCacheFixture(t, nodes, change...)) })
 }
 
+// create returns a client of a new cache of the fixture's directory, to which all URLs under s3://files lead.
 func (c *cacheFixture) create(namespace string) *client.Client {
-	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: namespace, Origin: "files"})
+	url := "s3://files/" + strings.TrimPrefix(namespace, "data")
+	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: namespace, Origin: url})
 	require.NoError(c.t, err)
 	return c.dial(namespace)
 }
@@ -266,7 +275,7 @@ func TestCacheConcurrentMisses(t *testing.T) {
 
 func TestCacheConfinesRequestsToOrigin(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "other", Origin: "undefined"})
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "other", Origin: "s3://undefined"})
 		require.ErrorIs(t, err, client.ErrInvalid)
 		c.write("a/b", 1)
 		c.write("../secret", 1)

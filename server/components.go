@@ -250,7 +250,7 @@ func (n *Node) openGroups(messages store.MessageSender) error {
 		groups.MetaStore = n.store.Meta.Store
 	}
 	if !n.cfg.allowsOverlaps() {
-		groups.Overlaps = locate.Overlaps{Stores: n.cfg.Stores}
+		groups.Overlaps = locate.Overlaps{}
 	}
 	n.cluster.Attach(groups)
 	return nil

@@ -17,6 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
@@ -169,10 +170,10 @@ type Config struct {
 	WriteThroughNamespace string
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can
-	// be. All nodes must have the same names, and the same data under them.
+	// be. All nodes must have the same URLs, and the same data under them.
 	Stores []origin.Store
 	// State, if set, is where the cluster saves its cache namespaces, tokens and tags, as
-	// STORE/PREFIX. A new cluster starts from what is saved there. A node without this setting uses
+	// a URL. A new cluster starts from what is saved there. A node without this setting uses
 	// the location that its cluster has recorded.
 	State string
 	// StateFrom, if set, names another cluster's saved state, which is only read. A new cluster
@@ -263,6 +264,8 @@ func (c Config) withDefaults() Config {
 	c.OriginRequestLifetime = cmp.Or(c.OriginRequestLifetime, time.Minute)
 	c.FlushTimeout = cmp.Or(c.FlushTimeout, 30*time.Second)
 	c.StopTimeout = cmp.Or(c.StopTimeout, 15*time.Second)
+	c.State = canonicalURL(c.State)
+	c.StateFrom = canonicalURL(c.StateFrom)
 	c.StateLease = cmp.Or(c.StateLease, 15*time.Second)
 	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
@@ -280,6 +283,14 @@ func (c Config) withDefaults() Config {
 		c.Listen = net.Listen
 	}
 	return c
+}
+
+// canonicalURL returns an invalid URL unchanged, for Validate to reject.
+func canonicalURL(raw string) string {
+	if url, err := objecturl.ParseDir(raw); err == nil {
+		return url
+	}
+	return raw
 }
 
 // Validate checks the configuration with its defaults applied. Any error wraps ErrConfig.
@@ -384,12 +395,12 @@ func (c Config) validateLimits() error {
 	return nil
 }
 
-// sharedSettings returns the settings that must be the same on all nodes, by flag name. It lists
-// only the names of stores, because nodes may mount a directory at different paths.
+// sharedSettings returns the settings that must be the same on all nodes, by flag name. It omits
+// the parameters of stores, because nodes may reach one at different endpoints.
 func (c Config) sharedSettings() map[string]string {
 	var stores []string
 	for _, s := range c.Stores {
-		stores = append(stores, s.Name)
+		stores = append(stores, s.URL)
 	}
 	slices.Sort(stores)
 	return map[string]string{

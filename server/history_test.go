@@ -77,9 +77,9 @@ func (d *versionedDir) retire(t *testing.T, key string) {
 func newVersionedDir(t *testing.T) *versionedDir {
 	d := &versionedDir{dir: t.TempDir(), oldDir: t.TempDir()}
 	var err error
-	d.Driver, err = origin.DirStore("", d.dir).Open("")
+	d.Driver, err = origin.DirStore(d.dir).Open("")
 	require.NoError(t, err)
-	d.noncurrent, err = origin.DirStore("", d.oldDir).Open("")
+	d.noncurrent, err = origin.DirStore(d.oldDir).Open("")
 	require.NoError(t, err)
 	return d
 }
@@ -87,9 +87,9 @@ func newVersionedDir(t *testing.T) *versionedDir {
 func TestTagExposesOnlyItsOwnVersions(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		d := newVersionedDir(t)
-		store := origin.Store{Name: "versioned", Open: func(string) (origin.Driver, error) { return d, nil }}
+		store := origin.Store{URL: "s3://versioned/", Open: func(string) (origin.Driver, error) { return d, nil }}
 		c := newCacheFixture(t, 1, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })
-		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "versioned"})
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://versioned"})
 		require.NoError(t, err)
 		sdk := c.dial("v")
 		tag := func(name string) string {
@@ -145,14 +145,14 @@ func TestTagKeepsItsBytes(t *testing.T) {
 	const large = 3*layout.ChunkSize + 1
 	virtual(t, func(t *testing.T) {
 		d := newVersionedDir(t)
-		store := origin.Store{Name: "versioned", Open: func(string) (origin.Driver, error) { return d, nil }}
+		store := origin.Store{URL: "s3://versioned/", Open: func(string) (origin.Driver, error) { return d, nil }}
 		c := newCacheFixture(t, 1, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })
 		sizes := map[string]int{"replaced": large, "deleted": 10, "expired": 11, "shared": 12, "written": 13}
 		for key, size := range sizes {
 			d.write(t, key, size)
 		}
 		d.write(t, "archived", 1)
-		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "versioned", Writable: true})
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://versioned", Writable: true})
 		require.NoError(t, err)
 		sdk := c.dial("v")
 		_, err = sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
@@ -234,9 +234,9 @@ func (repository) HasSnapshots() bool { return true }
 
 // dialDriver returns a client of a new namespace whose origin is d.
 func dialDriver(t *testing.T, d origin.Driver, nodes int) *client.Client {
-	store := origin.Store{Name: "custom", Open: func(string) (origin.Driver, error) { return d, nil }}
+	store := origin.Store{URL: "s3://custom/", Open: func(string) (origin.Driver, error) { return d, nil }}
 	c := newCacheFixture(t, nodes, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })
-	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "custom", Writable: true})
+	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://custom", Writable: true})
 	require.NoError(t, err)
 	return c.dial("v")
 }

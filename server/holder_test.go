@@ -340,7 +340,7 @@ func TestSaveAvoidsGRPC(t *testing.T) {
 		cfg.TLS = tlsFiles(t, ca, t.TempDir(), "127.0.0.1")
 		cfg.TLS.ClientCAFile = cfg.TLS.PeerCAFile
 		cfg.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: rootFile}
-		cfg.Stores = []origin.Store{origin.DirStore("files", c.dir)}
+		cfg.Stores = []origin.Store{filesStore(c.dir)}
 		secure, err := LoadTLS(cfg.TLS, slog.New(slog.DiscardHandler))
 		require.NoError(t, err)
 		cfg.Providers = []rdma.Provider{&tcp.Provider{ServerTLS: secure.ServerConfig()}}
@@ -358,7 +358,7 @@ func TestSaveAvoidsGRPC(t *testing.T) {
 	c.admin, err = admin.Dial(c.cfg)
 	require.NoError(t, err)
 	defer c.admin.Close()
-	spec := admin.NamespaceSpec{Name: "runs", Origin: "files", Writable: true, RequireTLS: true}
+	spec := admin.NamespaceSpec{Name: "runs", Origin: "s3://files", Writable: true, RequireTLS: true}
 	_, err = c.admin.CreateNamespace(c.ctx, spec)
 	require.NoError(t, err)
 

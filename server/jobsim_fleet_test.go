@@ -25,7 +25,7 @@ import (
 // Sizes are small, to make seeds cheap. Most timeouts have their defaults.
 const (
 	inlineBytes = 4 << 10
-	stateName   = storeName + "/" + stateDir
+	stateName   = "s3://" + storeName + "/" + stateDir
 )
 
 // A fleet is the hosts, and the automation that keeps a node running on each.

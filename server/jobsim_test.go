@@ -138,7 +138,8 @@ func (s *simulation) createNamespaces() {
 	require.True(s.t, s.fleet.awaitHealthy(), "the cluster did not start")
 	for _, name := range s.namespaces() {
 		require.NoError(s.t, s.fleet.administer(func(ctx context.Context, a *admin.Client) error {
-			spec := admin.NamespaceSpec{Name: name, Origin: storeName + "/" + dataDir + "/" + name, Writable: true}
+			url := "s3://" + storeName + "/" + dataDir + "/" + name
+			spec := admin.NamespaceSpec{Name: name, Origin: url, Writable: true}
 			if s.rollsBack {
 				spec.RollbackAfter = rollbackAfter
 			}

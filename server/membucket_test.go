@@ -85,7 +85,7 @@ func (b *MemBucket) Store(name string, route BucketRoute) origin.Store {
 	open := func(path string) (origin.Driver, error) {
 		return memDriver{MemBucket: b, prefix: locate(path).Prefix, route: route}, nil
 	}
-	return origin.Store{Name: name, URL: "s3://" + name + "/", Open: open, Locate: locate}
+	return origin.Store{URL: "s3://" + name + "/", Open: open, Locate: locate}
 }
 
 type memDriver struct {

@@ -52,14 +52,14 @@ func withSickOrigin(t *testing.T, test func(*testing.T, *sickFixture)) {
 	addStore := func(cfg *Config) {
 		fault := &f.faults[nodes]
 		nodes++
-		cfg.Stores = append(cfg.Stores, origin.Store{Name: "sick", Open: func(path string) (origin.Driver, error) {
-			d, err := origin.DirStore("sick", f.dir).Open(path)
+		cfg.Stores = append(cfg.Stores, origin.Store{URL: "s3://sick/", Open: func(path string) (origin.Driver, error) {
+			d, err := origin.DirStore(f.dir).Open(path)
 			return sickDriver{d, fault}, err
 		}})
 	}
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		f.cacheFixture = c
-		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "sick", Origin: "sick"})
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "sick", Origin: "s3://sick"})
 		require.NoError(t, err)
 		f.sick = c.dial("sick")
 		test(t, f)
@@ -224,17 +224,17 @@ func TestCreateNamespaceChecksOrigin(t *testing.T) {
 			_, err := f.admin.CreateNamespace(f.ctx, admin.NamespaceSpec{Name: name, Origin: origin})
 			return err
 		}
-		require.NoError(t, create("train", "sick/train"))
+		require.NoError(t, create("train", "s3://sick/train"))
 		v, err := f.dial("train").Get(f.ctx, []byte("key"))
 		require.NoError(t, err)
 		require.Len(t, v.Data, 10)
 
-		require.ErrorContains(t, create("typo", "sick/trian"), "check its spelling")
-		for _, name := range []string{"none", "sick/..", "file:///etc", "s3://bucket?endpoint=http://host"} {
+		require.ErrorContains(t, create("typo", "s3://sick/trian"), "check its spelling")
+		for _, name := range []string{"none", "s3://sick/..", "file:///etc", "s3://bucket?endpoint=http://host"} {
 			require.ErrorIs(t, create("invalid", name), client.ErrInvalid, name)
 		}
 		f.breakAll(hang)
-		require.ErrorContains(t, create("hung", "sick/train"), "was not listed within")
-		require.ErrorIs(t, create("train", "sick/train"), client.ErrAlreadyExists)
+		require.ErrorContains(t, create("hung", "s3://sick/other"), "was not listed within")
+		require.ErrorIs(t, create("train", "s3://sick/train"), client.ErrAlreadyExists)
 	})
 }

@@ -344,12 +344,12 @@ func TestReadThroughAvoidsSlowNode(t *testing.T) {
 func TestReadThroughKeepsTheBytesOfATag(t *testing.T) {
 	testutil.Slow(t)
 	d := newVersionedDir(t)
-	store := origin.Store{Name: "versioned", Open: func(string) (origin.Driver, error) { return d, nil }}
+	store := origin.Store{URL: "s3://versioned/", Open: func(string) (origin.Driver, error) { return d, nil }}
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		const size = 16 * layout.RunChunks * layout.ChunkSize // so that other nodes own a part
 		d.write(t, "model", size)
 		d.write(t, "other", 1) // an empty directory would pass for a missing mount
-		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "versioned"})
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://versioned"})
 		require.NoError(t, err)
 		sdk := c.dial("v")
 		_, err = sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
@@ -455,7 +455,7 @@ func TestJoinersAskThePreviousOwners(t *testing.T) {
 		c.refresh("")
 		require.EqualValues(t, 20, c.epoch(c.sdk, keys[:20]...).Origin, "no node has these")
 
-		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "later", Origin: "files"})
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "later", Origin: "s3://files/later"})
 		require.NoError(t, err)
 		time.Sleep(time.Second)
 		joiner := c.nodes[5]
@@ -473,7 +473,7 @@ func TestReadThroughWithTLSAndTokens(t *testing.T) {
 		cfg.TLS = tlsFiles(t, ca, t.TempDir(), "127.0.0.1")
 		cfg.TLS.ClientCAFile = cfg.TLS.PeerCAFile
 		cfg.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: rootFile}
-		cfg.Stores = []origin.Store{origin.DirStore("files", c.dir)}
+		cfg.Stores = []origin.Store{filesStore(c.dir)}
 		secure, err := LoadTLS(cfg.TLS, slog.New(slog.DiscardHandler))
 		require.NoError(t, err)
 		cfg.Providers = []rdma.Provider{&tcp.Provider{ServerTLS: secure.ServerConfig()}}
@@ -491,7 +491,7 @@ func TestReadThroughWithTLSAndTokens(t *testing.T) {
 	c.admin, err = admin.Dial(c.cfg)
 	require.NoError(t, err)
 	defer c.admin.Close()
-	_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "data", Origin: "files", RequireTLS: true})
+	_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "data", Origin: "s3://files", RequireTLS: true})
 	require.NoError(t, err)
 	c.sdk = c.dial("data")
 

@@ -310,7 +310,7 @@ func TestCacheNodeFollowsANewClusterButClientsDoNot(t *testing.T) {
 		operator, err := admin.Dial(c.cfg)
 		require.NoError(t, err)
 		defer operator.Close()
-		_, err = operator.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "data", Origin: "files"})
+		_, err = operator.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "data", Origin: "s3://files"})
 		require.NoError(t, err)
 		time.Sleep(5 * time.Second)
 		_, err = c.sdk.Get(c.ctx, key)

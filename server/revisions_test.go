@@ -232,7 +232,7 @@ func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
 		keys, _ := c.writeSamples(30)
 		listed := c.refresh("train/").Revision
 		c.stopNode(2)
-		c.cfgs[2].Stores = []origin.Store{origin.DirStore("files", t.TempDir())}
+		c.cfgs[2].Stores = []origin.Store{filesStore(t.TempDir())}
 		require.NoError(t, c.start(2))
 		time.Sleep(5 * time.Second)
 		for i, r := range c.dial("data").GetMany(c.ctx, client.Items(keys...), nil) {

@@ -84,7 +84,7 @@ func TestCacheNodeServesClients(t *testing.T) {
 		operator, err := admin.Dial(cfg)
 		require.NoError(t, err)
 		defer operator.Close()
-		_, err = operator.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "new", Origin: "files"})
+		_, err = operator.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "new", Origin: "s3://files/new"})
 		require.NoError(t, err)
 		sdk := c.dialThrough(i, "new")
 		_, err = sdk.Warm(c.ctx, nil, client.WarmOptions{})

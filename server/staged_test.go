@@ -449,7 +449,8 @@ func TestHungOriginHoldsNoSlots(t *testing.T) {
 
 func TestTwoSidedNamespaceIsNotStaged(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
-		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "private", Origin: "files", TwoSidedOnly: true})
+		spec := admin.NamespaceSpec{Name: "private", Origin: "s3://files/private", TwoSidedOnly: true}
+		_, err := c.admin.CreateNamespace(c.ctx, spec)
 		require.NoError(t, err)
 		c.write("key", slotSample)
 		item := c.list("")[0]
@@ -510,7 +511,7 @@ func TestReadsSurviveOneNodeWithoutOrigin(t *testing.T) {
 		withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 			c.dir = dir
 			keys, _ := c.writeSamples(40)
-			_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "own", Origin: "own"})
+			_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "own", Origin: "s3://own"})
 			require.NoError(t, err)
 			c.sdk = c.dial("own")
 			fail := func(string) error { return fault }
@@ -523,12 +524,12 @@ func TestReadsSurviveOneNodeWithoutOrigin(t *testing.T) {
 			require.EqualValues(t, 20, c.epoch(c.sdk, keys[20:]...).Origin, "listed")
 			require.NotZero(t, counted(t, c.nodes[2], "kvd_origin_errors_total", "own"))
 		}, func(cfg *Config) {
-			files, err := origin.DirStore("own", dir).Open("")
+			files, err := origin.DirStore(dir).Open("")
 			require.NoError(t, err)
 			d := &faultyDriver{Driver: files}
 			drivers = append(drivers, d)
 			cfg.Stores = append(cfg.Stores,
-				origin.Store{Name: "own", Open: func(string) (origin.Driver, error) { return d, nil }})
+				origin.Store{URL: "s3://own/", Open: func(string) (origin.Driver, error) { return d, nil }})
 		})
 	}
 }

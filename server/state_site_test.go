@@ -44,7 +44,7 @@ type hookedStore struct {
 
 func (s *hookedStore) define(name, dir string) origin.Store {
 	s.dir.Store(&dir)
-	return origin.Store{Name: name, URL: "file://" + dir + "/", Open: func(path string) (origin.Driver, error) {
+	return origin.Store{URL: "s3://" + name + "/", Open: func(path string) (origin.Driver, error) {
 		return hookedDriver{store: s, path: path}, nil
 	}}
 }
@@ -62,7 +62,7 @@ func (d hookedDriver) begin(ctx context.Context, op string) (origin.Driver, erro
 			return nil, err
 		}
 	}
-	return origin.DirStore("", *d.store.dir.Load()).Open(d.path)
+	return origin.DirStore(*d.store.dir.Load()).Open(d.path)
 }
 
 func (hookedDriver) Close() error { return nil }
@@ -236,7 +236,7 @@ func (s *site) configure(nodes int, change ...func(*Config)) *stateCluster {
 		cfg := &c.cfgs[i]
 		cfg.Auth = auth
 		cfg.DisableBalancing = true
-		cfg.State = "states/main"
+		cfg.State = "s3://states/main"
 		cfg.Stores = []origin.Store{c.files[i].define("files", s.files), c.states[i].define("states", s.states)}
 		for _, f := range change {
 			f(cfg)
@@ -255,8 +255,8 @@ func (s *site) start(nodes int, change ...func(*Config)) *stateCluster {
 // startFirst starts a cluster with the namespaces "data", whose head is tagged "v1", and "runs".
 func (s *site) startFirst(nodes int, change ...func(*Config)) *stateCluster {
 	c := s.start(nodes, change...)
-	c.create(admin.NamespaceSpec{Name: "data", Origin: "files/data"})
-	c.create(admin.NamespaceSpec{Name: "runs", Origin: "files/runs", Writable: true})
+	c.create(admin.NamespaceSpec{Name: "data", Origin: "s3://files/data"})
+	c.create(admin.NamespaceSpec{Name: "runs", Origin: "s3://files/runs", Writable: true})
 	c.refreshAndTag("v1")
 	return c
 }

@@ -40,7 +40,7 @@ func TestSuccessorHasTheState(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(3)
 		old.create(admin.NamespaceSpec{Name: "replicated"})
-		old.create(admin.NamespaceSpec{Name: "dropped", Origin: "files/data"})
+		old.create(admin.NamespaceSpec{Name: "dropped", Origin: "s3://files/data/train"})
 		require.NoError(t, old.admin.DropNamespace(old.ctx, "dropped"))
 		grants := []admin.Grant{{Namespace: "data", Read: true}}
 		reader, _, err := old.admin.CreateToken(old.ctx, admin.TokenSpec{Name: "reader", Grants: grants})
@@ -279,7 +279,7 @@ func TestUnreachableState(t *testing.T) {
 				require.ErrorIs(t, err, client.ErrNotSaved)
 				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), client.ErrNotSaved)
 				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), client.ErrNotSaved, "a repeated revocation")
-				_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "late", Origin: "files/data"})
+				_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "late", Origin: "s3://files/data/train"})
 				require.ErrorIs(t, err, client.ErrNotSaved)
 				c.awaitReasons(health.StateFailing)
 
@@ -409,11 +409,9 @@ func TestInvalidStateIsRefused(t *testing.T) {
 		})
 		requireRefused("cannot create an object atomically", func() { removeAll("") },
 			func(c *stateCluster) { c.states[0].ignoresConditions.Store(true) })
-		requireRefused("--store now leads to s3://other/data/", func() {},
-			func(c *stateCluster) { c.cfgs[0].Stores[0].URL = "s3://other/" })
 		requireRefused("has no state", func() {}, func(c *stateCluster) {
 			c.cfgs[0].State = ""
-			c.cfgs[0].StateFrom = "states/main/blobs"
+			c.cfgs[0].StateFrom = "s3://states/main/blobs"
 		})
 	})
 }
@@ -430,23 +428,23 @@ func TestRunningClusterGetsAState(t *testing.T) {
 			c.cfgs[0].State = state
 			c.run()
 		}
-		restartWith("states/main")
+		restartWith("s3://states/main")
 		require.Contains(t, c.awaitReasons(health.AwaitingLease, health.StateFailing), "not related to this cluster")
 		require.NoError(t, c.save(c.dial("runs"), "step-1"), "a state that is not in use stops nothing")
 		c.requireSamples("own", 21)
 		require.Equal(t, before, s.contents())
 
-		restartWith("files/data/state")
+		restartWith("s3://files/data/state")
 		require.Contains(t, c.awaitReasons(health.AwaitingLease, health.StateFailing), "overlaps")
 
-		restartWith("states/other")
+		restartWith("s3://states/other")
 		c.awaitReasons()
-		for _, covering := range []string{"states", "states/other", "states/other/blobs"} {
+		for _, covering := range []string{"s3://states", "s3://states/other", "s3://states/other/blobs"} {
 			_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "leak", Origin: covering})
 			require.ErrorContains(t, err, "overlaps")
 		}
 		c.terminate()
-		s.start(1, func(cfg *Config) { cfg.State = "states/other" }).requireSamples("own", 21)
+		s.start(1, func(cfg *Config) { cfg.State = "s3://states/other" }).requireSamples("own", 21)
 	})
 }
 
@@ -460,7 +458,7 @@ func TestJobsCopyASharedState(t *testing.T) {
 		start := func(state string) *stateCluster {
 			c := s.start(1, func(cfg *Config) {
 				cfg.State = state
-				cfg.StateFrom = "states/main"
+				cfg.StateFrom = "s3://states/main"
 			})
 			require.Equal(t, revision, c.requireSamples("v1", 20))
 			require.Empty(t, c.nodes[0].cluster.Tokens.Records())
@@ -468,8 +466,8 @@ func TestJobsCopyASharedState(t *testing.T) {
 				c.nodes[0].cluster.Members.Spec().GetHashSeed())
 			return c
 		}
-		for _, c := range []*stateCluster{start(""), start("states/job")} {
-			c.create(admin.NamespaceSpec{Name: "runs", Origin: "files/job", Writable: true})
+		for _, c := range []*stateCluster{start(""), start("s3://states/job")} {
+			c.create(admin.NamespaceSpec{Name: "runs", Origin: "s3://files/job", Writable: true})
 			c.refreshAndTag("private")
 			c.awaitReasons()
 			c.terminate()
@@ -481,14 +479,14 @@ func TestJobsCopyASharedState(t *testing.T) {
 		// The job's own state is complete.
 		setHook(shared.states, neverAnswer)
 		require.NoError(t, os.RemoveAll(filepath.Join(s.states, "main")))
-		start("states/job").requireSamples("private", 20)
+		start("s3://states/job").requireSamples("private", 20)
 	})
 }
 
 func TestStateIsCollectedAndRepaired(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
-		c.create(admin.NamespaceSpec{Name: "other", Origin: "files/data"})
+		c.create(admin.NamespaceSpec{Name: "other", Origin: "s3://files/data/train"})
 		_, err := c.dial("other").Refresh(c.ctx, nil, client.RefreshOptions{})
 		require.NoError(t, err)
 		time.Sleep(3 * testLease)
@@ -597,12 +595,12 @@ func TestMistypedState(t *testing.T) {
 			return log.String()
 		}
 
-		require.Regexp(t, "WARN.*no cluster has used this state.*states/typo", startEmpty("states/typo"))
+		require.Regexp(t, "WARN.*no cluster has used this state.*states/typo", startEmpty("s3://states/typo"))
 		_, err = running.Get(c.ctx, []byte("train/unread"))
 		require.ErrorIs(t, err, client.ErrWrongCluster)
 		require.ErrorContains(t, err, "began with an empty --state")
 
-		require.NotContains(t, startEmpty("states/main"), "no cluster has used this state")
+		require.NotContains(t, startEmpty("s3://states/main"), "no cluster has used this state")
 		c.requireEpoch(running, 20)
 	})
 }

@@ -156,7 +156,7 @@ func TestStateIsAddedByARollingRestart(t *testing.T) {
 		c.leadMeta(2)
 		for i := range 3 {
 			c.stopNode(i)
-			c.cfgs[i].State = "states/main"
+			c.cfgs[i].State = "s3://states/main"
 			c.mustStart(i)
 			if i == 0 {
 				require.Contains(t, c.awaitReasons(health.AwaitingLease), "does not use state states/main yet")
@@ -168,7 +168,7 @@ func TestStateIsAddedByARollingRestart(t *testing.T) {
 		c.awaitReasons()
 
 		c.stopNode(1)
-		c.cfgs[1].State = "states/typo"
+		c.cfgs[1].State = "s3://states/typo"
 		require.ErrorIs(t, c.start(1), ErrRefused)
 		c.stop()
 		s.start(1).requireSamples("v1", 20)
@@ -179,12 +179,12 @@ func TestServerWithAnotherStateIsRefused(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		c.stop()
-		c.cfgs[0].State = "states/typo"
+		c.cfgs[0].State = "s3://states/typo"
 		err := c.start(0)
 		require.ErrorIs(t, err, ErrRefused)
-		require.ErrorContains(t, err, "start it with --state states/main")
+		require.ErrorContains(t, err, "start it with --state s3://states/main")
 		require.NoDirExists(t, filepath.Join(s.states, "typo"))
-		c.cfgs[0].State = "states/main"
+		c.cfgs[0].State = "s3://states/main"
 		c.run()
 		c.awaitReasons()
 	})
@@ -340,7 +340,7 @@ func TestReplacedClusterIsRecoveredWithAnotherState(t *testing.T) {
 		old.awaitReasons(health.Replaced)
 		old.kill()
 
-		c := s.configure(1, func(cfg *Config) { cfg.State = "states/other" })
+		c := s.configure(1, func(cfg *Config) { cfg.State = "s3://states/other" })
 		_, err := Recover(c.ctx, []string{old.cfgs[0].DataDir}, c.cfgs[0].DataDir)
 		require.NoError(t, err)
 		c.run()

@@ -28,7 +28,7 @@ func (n *Node) Authenticate(r *http.Request) (operator bool, visible []*kvdv1.Na
 		return false, nil, err
 	}
 	for _, ns := range n.cluster.Namespaces.List() {
-		if p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
+		if p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns) {
 			visible = append(visible, ns)
 		}
 	}

@@ -212,7 +212,7 @@ func TestRevivedClusterDoesNotVouchForItsSuccessor(t *testing.T) {
 
 func TestUnrelatedClusterFencesEarlierClients(t *testing.T) {
 	testutil.Slow(t)
-	for _, state := range []string{"", "states/other"} {
+	for _, state := range []string{"", "s3://states/other"} {
 		withSite(t, func(t *testing.T, s *site) {
 			old := s.startFirst(1)
 			runs := old.dial("runs")
@@ -228,7 +228,7 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
-		c.create(admin.NamespaceSpec{Name: "other", Origin: "files/other", Writable: true})
+		c.create(admin.NamespaceSpec{Name: "other", Origin: "s3://files/other", Writable: true})
 		other := c.dial("other")
 		runs := c.dial("runs")
 		c.commit(runs, "step-1")
@@ -414,7 +414,7 @@ func TestReplacedClusterMovesToAnotherState(t *testing.T) {
 		old.awaitReasons(health.Replaced)
 
 		old.stop()
-		old.cfgs[0].State = "states/other"
+		old.cfgs[0].State = "s3://states/other"
 		old.run()
 		old.commit(old.dial("runs"), "latest")
 	})

@@ -2,7 +2,7 @@ package server
 
 import (
 	"context"
-	"log/slog"
+	"crypto/rand"
 	"os"
 	"path/filepath"
 	"strings"
@@ -34,7 +34,7 @@ func withURLs(t *testing.T, f func(*testing.T, urlFixture)) {
 			require.NoError(t, os.WriteFile(filepath.Join(root, name), []byte(name), 0o600))
 		}
 		f(t, urlFixture{root: root, writableFixture: startWritable(t, 3, 0, func(cfg *Config) {
-			cfg.Stores = append(cfg.Stores, origin.DirStore("all", root), origin.DirStore("out", root+"/out"))
+			cfg.Stores = append(cfg.Stores, origin.DirStore(root), origin.DirStore(root+"/out"))
 		})})
 	})
 }
@@ -42,8 +42,6 @@ func withURLs(t *testing.T, f func(*testing.T, urlFixture)) {
 // open connects to a path under the root, as an operator unless there are grants.
 func (u urlFixture) open(path string, writable bool, grants ...string) (*client.Client, error) {
 	cfg := u.cfg
-	cfg.Namespace = "file://" + u.root + "/" + path
-	cfg.Writable = writable
 	if len(grants) > 0 {
 		spec := admin.TokenSpec{Name: "job"}
 		for _, name := range grants {
@@ -55,6 +53,12 @@ func (u urlFixture) open(path string, writable bool, grants ...string) (*client.
 		cfg.Token = token
 		cfg.TokenFile = ""
 	}
+	return u.openWith(cfg, path, writable)
+}
+
+func (u urlFixture) openWith(cfg client.Config, path string, writable bool) (*client.Client, error) {
+	cfg.Namespace = "file://" + u.root + "/" + path
+	cfg.Writable = writable
 	c, err := client.Dial(u.ctx, cfg)
 	if err == nil {
 		u.t.Cleanup(func() { _ = c.Close() })
@@ -70,15 +74,18 @@ func (u urlFixture) place(path string, grants ...string) string {
 	return c.Namespace() + ":" + c.Prefix()
 }
 
-func (u urlFixture) define(name, originName string, writable bool) error {
-	_, err := u.admin.CreateNamespace(u.ctx, admin.NamespaceSpec{Name: name, Origin: originName, Writable: writable})
+// url returns the canonical URL of a path under the root.
+func (u urlFixture) url(path string) string { return "file://" + filepath.Join(u.root, path) + "/" }
+
+func (u urlFixture) define(name, path string, writable bool) error {
+	_, err := u.admin.CreateNamespace(u.ctx, admin.NamespaceSpec{Name: name, Origin: u.url(path), Writable: writable})
 	return err
 }
 
 func TestURLChoosesItsNamespace(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
-		require.NoError(t, u.define("everything", "all", false))
-		require.NoError(t, u.define("train", "all/data/train", false))
+		require.NoError(t, u.define("everything", "", false))
+		require.NoError(t, u.define("train", "data/train", false))
 		require.NoError(t, u.define("narrow", "out/a", false))
 		require.NoError(t, u.define("out", "out", true))
 
@@ -89,28 +96,23 @@ func TestURLChoosesItsNamespace(t *testing.T) {
 		require.Equal(t, "everything:data/train/", u.place("data/train", "everything"))
 		require.Equal(t, "out:a/", u.place("out/a"))
 
-		_, err := u.open("", false)
-		require.ErrorIs(t, err, client.ErrInvalid, "the URL spans a writable namespace")
-		require.ErrorContains(t, err, "kvctl -n out flush and kvctl namespace drop out")
-		require.ErrorContains(t, err, "the name everything")
-		_, err = u.open("..", false)
-		require.ErrorContains(t, err, "outside the cluster's stores")
-		_, err = u.open("out/a", false, "narrow")
-		require.ErrorIs(t, err, client.ErrDenied, "the read-only namespace lacks the writes")
+		require.Equal(t, "everything:", u.place(""))
+		_, err := u.open("..", false)
+		require.ErrorContains(t, err, "not set up to reach this URL")
 		_, err = u.open("out/a", true, "out")
 		require.ErrorIs(t, err, client.ErrDenied, "the token can only read")
 		_, err = u.open("data", false, "train")
 		require.ErrorIs(t, err, client.ErrDenied)
-		require.ErrorIs(t, u.define("inside", "all/out/b", true), client.ErrInvalid)
-		require.ErrorIs(t, u.define("around", "all", true), client.ErrInvalid)
+		require.ErrorIs(t, u.define("inside", "out/b", true), client.ErrInvalid)
+		require.ErrorIs(t, u.define("around", "", true), client.ErrInvalid)
 	})
 }
 
 func TestURLCreatesOneNamespace(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		_, err := u.open("out/a", true, "default")
-		require.ErrorIs(t, err, client.ErrUnknownNamespace)
-		require.ErrorContains(t, err, "--origin 'out/a' --writable")
+		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorContains(t, err, "the grant "+u.url("out/a")+":read,write")
 
 		reader, err := u.open("out/a", false)
 		require.NoError(t, err)
@@ -149,14 +151,14 @@ func TestURLFollowsSymbolicLinks(t *testing.T) {
 		require.NoError(t, os.Symlink("out", u.root+"/link"))
 		writer, err := u.open("link/new", true)
 		require.NoError(t, err)
-		require.Equal(t, "out/new", writer.Origin())
+		require.Equal(t, u.url("out/new"), writer.Origin())
 		require.Equal(t, writer.Namespace()+":", u.place("out/new"))
 
-		require.NoError(t, u.define("everything", "all", false))
+		require.NoError(t, u.define("everything", "", false))
 		require.Equal(t, writer.Namespace()+":1/", u.place("link/new/1"))
 		require.Equal(t, "everything:link/a/", u.place("link/a"))
-		_, err = u.open("link", false)
-		require.ErrorIs(t, err, client.ErrInvalid, "the target spans a writable namespace")
+		_, err = u.mustOpen("link").Get(u.ctx, []byte("new/model"))
+		require.ErrorIs(t, err, client.ErrWritablePart)
 	})
 }
 
@@ -166,20 +168,20 @@ func TestWritableNamespacesDoNotOverlapThroughLinks(t *testing.T) {
 		require.NoError(t, os.Symlink("out", u.root+"/to-out"))
 		require.NoError(t, os.Symlink("data/train", u.root+"/to-train"))
 		require.NoError(t, u.define("a", "out/a", true))
-		require.NoError(t, u.define("train", "all/to-train", true))
+		require.NoError(t, u.define("train", "to-train", true))
 
 		for name, other := range map[string]string{
-			"all/to-a": "a", "all/to-a/inside": "a", "all/to-out": "a",
-			"all/data": "train", "all/data/train": "train", "all/data/train/cats": "train",
+			"to-a": "a", "to-a/inside": "a", "to-out": "a",
+			"data": "train", "data/train": "train", "data/train/cats": "train",
 		} {
 			err := u.define("new", name, true)
 			require.ErrorIs(t, err, client.ErrInvalid, name)
-			require.ErrorContains(t, err, "of writable namespace "+other, name)
+			require.Regexp(t, "(of writable namespace|has the name) "+other, err, name)
 		}
-		require.NoError(t, u.define("beside", "all/to-out/b", true))
+		require.NoError(t, u.define("beside", "to-out/b", true))
 
 		require.NoError(t, os.CopyFS(u.root+"/copy", os.DirFS(u.root+"/out")))
-		require.NoError(t, u.define("copy", "all/copy", true), "a copy has the marks of the original")
+		require.NoError(t, u.define("copy", "copy", true), "a copy has the marks of the original")
 	})
 }
 
@@ -200,7 +202,7 @@ func (d hungDriver) Stat(ctx context.Context, key string) (origin.Object, error)
 func TestHungOriginDoesNotBlockAnotherNamespace(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		var hung atomic.Bool
-		first, second := origin.DirStore("first", t.TempDir()), origin.DirStore("second", t.TempDir())
+		first, second := origin.DirStore(t.TempDir()), origin.DirStore(t.TempDir())
 		open := first.Open
 		first.Open = func(path string) (origin.Driver, error) {
 			d, err := open(path)
@@ -209,35 +211,191 @@ func TestHungOriginDoesNotBlockAnotherNamespace(t *testing.T) {
 		u := urlFixture{writableFixture: startWritable(t, 3, 0, func(cfg *Config) {
 			cfg.Stores = append(cfg.Stores, first, second)
 		})}
-		require.NoError(t, u.define("first", "first", true))
+		define := func(name, url string) error {
+			_, err := u.admin.CreateNamespace(u.ctx, admin.NamespaceSpec{Name: name, Origin: url, Writable: true})
+			return err
+		}
+		require.NoError(t, define("first", first.URL))
 		hung.Store(true)
 		began := time.Now()
-		require.NoError(t, u.define("second", "second", true))
+		require.NoError(t, define("second", second.URL))
 		require.Less(t, time.Since(began), meta.Timeout)
 	})
 }
 
-func TestURLWarnsOfALaterWritableNamespace(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		require.NoError(t, u.define("everything", "all", false))
-		read := func(path string) *syncBuffer {
-			log := &syncBuffer{}
-			u.cfg.Logger = slog.New(slog.NewTextHandler(log, nil))
-			u.mustOpen(path)
-			return log
-		}
-		around, inside, beside := read("out"), read("out/a/1"), read("out/b")
-		// The first session of a client need not last.
-		_, err := u.admin.RotateKeys(u.ctx, "everything")
-		require.NoError(t, err)
-		time.Sleep(time.Minute)
+// job connects to a path with a new token that has the grants.
+func (u urlFixture) job(path string, writable bool, grants ...admin.Grant) (*client.Client, error) {
+	token, _, err := u.admin.CreateToken(u.ctx, admin.TokenSpec{Name: "job-" + rand.Text(), Grants: grants})
+	require.NoError(u.t, err)
+	cfg := u.cfg
+	cfg.Token = token
+	cfg.TokenFile = ""
+	return u.openWith(cfg, path, writable)
+}
 
-		require.NoError(t, u.define("a", "out/a", true))
-		time.Sleep(time.Minute)
-		warning := u.root + "/out/a/ has become writable"
-		require.Equal(t, 1, strings.Count(around.String(), warning))
-		require.Equal(t, 1, strings.Count(inside.String(), warning))
-		require.NotContains(t, beside.String(), warning)
+func TestNameIsAnAlias(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		running := u.mustOpen("data")
+		require.Equal(t, 1, u.count("data"))
+		revision, err := running.Tag(u.ctx, "v1", "")
+		require.NoError(t, err)
+		_, err = running.Get(u.ctx, []byte("train/cats/0"))
+		require.NoError(t, err)
+		writer, err := u.open("out", true)
+		require.NoError(t, err)
+
+		_, err = u.admin.CreateNamespace(u.ctx, admin.NamespaceSpec{Name: "fast", Origin: u.url("data"), TwoSidedOnly: true})
+		require.ErrorContains(t, err, "already cached with other settings")
+		spec := admin.NamespaceSpec{Name: "pets", Origin: u.url("data"), MemoryQuota: 64 << 20}
+		named, err := u.admin.CreateNamespace(u.ctx, spec)
+		require.NoError(t, err)
+		require.Equal(t, running.Namespace(), named.OriginalName)
+		require.Equal(t, spec.MemoryQuota, named.MemoryQuota)
+		require.ErrorContains(t, u.define("second", "data", false), "already has the name pets")
+		require.ErrorIs(t, u.define("pets", "data2", false), client.ErrAlreadyExists)
+		require.ErrorContains(t, u.define("saves", "out", false), "add --writable")
+		require.NoError(t, u.define("saves", "out", true))
+		// Clients that were opened before must be able to open new sessions.
+		for _, name := range []string{u.url("data"), "saves"} {
+			_, err = u.admin.RotateKeys(u.ctx, name)
+			require.NoError(t, err)
+		}
+
+		require.NoError(t, os.RemoveAll(u.root+"/data"))
+		for _, c := range []*client.Client{running, u.dial("pets"), u.mustOpen("data")} {
+			view, err := c.At(u.ctx, "v1")
+			require.NoError(t, err)
+			require.Equal(t, revision, view.Revision())
+			_, err = view.Get(u.ctx, []byte("train/cats/0"))
+			require.NoError(t, err, "the object is still cached")
+		}
+		require.Equal(t, "pets:", u.place("data", "pets"))
+		require.Equal(t, "pets:", u.place("data", named.OriginalName))
+		_, err = writer.Put(u.ctx, []byte("model"), []byte("weights"))
+		require.NoError(t, err)
+		require.NoError(t, u.dial("saves").Flush(u.ctx, nil, nil))
+		require.FileExists(t, u.root+"/out/model")
+	})
+}
+
+func TestGrantOnURL(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		data := admin.Grant{Namespace: "file://" + u.root + "/data", Read: true}
+		runs := admin.Grant{Namespace: u.url("out/a"), Read: true, Write: true}
+		reader, err := u.job("data/train", false, data)
+		require.NoError(t, err)
+		require.Equal(t, u.url("data"), reader.Origin(), "the namespace begins at the grant")
+		_, err = reader.Get(u.ctx, []byte("cats/0"))
+		require.NoError(t, err)
+		writer, err := u.job("out/a/1", true, runs)
+		require.NoError(t, err)
+		_, err = writer.Put(u.ctx, []byte("model"), nil)
+		require.NoError(t, err)
+
+		require.NoError(t, os.Symlink("../data2", u.root+"/data/link"))
+		linked, err := u.job("data/link", false, data)
+		require.NoError(t, err)
+		_, err = linked.Get(u.ctx, []byte("0"))
+		require.Error(t, err, "a link does not lead out of a grant")
+		for path, writable := range map[string]bool{"data2": false, "": false, "data": true} {
+			_, err = u.job(path, writable, data)
+			require.ErrorIs(t, err, client.ErrDenied, path)
+		}
+	})
+}
+
+func TestErrorsHideOtherTenants(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		denial := func() string {
+			_, err := u.open("data2", false, "default")
+			require.ErrorIs(t, err, client.ErrDenied)
+			_, text, _ := strings.Cut(err.Error(), "may not")
+			return text
+		}
+		unused := denial()
+		require.NoError(t, u.define("secret-data", "data2", false))
+		require.Equal(t, unused, denial())
+
+		require.NoError(t, u.define("secret-runs", "out/secret", true))
+		require.NoError(t, u.define("out", "out", false))
+		for _, path := range []string{"out", "out/secret/1"} {
+			grants := []admin.Grant{{Namespace: u.url(path), Read: true, Write: true}}
+			_, err := u.job(path, true, grants...)
+			require.ErrorIs(t, err, client.ErrDenied)
+			require.NotContains(t, strings.ReplaceAll(err.Error(), u.url(path), ""), "secret")
+		}
+		reader, err := u.job("out", false, admin.Grant{Namespace: "out", Read: true})
+		require.NoError(t, err)
+		_, err = reader.Get(u.ctx, []byte("secret/model"))
+		require.ErrorIs(t, err, client.ErrWritablePart)
+		require.NotContains(t, err.Error(), "secret-runs")
+
+		require.NoError(t, u.define("secret-all", "", false))
+		refresher, err := u.job("data", false, admin.Grant{Namespace: u.url("data"), Read: true, Write: true})
+		require.NoError(t, err)
+		job, err := refresher.Refresh(u.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.Empty(t, job.Overlaps)
+	})
+}
+
+func TestReadOnlyURLContainsAWritableOne(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		before := u.mustOpen("out")
+		require.Equal(t, 2, u.count("out"))
+		fixed, err := before.At(u.ctx, "")
+		require.NoError(t, err)
+		inside := u.mustOpen("out/a")
+		for _, path := range []string{"out/a", "out/aa/new", "out/z"} {
+			writer, err := u.open(path, true)
+			require.NoError(t, err)
+			_, err = writer.Put(u.ctx, []byte("0"), []byte("new"))
+			require.NoError(t, err)
+		}
+		list := func(c *client.Client, prefix string, opts ...client.ListOption) (keys []string, err error) {
+			for item, err := range c.List(u.ctx, []byte(prefix), append(opts, client.KeysOnly())...) {
+				if err != nil {
+					return nil, err
+				}
+				keys = append(keys, string(item.Key))
+			}
+			return keys, nil
+		}
+		requireRefused := func(_ any, err error) {
+			t.Helper()
+			require.ErrorIs(t, err, client.ErrWritablePart)
+			require.ErrorContains(t, err, u.url("out/a"))
+		}
+		dirs := client.Delimiter([]byte("/"))
+		for _, c := range []*client.Client{before, u.mustOpen("out"), u.dial(before.Namespace()).CacheListings(time.Hour)} {
+			requireRefused(c.Get(u.ctx, []byte("a/0")))
+			requireRefused(c.Stat(u.ctx, []byte("a/missing")))
+			requireRefused(c.Open(u.ctx, []byte("a/0")))
+			requireRefused(c.Listing(u.ctx, []byte("a/")))
+			requireRefused(list(c, "a/", dirs))
+			requireRefused(list(c, ""))
+			results := c.GetMany(u.ctx, client.Items([]byte("a/0"), []byte("b/0")), nil)
+			requireRefused(nil, results[0].Err)
+			require.Equal(t, "out/b/0", string(results[1].Value.Data))
+
+			want := []string{"a/", "aa/", "b/", "z/"}
+			for limit := 1; limit <= len(want); limit++ {
+				keys, err := list(c, "", dirs, client.Limit(limit))
+				require.NoError(t, err)
+				require.Equal(t, want[:limit], keys)
+				keys, err = list(c, "", dirs, client.StartAfter([]byte(want[limit-1])))
+				require.NoError(t, err)
+				require.ElementsMatch(t, want[limit:], keys)
+			}
+		}
+		requireRefused(inside.Get(u.ctx, []byte("0")))
+
+		old, err := fixed.Stat(u.ctx, []byte("a/0"))
+		require.NoError(t, err)
+		require.EqualValues(t, len("out/a/0"), old.Size)
+		latest, err := u.mustOpen("out/a").Get(u.ctx, []byte("0"))
+		require.NoError(t, err)
+		require.Equal(t, "new", string(latest.Data))
 	})
 }
 
@@ -319,8 +477,8 @@ func TestURLRefreshesUnlistedObjects(t *testing.T) {
 
 func TestURLRefreshFailsIfAnOverlapDoes(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
-		require.NoError(t, u.define("wide", "all/data", false))
-		require.NoError(t, u.define("train", "all/data/train", false))
+		require.NoError(t, u.define("wide", "data", false))
+		require.NoError(t, u.define("train", "data/train", false))
 		grants := []admin.Grant{{Namespace: "wide", Read: true}, {Namespace: "train", Read: true, Write: true}}
 		token, _, err := u.admin.CreateToken(u.ctx, admin.TokenSpec{Name: "job", Grants: grants})
 		require.NoError(t, err)
@@ -356,6 +514,6 @@ func TestURLSaysWhereATagIs(t *testing.T) {
 		require.ErrorContains(t, err, "belongs to file://"+u.root+"/data/ (namespace "+parent.Namespace()+")")
 		_, err = child.At(u.ctx, "v2")
 		require.ErrorIs(t, err, client.ErrUnknownRevision)
-		require.ErrorContains(t, err, "kvctl -n file://"+u.root+"/data/train revisions")
+		require.ErrorContains(t, err, "kvctl revisions file://"+u.root+"/data/train")
 	})
 }

@@ -204,7 +204,7 @@ func TestBlockedWritersAreTold(t *testing.T) {
 		time.Sleep(time.Second)
 		w.store("b", nil)
 		w.store("c", randomValue(1<<20))
-		require.Equal(t, 1, strings.Count(log.String(), "not reaching the origin"))
+		require.Equal(t, 1, strings.Count(log.String(), "not reaching the bucket"))
 		require.Contains(t, log.String(), "access denied")
 		require.NotContains(t, w.healthCodes(), health.WritersWaiting)
 
@@ -264,7 +264,7 @@ func TestPossibleLossIsReportedUntilAcknowledged(t *testing.T) {
 func TestRestoreReportsAPossibleLoss(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		backup := &kvdv1.ImportClusterRequest{
-			Namespaces: []*kvdv1.NamespaceInfo{{Name: "restored", Origin: "writable", Writable: true}},
+			Namespaces: []*kvdv1.NamespaceInfo{{Name: "restored", Origin: "s3://writable/", Writable: true}},
 		}
 		for range 2 { // a restore can be repeated
 			_, err := w.nodes[0].cluster.Meta.Import(w.ctx, backup)

@@ -102,14 +102,14 @@ func startWritable(t *testing.T, nodes int, dirtyLimit uint64, change func(*Conf
 	w.cacheFixture = newCacheFixture(t, nodes, func(cfg *Config) {
 		cfg.Auth = auth
 		broken := &w.broken[max(founderID(cfg), 1)-1]
-		cfg.Stores = append(cfg.Stores, origin.Store{Name: "writable", Open: func(string) (origin.Driver, error) {
-			dir, err := origin.DirStore("writable", w.dir).Open("")
+		cfg.Stores = append(cfg.Stores, origin.Store{URL: "s3://writable/", Open: func(string) (origin.Driver, error) {
+			dir, err := origin.DirStore(w.dir).Open("")
 			return refusingDriver{dir, &w.refusal, &w.parts, broken}, err
 		}})
 		change(cfg)
 	})
 	_, err := w.admin.CreateNamespace(w.ctx,
-		admin.NamespaceSpec{Name: "runs", Origin: "writable", Writable: true, DirtyLimit: dirtyLimit})
+		admin.NamespaceSpec{Name: "runs", Origin: "s3://writable", Writable: true, DirtyLimit: dirtyLimit})
 	require.NoError(t, err)
 	w.runs = w.dial("runs")
 	return w
@@ -381,7 +381,8 @@ func TestInvalidWritesToAnOrigin(t *testing.T) {
 		_, err = w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "other", Writable: true})
 		require.ErrorIs(t, err, client.ErrInvalid)
 		w.refusal.Store(&origin.ErrDenied)
-		_, err = w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "other", Origin: "writable", Writable: true})
+		require.NoError(t, w.admin.ForceDropNamespace(w.ctx, "runs"))
+		_, err = w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Origin: "s3://writable", Writable: true})
 		require.ErrorIs(t, err, client.ErrOriginDenied)
 	})
 }
@@ -396,7 +397,7 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 		w.store("b", value)
 		_, err := w.runs.Put(w.ctx, []byte("c"), value)
 		require.ErrorIs(t, err, client.ErrDirtyLimit)
-		require.ErrorContains(t, err, "origin writable")
+		require.ErrorContains(t, err, "s3://writable/")
 		_, err = w.runs.Put(w.ctx, []byte("c"), randomValue(2<<20))
 		require.ErrorIs(t, err, client.ErrDirtyLimit)
 		require.NoError(t, w.runs.Flush(w.ctx, []byte("done/"), nil))

@@ -195,7 +195,8 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		cluster = "" // each host has its own, but their ranks must still compare their listings
 	}
 	c.resp.Result = map[string]any{
-		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
+		"writable_urls": c.client.WritableURLs(),
+		"backend":       c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"writes_back": c.client.WritesBack(), "timeline": c.backend.timeline(),
 	}
 	return nil

@@ -138,7 +138,7 @@ func startNode(t testing.TB) string {
 		DataDir:     t.TempDir(),
 		ListenAddr:  "127.0.0.1:0",
 		Shards:      1,
-		Stores:      []origin.Store{origin.DirStore("files", dir)},
+		Stores:      []origin.Store{origin.DirStore(dir)},
 		ArenaBytes:  64 << 20,
 		MinFreeDisk: 1,
 		Logger:      slog.New(slog.DiscardHandler),
@@ -149,7 +149,7 @@ func startNode(t testing.TB) string {
 	operator, err := admin.Dial(client.Config{Endpoints: []string{node.Address()}, CallTimeout: testutil.WaitTimeout})
 	require.NoError(t, err)
 	defer operator.Close()
-	_, err = operator.CreateNamespace(t.Context(), admin.NamespaceSpec{Name: "cache", Origin: "files"})
+	_, err = operator.CreateNamespace(t.Context(), admin.NamespaceSpec{Name: "cache", Origin: "file://" + dir})
 	require.NoError(t, err)
 	return node.Address()
 }

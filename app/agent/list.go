@@ -145,7 +145,7 @@ func watchListing(
 			n := listedByJobs(w.ctx, c, prefix, timeout)
 			if n == 0 || n == listed {
 				w.cancel(fmt.Errorf("list %q: %w: no progress for %v; "+
-					"kvctl cluster health shows whether a node or the origin is failing",
+					"kvctl cluster health shows whether a node or the bucket is failing",
 					prefix, context.DeadlineExceeded, timeout))
 			}
 			listed = n

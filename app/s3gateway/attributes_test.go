@@ -95,7 +95,7 @@ func TestAttributesReachTheOrigin(t *testing.T) {
 	ctx := t.Context()
 	c := startCluster(t, false)
 	c.objects.PutWithHeader("log", []byte("1"), taggedAttributes())
-	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "origin", Writable: true})
+	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "s3://data", Writable: true})
 	e := c.serve(t, Config{})
 	sdk := c.dial(t, "runs")
 
@@ -123,7 +123,7 @@ func TestUnknownStorageClassIsRefused(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
-	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "origin", Writable: true})
+	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "s3://data", Writable: true})
 	e := c.serve(t, Config{})
 	bucket := new("runs")
 	key := new("k")
@@ -150,7 +150,7 @@ func TestRenameCopiesInsideTheBucket(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
-	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "origin", Writable: true})
+	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "s3://data", Writable: true})
 	e := c.serve(t, Config{})
 	sdk := c.dial(t, "runs")
 	for _, canCopy := range []bool{true, false} {

@@ -37,7 +37,7 @@ const (
 	gatewayKey = "0123456789abcdef0123456789abcdef"
 )
 
-// A cluster is one node in this process, with an S3 origin named "origin".
+// A cluster is one node in this process, with an S3 origin at s3://data.
 type cluster struct {
 	issuer  *issuer.Server // nil without tokens
 	config  client.Config  // has the root token if the node requires tokens
@@ -50,7 +50,7 @@ func startCluster(t *testing.T, tokens bool) *cluster {
 	c := &cluster{objects: &s3test.Memory{}}
 	c.origin = s3test.Start(map[string]s3test.Bucket{"data": c.objects})
 	t.Cleanup(c.origin.Close)
-	store, err := cloud.NewStore("origin", c.origin.BucketURL("data"))
+	store, err := cloud.NewStore(c.origin.BucketURL("data"))
 	require.NoError(t, err)
 	cfg := server.Config{
 		DataDir:     t.TempDir(),
@@ -79,7 +79,7 @@ func startCluster(t *testing.T, tokens bool) *cluster {
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.admin.Close() })
 	c.create(t, admin.NamespaceSpec{Name: "store"})
-	c.create(t, admin.NamespaceSpec{Name: "cache", Origin: "origin"})
+	c.create(t, admin.NamespaceSpec{Name: "cache", Origin: "s3://data"})
 	return c
 }
 

@@ -19,7 +19,7 @@ func TestGatewayStaysFenced(t *testing.T) {
 	next := startCluster(t, false)
 	create := func(c *cluster, names ...string) {
 		for _, name := range names {
-			c.create(t, admin.NamespaceSpec{Name: name, Origin: "origin/" + name, Writable: true})
+			c.create(t, admin.NamespaceSpec{Name: name, Origin: "s3://data/" + name, Writable: true})
 		}
 	}
 	create(old, "used", "unused")

@@ -18,7 +18,7 @@ func TestWriteBack(t *testing.T) {
 	c := startCluster(t, false)
 	old := randomBytes(2 * mib)
 	c.objects.Put("old", old)
-	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "origin", Writable: true})
+	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "s3://data", Writable: true})
 	e := c.serve(t, Config{})
 	runs := new("runs")
 

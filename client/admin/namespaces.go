@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,18 +12,19 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 // NamespaceSpec describes a namespace to be created.
 type NamespaceSpec struct {
+	// Name may be empty if Origin is set, and is then derived from that.
 	Name string
 	// Immutable forbids overwriting keys, so reading an existing key needs no leadership check.
 	Immutable bool
 	// TwoSidedOnly disables one-sided reads.
 	TwoSidedOnly bool
 	DefaultTTL   time.Duration // zero means no expiry
-	// Origin, if set, makes the namespace a read-through cache. It names one of the origins
-	// configured on the nodes.
+	// Origin, if set, makes the namespace a read-through cache of this URL.
 	Origin string
 	// Writable makes a namespace with an Origin accept writes and repeat them there. See
 	// [client.Client.WritesBack].
@@ -65,17 +67,28 @@ type Namespace struct {
 	// PossibleLoss names the event that may have lost writes before they reached the origin. It is
 	// empty if there was none, or after [Client.AcknowledgeLoss].
 	PossibleLoss string
+	// OriginalName is the name with which the namespace was created, and which its metrics have. It
+	// differs from Name if the namespace was created for a URL, and named later.
+	OriginalName string
 }
 
 // originCheckTime is how long the nodes may take to check the origin of a new namespace.
 const originCheckTime = 8 * time.Second
 
-// CreateNamespace creates a namespace. It returns [client.ErrAlreadyExists] if the name is taken
-// and [client.ErrOutcomeUnknown] if the result could not be determined.
+// CreateNamespace creates a namespace. If a client has already opened the URL spec.Origin, it instead
+// names that URL's namespace, which keeps its cached data and tags. It returns [client.ErrAlreadyExists]
+// if the name is taken and [client.ErrOutcomeUnknown] if the result could not be determined.
 func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Namespace, error) {
-	if spec.Name == "" || spec.DefaultTTL < 0 {
+	if (spec.Name == "" && spec.Origin == "") || spec.DefaultTTL < 0 {
 		return Namespace{}, fmt.Errorf("create namespace: %w: the name must be set and the TTL must not be negative",
 			client.ErrInvalid)
+	}
+	if spec.Origin != "" {
+		url, err := objecturl.ParseDir(spec.Origin)
+		if err != nil {
+			return Namespace{}, fmt.Errorf("create namespace: %w origin: %w", client.ErrInvalid, err)
+		}
+		spec.Origin = url
 	}
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
@@ -126,7 +139,7 @@ func (a *Client) matchExistingNamespace(ctx context.Context, spec NamespaceSpec,
 		return Namespace{}, err
 	}
 	for _, n := range all {
-		if n.Name == spec.Name && n.Immutable == spec.Immutable && n.OneSided == !spec.TwoSidedOnly &&
+		if (n.Name == spec.Name || spec.Name == "") && n.Immutable == spec.Immutable && n.OneSided == !spec.TwoSidedOnly &&
 			n.DefaultTTL == spec.DefaultTTL.Truncate(time.Millisecond) && n.Origin == spec.Origin &&
 			n.MemoryQuota == spec.MemoryQuota && n.StorageQuota == spec.StorageQuota && n.Evict == spec.Evict &&
 			n.Writable == spec.Writable && n.DirtyLimit == spec.DirtyLimit &&
@@ -158,16 +171,32 @@ func (a *Client) Namespaces(ctx context.Context) ([]Namespace, error) {
 	return list, err
 }
 
-// Namespace returns the named namespace, or [client.ErrUnknownNamespace].
+// Namespace returns the namespace that has the given name, or [client.ErrUnknownNamespace]. Like all
+// methods that take a name, it also accepts the URL of a namespace's origin. If that has two namespaces,
+// it chooses the writable one, as [client.Dial] does.
 func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) {
+	if strings.Contains(name, "/") {
+		url, err := objecturl.ParseDir(name)
+		if err != nil {
+			return Namespace{}, fmt.Errorf("%w namespace: %w", client.ErrInvalid, err)
+		}
+		name = url
+	}
 	all, err := a.Namespaces(ctx)
 	if err != nil {
 		return Namespace{}, err
 	}
-	if i := slices.IndexFunc(all, func(n Namespace) bool { return n.Name == name }); i >= 0 {
-		return all[i], nil
+	var found Namespace
+	for _, n := range all {
+		matches := name != "" && slices.Contains([]string{n.Name, n.OriginalName, n.Origin}, name)
+		if matches && !found.Writable {
+			found = n
+		}
 	}
-	return Namespace{}, fmt.Errorf("%w %q; see kvctl namespace ls", client.ErrUnknownNamespace, name)
+	if found.ID == 0 {
+		return Namespace{}, fmt.Errorf("%w %q; see kvctl namespace ls", client.ErrUnknownNamespace, name)
+	}
+	return found, nil
 }
 
 // NamespaceUpdate holds the settings of [NamespaceSpec] that can be changed. Nil fields keep their
@@ -253,7 +282,8 @@ func (a *Client) dropNamespace(ctx context.Context, name string, force bool) err
 func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 	return Namespace{
 		ID:             n.GetId(),
-		Name:           n.GetName(),
+		Name:           cmp.Or(n.GetAlias(), n.GetName()),
+		OriginalName:   n.GetName(),
 		Immutable:      n.GetImmutable(),
 		OneSided:       n.GetOneSided(),
 		DefaultTTL:     time.Duration(n.GetDefaultTtlMs()) * time.Millisecond,
@@ -285,6 +315,13 @@ type RotateResult struct {
 func (a *Client) RotateKeys(ctx context.Context, namespace string) ([]RotateResult, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
+	if objecturl.Is(namespace) {
+		ns, err := a.Namespace(ctx, namespace)
+		if err != nil {
+			return nil, fmt.Errorf("rotate keys: %w", err)
+		}
+		namespace = ns.Name
+	}
 	nodes, err := a.Status(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("rotate keys: %w", err)

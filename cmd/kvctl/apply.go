@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 func newApply(s *settings) *cobra.Command {
@@ -26,9 +27,9 @@ func newApply(s *settings) *cobra.Command {
 service accounts. The Helm chart runs this command with its values.
 
   namespaces:
-    runs: {origin: bucket/runs, writable: true, rollbackAfter: 5m}
+    runs: {origin: s3://bucket/runs, writable: true, rollbackAfter: 5m}
   grants:
-    team/trainer: ["runs:read,write"]
+    team/trainer: ["runs:read,write", "s3://bucket/imagenet:read"]
 
 No namespace is dropped, and the exit code is 4 if one exists with another origin or writable.
 The optional rollbackAfter sets --rollback-after, also in an existing namespace; 0s turns it off.
@@ -89,6 +90,13 @@ func readSetup(in io.Reader) (setup, error) {
 	for _, name := range slices.Sorted(maps.Keys(file.Namespaces)) {
 		ns := file.Namespaces[name]
 		ns.Name = name
+		if ns.Origin != "" {
+			url, err := objecturl.ParseDir(ns.Origin)
+			if err != nil {
+				return setup{}, usagef("the origin of namespace %s: %w", name, err)
+			}
+			ns.Origin = url
+		}
 		s.namespaces = append(s.namespaces, ns)
 	}
 	if file.Grants.IsZero() {

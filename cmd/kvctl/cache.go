@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
-// onPrefix sets up cmd as a command that operates on a PREFIX argument in a cache namespace. The
+// onPrefix sets up cmd as a command that operates on a URL, or a PREFIX in a cache namespace. The
 // run callback receives a client for that namespace and the prefix.
 func (s *settings) onPrefix(
 	cmd *cobra.Command, run func(context.Context, *cobra.Command, *client.Client, []byte) error,
@@ -23,34 +23,26 @@ func (s *settings) onPrefix(
 		if len(args) > 1 {
 			return usagef("unexpected argument %q", args[1])
 		}
-		prefix, err := s.prefixArgument(cmd)
-		if err != nil {
-			return err
-		}
+		prefix := optionalArg(args, 0)
 		ctx, cancel := s.waitContext(cmd)
 		defer cancel()
 		return s.withStreamingClient(ctx, func(ctx context.Context, c *client.Client) error {
 			if c.Origin() == "" {
 				return usagef("%s: namespace %s has no origin; name a URL such as s3://bucket/prefix, "+
-					"or select a cache namespace with -n", cmd.Name(), s.namespace)
+					"or select another with -n", cmd.Name(), s.namespace)
 			}
 			return run(ctx, cmd, c, []byte(prefix))
 		})
 	}
-	return cmd
+	return s.withURLs(s.datasetPrefix, cmd)
 }
 
-// prefixArgument returns the command's first argument. A URL instead selects the namespace, and leaves no prefix.
-func (s *settings) prefixArgument(cmd *cobra.Command) (string, error) {
-	arg := cmd.Flags().Arg(0)
-	if !client.IsURL(arg) || cmd.Flags().Changed("namespace") {
-		return arg, nil
+// optionalArg returns the argument at position i, or "" if there is none.
+func optionalArg(args []string, i int) string {
+	if i < len(args) {
+		return args[i]
 	}
-	if s.mountNode != nil {
-		return "", usagef("--mount takes a prefix inside the mount, not a URL")
-	}
-	s.namespace = arg
-	return "", nil
+	return ""
 }
 
 // printResult prints v as JSON if -o json is set. Otherwise it prints a line built from format and
@@ -82,7 +74,7 @@ func warnSkipped(cmd *cobra.Command, skipped int64, example string) {
 }
 
 func skippedError(s client.Skipped) error {
-	return fmt.Errorf("skipped %s in the origin that kvd cannot serve; for example: %s",
+	return fmt.Errorf("skipped %s that kvd cannot serve; for example: %s",
 		plural(uint64(s.Count), "name"), s.Example)
 }
 
@@ -92,17 +84,16 @@ func newWarm(s *settings) *cobra.Command {
 	var opts client.WarmOptions
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "warm [URL | PREFIX]",
-		Short: "Fetch objects from the origin into the cache",
-		Long: `Make all nodes fetch their share of the objects under PREFIX. Afterwards, they can be listed and
-read without the origin. Cached objects are skipped, and objects that cannot be read are counted.
+		Short: "Fetch objects into the cache",
+		Long: `Make all nodes fetch their share of the objects under URL. Afterwards, they can be listed and
+read without the bucket. Cached objects are skipped, and objects that cannot be read are counted.
 The job continues if the command is interrupted; see kvctl jobs.
 
-The origin is listed only once; run kvctl refresh first to include later changes. The command
+The bucket is listed only once; run kvctl refresh first to include later changes. The command
 exits with code 8 if the objects do not all fit in the cache.`,
 		Example: `  kvctl warm s3://bucket/imagenet
-  kvctl -n imagenet warm train/
-  kvctl -n imagenet warm --rate 200MiB
-  kvctl -n imagenet warm train/ --revision run-42
+  kvctl warm s3://bucket/imagenet --rate 200MiB
+  kvctl warm s3://bucket/imagenet --revision run-42
   kvctl -n imagenet warm train/ --status`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		opts.BytesPerSecond = int64(min(rate, math.MaxInt64))
@@ -111,7 +102,7 @@ exits with code 8 if the objects do not all fit in the cache.`,
 	})
 	addRevisionFlag(cmd, &revision)
 	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate",
-		"maximum bytes per second that the whole cluster reads from the origin (default: unlimited)")
+		"maximum bytes per second that the whole cluster reads from the bucket (default: unlimited)")
 	cmd.Flags().BoolVar(&opts.MeasureOnly, "status", false, "fetch nothing, and only report how much is cached")
 	return cmd
 }
@@ -145,34 +136,34 @@ func (s *settings) warm(
 	case err != nil:
 		return explainJob(j, err)
 	case j.TotalObjects == 0:
-		return fmt.Errorf("warm: %w: origin %s has no objects with prefix %q; %s",
+		return fmt.Errorf("warm: %w: %s has no objects with prefix %q; %s",
 			client.ErrNotFound, c.Origin(), c.Prefix()+string(prefix), refreshHint)
 	case opts.MeasureOnly:
 		return s.printResult(cmd, j, "%s of %s is cached (%s)",
 			sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
 	case j.CachedBytes < j.TotalBytes:
-		return fmt.Errorf("warm: %w: %s of %s did not stay cached and will be read from the origin; raise --disk-cache "+
+		return fmt.Errorf("warm: %w: %s of %s did not stay cached and will be read from the bucket; raise --disk-cache "+
 			"or the storage quota, or warm again if a node failed", client.ErrExhausted,
 			sizeText(j.TotalBytes-j.CachedBytes), sizeText(j.TotalBytes))
 	}
-	return s.printResult(cmd, j, "warmed %s (%s) in %v; fetched %s from the origin",
+	return s.printResult(cmd, j, "warmed %s (%s) in %v; fetched %s",
 		plural(uint64(j.Objects), "object"), sizeText(j.Bytes), time.Since(start).Round(time.Millisecond),
 		sizeText(j.FetchedBytes))
 }
 
-const refreshHint = "if the origin has changed since it was listed, run kvctl refresh"
+const refreshHint = "if the bucket has changed since it was listed, run kvctl refresh"
 
 func newRefresh(s *settings) *cobra.Command {
 	var opts client.RefreshOptions
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "refresh [URL | PREFIX]",
-		Short: "List the origin again and create a revision",
-		Long: `List the origin under PREFIX again. If objects were added, replaced or deleted, the result becomes
+		Short: "List the bucket again and create a revision",
+		Long: `List the objects under URL again. If objects were added, replaced or deleted, the result becomes
 the current revision, all at once. Readers of an earlier revision are not affected. Unchanged objects
 stay cached, and no data is fetched. Requires write permission.
 
-With a URL, every read-only namespace that overlaps it is refreshed too, and the command fails if one
-cannot be. With a namespace's name, only that one is.`,
+With a URL, every other cache of those objects that you may use is refreshed too, and the command
+fails if one cannot be. With a namespace's name, only that one is.`,
 		Example: `  kvctl refresh s3://bucket/imagenet
   kvctl -n imagenet refresh train/`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
@@ -189,7 +180,7 @@ cannot be. With a namespace's name, only that one is.`,
 		}
 		warnSkipped(cmd, j.Skipped, j.SkippedExample)
 		if j.Objects == 0 && j.Removed == 0 {
-			fmt.Fprintf(cmd.ErrOrStderr(), "warning: origin %s has no objects with prefix %q\n",
+			fmt.Fprintf(cmd.ErrOrStderr(), "warning: %s has no objects with prefix %q\n",
 				c.Origin(), c.Prefix()+string(prefix))
 		}
 		return s.printResult(cmd, j, "listed %s: %s\nrevision %s",
@@ -208,14 +199,14 @@ func newEvict(s *settings) *cobra.Command {
 	return s.onPrefix(&cobra.Command{
 		Use:   "evict URL | PREFIX",
 		Short: "Remove objects from the cache",
-		Long: `Remove the listed objects under PREFIX from memory and disk. Also remove their listing from the
-current revision, unless a shorter prefix is listed. The origin is not changed,
+		Long: `Remove the listed objects under URL from memory and disk. Also remove their listing from the
+current revision, unless a shorter prefix is listed. The bucket is not changed,
 and the next read fetches from it again. Requires write permission.
 
 With a URL, the objects are also evicted from every read-only namespace that overlaps it.`,
-		Example: `  kvctl -n imagenet evict train/
+		Example: `  kvctl evict s3://bucket/imagenet
   kvctl -n imagenet evict ""   # everything`,
-		Args: exactArgs("PREFIX"),
+		Args: exactArgs("URL"),
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		r, err := c.Evict(ctx, prefix)
 		total := r.Objects

@@ -24,7 +24,7 @@ flags replace them, so copying a key onto itself changes its attributes.
 With --prefix, copy every key that starts with SOURCE, replacing that part with DESTINATION.
 Each key is copied atomically, but the set is not. Keys that already match are not written
 again, so a second run resumes the first.`,
-		Example: `  kvctl cp ckpt/100 ckpt/best
+		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best
   kvctl cp ckpt/200 ckpt/best --if-version 41
   kvctl cp --prefix run-7/ run-8/ --if-absent`,
 	})
@@ -43,14 +43,14 @@ in the meantime. If kvctl is interrupted, the value may be under both keys, but 
 With --prefix, rename every key that starts with SOURCE, replacing that part with DESTINATION.
 Readers can see some keys renamed and others not. A second run resumes the first.`,
 		Example: `  kvctl mv ckpt/100.tmp ckpt/100 --if-absent
-  kvctl mv --prefix staging/ train/`,
+  kvctl mv --prefix s3://bucket/runs/staging s3://bucket/runs/final`,
 	})
 }
 
 // newCopyCommand adds the flags and behavior that cp and mv share to cmd.
 func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command {
 	flags := cmd.Flags()
-	prefix := flags.Bool("prefix", false, "treat SOURCE and DESTINATION as prefixes")
+	prefix := flags.Bool("prefix", false, "treat SOURCE and DESTINATION as prefixes, or as the URLs of directories")
 	write := addWriteFlags(flags, "DESTINATION")
 	sourceVersion := flags.Uint64("if-source-version", 0, "write only if SOURCE has this version")
 	if rename {
@@ -142,7 +142,7 @@ func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
 	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix))
 	if err == nil && skipped.Count > 0 {
 		return nil, fmt.Errorf("mv %q would leave behind %s that kvd cannot serve, such as %s; "+
-			"fix that in the origin and run kvctl refresh, or rename the directory there",
+			"fix that in the bucket and run kvctl refresh, or rename the directory there",
 			prefix, plural(uint64(skipped.Count), "name"), skipped.Example)
 	}
 	return items, err

@@ -18,16 +18,16 @@ func newDel(s *settings) *cobra.Command {
 		all       bool
 	)
 	cmd := &cobra.Command{
-		Use:   "del KEY | --prefix PREFIX | --all",
+		Use:   "del URL | KEY | --prefix (URL | PREFIX) | --all",
 		Short: "Delete a key or all keys with a prefix",
 		Long: `Delete a key and print the version of the deletion. The exit code is 3 if it does not exist.
 
 With --prefix or --all, delete the matching keys in parallel and print their number. This is not
 atomic, and keys written meanwhile may remain. In a writable cache namespace, they are deleted one
-at a time from the newest, so that a marker leaves the origin before its shards.`,
+at a time from the newest, so that a marker leaves the bucket before its shards.`,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41
-  kvctl del --prefix train/`,
+  kvctl del --prefix s3://bucket/runs/step-100`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case cmd.Flags().Changed("prefix") && prefix == "": // often an unset shell variable
@@ -60,7 +60,7 @@ at a time from the newest, so that a marker leaves the origin before its shards.
 		},
 	}
 	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "delete only if the key has this version")
-	cmd.Flags().StringVar(&prefix, "prefix", "", "delete all keys with this prefix")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "delete all keys with this prefix, or in the directory at this URL")
 	cmd.Flags().BoolVar(&all, "all", false, "delete all keys in the namespace")
 	return cmd
 }

@@ -24,7 +24,7 @@ const maxDumpWindows = 8
 func newDump(s *settings) *cobra.Command {
 	var revision string
 	cmd := &cobra.Command{
-		Use:   "dump PREFIX DIR",
+		Use:   "dump (URL | PREFIX) DIR",
 		Short: "Write the values under a prefix to files",
 		Long: `Write each value to a file in DIR, in parallel. The file name is the key, minus the part of
 PREFIX up to its last slash. A file is replaced atomically once its digest has been verified.
@@ -33,14 +33,14 @@ Files that already match are kept, so a second run resumes the first.
 In a read-only cache namespace, all values come from one revision, even if it is refreshed meanwhile.
 
 Nothing is written outside DIR. Keys that are not plain relative paths are reported as failed.`,
-		Example: `  kvctl dump train/ ./train
+		Example: `  kvctl dump s3://bucket/imagenet/train ./train
   kvctl -n checkpoints dump "" ./checkpoints`,
 		Args: exactArgs("PREFIX", "DIR"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			prefix, dir := args[0], args[1]
 			if client.IsURL(dir) {
-				return usagef("dump writes to a local directory, and %s is a URL. To write to a bucket, create a namespace with "+
-					"kvctl namespace create NAME --origin STORE/PATH --writable, and load the dumped files into that",
+				return usagef("dump writes to a local directory, and %s is a URL. To write to a bucket, "+
+					"run kvctl load DIR --prefix URL --writable with the dumped files",
 					withoutQuery(dir))
 			}
 			if err := os.MkdirAll(dir, 0o777); err != nil {
@@ -95,6 +95,9 @@ func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) 
 		return c, nil
 	}
 	listing, err := c.Listing(ctx, []byte(prefix))
+	if err == nil {
+		err = checkCurrent(ctx, c, prefix)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -198,4 +201,13 @@ func (d *dumper) download(name string, r *client.Reader, flag int) (err error) {
 		return err
 	}
 	return copyVerified(io.MultiWriter(f, d.progress), r, hash)
+}
+
+// checkCurrent fails if some keys with the prefix are writable through another URL. The user has not asked
+// for a revision, which would have outdated versions of those.
+func checkCurrent(ctx context.Context, c *client.Client, prefix string) error {
+	for _, err := range c.List(ctx, []byte(prefix), client.KeysOnly(), client.Limit(1)) {
+		return err
+	}
+	return nil
 }

@@ -18,16 +18,16 @@ import (
 
 func newExplain(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:   "explain KEY",
+		Use:   "explain URL | KEY",
 		Short: "Show where a key is stored and how it is read",
 		Long: `Get a key, then show its shard, its version and memory location on each replica, and the
 transport chosen for each node. Keys that are not in memory are read over gRPC. Nodes do not
 record per key whether it was evicted from memory or never loaded. Requires read permission.
 
 In a cache namespace, also show which nodes own the object's chunks and whether a read would be
-served from memory, disk or the origin. No data is fetched.`,
+served from memory, disk or the bucket. No data is fetched.`,
 		Example: `  kvctl explain model/step
-  kvctl -n imagenet explain train/0001 -o json
+  kvctl explain s3://bucket/imagenet/train/0001 -o json
   kvctl explain model/step --transport tcp`,
 		Args: exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -226,7 +226,7 @@ func printResidency(out io.Writer, origin string, r *diag.Residency) {
 	case r != nil:
 		_, _ = fmt.Fprintf(out, "origin: %s, version %s\n", origin, printableKey([]byte(r.OriginVersion)))
 		for _, o := range r.Owners {
-			_, _ = fmt.Fprintf(out, "  node %d owns %s: %d in memory, %d on disk, %d only in the origin\n",
+			_, _ = fmt.Fprintf(out, "  node %d owns %s: %d in memory, %d on disk, %d only in the bucket\n",
 				o.NodeID, plural(uint64(o.Memory+o.Disk+o.Origin), "chunk"), o.Memory, o.Disk, o.Origin)
 		}
 		_, _ = fmt.Fprintln(out, "\nThe following lines describe the object's manifest, which is replicated.")

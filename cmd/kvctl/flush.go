@@ -22,11 +22,11 @@ func newFlush(s *settings) *cobra.Command {
 	var wait time.Duration
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "flush [URL | PREFIX]",
-		Short: "Wait until the origin has the writes to a namespace",
-		Long: `Wait until the origin has every write and delete under PREFIX that has been acknowledged. Nodes
+		Short: "Wait until the bucket has what was written",
+		Long: `Wait until the bucket has every write and delete under URL that has been acknowledged. Nodes
 upload them whether or not this command runs, so interrupting it loses nothing.
 
-The command waits through an outage of the origin. It fails if the origin has a conflicting change
+The command waits through an outage of the bucket. It fails if the bucket has a conflicting change
 (exit code 4), denies access (6) or is full (8), and if --wait or --timeout expires (5). It also
 fails (1) if a write has lost its data (see kvctl resolve --rollback), and if a recovery or restore
 may have lost writes, until you run kvctl namespace acknowledge-loss.`,
@@ -37,7 +37,7 @@ may have lost writes, until you run kvctl namespace acknowledge-loss.`,
 			return usagef("--wait %v: must not be negative", wait)
 		}
 		if !c.WritesBack() {
-			return usagef("flush: namespace %s is read-only; select one that was created with --writable", s.namespace)
+			return usagef("flush: %s is read-only; name the URL that was opened as writable", c.Origin())
 		}
 		if wait > 0 {
 			var cancel context.CancelFunc
@@ -58,13 +58,13 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		if p.left.Err == nil && time.Since(p.updated) < answerInterval {
 			// The request that the deadline cut short says nothing about its node.
-			err = fmt.Errorf("origin %s is slow or does not answer", c.Origin())
+			err = fmt.Errorf("%s is slow or does not answer", c.Origin())
 		}
-		err = fmt.Errorf("%w: timed out: %v", client.ErrUnavailable, err) // whatever the origin's last error was
+		err = fmt.Errorf("%w: timed out: %v", client.ErrUnavailable, err) // whatever the bucket's last error was
 	}
 	lost := errors.Is(err, client.ErrValueLost) || errors.Is(err, client.ErrFenced)
 	if err != nil && p.left.Changes > 0 && !lost {
-		return fmt.Errorf("%w; the cluster keeps the %s that the origin lacks", err, backlogText(p.left))
+		return fmt.Errorf("%w; the cluster keeps the %s that the bucket lacks", err, backlogText(p.left))
 	}
 	if err != nil {
 		return err
@@ -76,9 +76,9 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 	}
 	result := map[string]any{"origin": c.Origin(), "changes": p.first.Changes, "bytes": p.first.Bytes}
 	if p.first.Changes == 0 {
-		return s.printResult(cmd, result, "origin %s is up to date", c.Origin())
+		return s.printResult(cmd, result, "%s is up to date", c.Origin())
 	}
-	return s.printResult(cmd, result, "flushed %s to origin %s in %v",
+	return s.printResult(cmd, result, "flushed %s to %s in %v",
 		backlogText(p.first), c.Origin(), time.Since(start).Round(time.Millisecond))
 }
 
@@ -119,7 +119,7 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 	backlogs, _ := a.Backlogs(ctx) // the warning is a courtesy
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
 		if b := backlogs[name]; b.Changes > 0 {
-			fmt.Fprintf(out, "warning: the origin of namespace %s lacks %s; "+
+			fmt.Fprintf(out, "warning: the bucket of namespace %s lacks %s; "+
 				"run kvctl -n %[1]s flush before you stop the other nodes\n", name, backlogText(b))
 		}
 	}
@@ -128,38 +128,38 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 func newResolve(s *settings) *cobra.Command {
 	var overwrite, discard, rollback, yes bool
 	cmd := &cobra.Command{
-		Use:   "resolve (KEY --overwrite | KEY --discard | --rollback)",
-		Short: "Decide a conflict with the origin, or give up lost writes",
-		Long: `A write or delete normally replaces whatever the origin has. It stops at another program's change only
+		Use:   "resolve [URL | KEY] (--overwrite | --discard | --rollback)",
+		Short: "Decide a conflict with the bucket, or give up lost writes",
+		Long: `A write or delete normally replaces whatever the bucket has. It stops at another program's change only
 if it has a condition, appends to the object, or has waited for more than ten minutes. Later changes then
 wait too, and kvctl flush and kvctl cluster health name the key. This command ends that, even while the
-origin is down. --discard also drops a write that the origin rejects for another reason.
+bucket is down. --discard also drops a write that the bucket rejects for another reason.
 
 --discard drops ALL queued changes of the key, including those made after the conflict. The exception is
-a change that has lost its data, such as a rename whose source has vanished from the origin: --discard
+a change that has lost its data, such as a rename whose source has vanished from the bucket: --discard
 drops only that, and later writes of the key are uploaded. --overwrite cannot settle such a change.
 
 One of the two versions is lost. To keep both, first copy the one that you give up. The changes of other
 keys then go ahead, even a marker whose shard you have discarded, and the deletion of older checkpoints.
 
 --rollback is for writes that were lost with their nodes before they were uploaded. It shows the oldest
-such write and ALL later changes of the namespace, asks, and discards them. The origin still gets the
-earlier changes, and the namespace then has what the origin has. Its open clients, mounts and kvd-s3
+such write and ALL later changes of the namespace, asks, and discards them. The bucket still gets the
+earlier changes, and the namespace then has what the bucket has. Its open clients, mounts and kvd-s3
 gateways can then no longer write, so restart them and their jobs. If the nodes can come back, start
 them instead: the uploads then continue by themselves.
 
 --rollback also discards the changes that kvd recover has brought back after another cluster used the
-origin. Each of those waits for that, or for --overwrite.
+bucket. Each of those waits for that, or for --overwrite.
 
 Requires admin permission on the namespace.`,
-		Example: `  kvctl -n runs resolve run-42/latest --overwrite
+		Example: `  kvctl resolve s3://bucket/runs/run-42/latest --overwrite
 
   kvctl -n runs get run-42/latest --file latest.ours
   kvctl -n runs resolve run-42/latest --discard
 
-  kvctl -n runs resolve --rollback`,
+  kvctl resolve s3://bucket/runs --rollback`,
 		Args: func(cmd *cobra.Command, args []string) error {
-			if rollback && (overwrite || discard || len(args) > 0) {
+			if rollback && (overwrite || discard || len(args) > 1 || (len(args) == 1 && !client.IsURL(args[0]))) {
 				return usagef("--rollback applies to the whole namespace; omit the key, --overwrite and --discard")
 			}
 			if rollback {
@@ -169,11 +169,11 @@ Requires admin permission on the namespace.`,
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if overwrite == discard && !rollback {
-				return usagef("choose --overwrite to keep the cluster's version, or --discard to keep the origin's")
+				return usagef("choose --overwrite to keep the cluster's version, or --discard to keep the bucket's")
 			}
 			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				if !c.WritesBack() {
-					return usagef("resolve: namespace %s does not write to an origin; select one with -n", s.namespace)
+					return usagef("resolve: namespace %s uploads nothing; name a writable URL", s.namespace)
 				}
 				if rollback {
 					return s.rollBack(ctx, cmd, c, yes)
@@ -191,7 +191,7 @@ Requires admin permission on the namespace.`,
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "keep the cluster's version, and replace the origin's")
+	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "keep the cluster's version, and replace the bucket's")
 	cmd.Flags().BoolVar(&discard, "discard", false,
 		"drop the key's queued changes, or only those that have lost their data")
 	cmd.Flags().BoolVar(&rollback, "rollback", false, "discard the oldest lost write and all later changes")
@@ -199,7 +199,7 @@ Requires admin permission on the namespace.`,
 	return cmd
 }
 
-// rollBack is kvctl resolve --rollback. ctx limits only the plan, because the operator and the origin take
+// rollBack is kvctl resolve --rollback. ctx limits only the plan, because the operator and the bucket take
 // their time.
 func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.Client, yes bool) error {
 	plan, err := c.PlanRollback(ctx)
@@ -216,7 +216,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 		return err
 	}
 	if plan.Earlier > 0 {
-		fmt.Fprintf(out, "waiting until origin %s has %s\n", c.Origin(), plural(uint64(plan.Earlier), "earlier change"))
+		fmt.Fprintf(out, "waiting until %s has %s\n", c.Origin(), plural(uint64(plan.Earlier), "earlier change"))
 	}
 	waiting, cancel := s.waitContext(cmd)
 	defer cancel()
@@ -224,7 +224,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 		return err
 	}
 	fmt.Fprintln(out, "note: the namespace's clients are now fenced; restart its jobs, mounts and kvd-s3 gateways")
-	return s.printResult(cmd, plan, "discarded %s; namespace %s has what origin %s has", amount, s.namespace, c.Origin())
+	return s.printResult(cmd, plan, "discarded %s; the cache now has what %s has", amount, c.Origin())
 }
 
 func printRollback(out io.Writer, plan client.Rollback) {
@@ -286,5 +286,5 @@ func describeDiscard(before, after keyState) resolved {
 	case before.version == after.version:
 		return resolved{"cluster", "discarded only the changes of %s that had lost their data, and kept its latest write"}
 	}
-	return resolved{"origin", "discarded all queued changes of %s, and kept the origin's version"}
+	return resolved{"origin", "discarded all queued changes of %s, and kept the bucket's version"}
 }

@@ -20,13 +20,13 @@ import (
 func newGet(s *settings) *cobra.Command {
 	var file, consistency, revision string
 	cmd := &cobra.Command{
-		Use:   "get KEY",
+		Use:   "get URL | KEY",
 		Short: "Print a value",
 		Long: `Write the raw value to standard output or a file. With -o json, the value is base64-encoded.
 
 A linearizable read sees every acknowledged write. A stale read may return any committed value.`,
 		Example: `  kvctl get greeting
-  kvctl get model.bin --file /tmp/model.bin
+  kvctl get s3://bucket/runs/model.bin --file /tmp/model.bin
   kvctl get greeting --consistency stale --transport tcp
   kvctl get greeting -o json`,
 		Args: exactArgs("KEY"),
@@ -44,7 +44,7 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 				open := func() (*client.Reader, error) { return c.Open(ctx, []byte(args[0]), client.WithConsistency(l)) }
 				err := readCurrent(open, func(r *client.Reader) error { return s.writeValue(cmd, args[0], r, file) })
 				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" && revision == "" {
-					err = fmt.Errorf("%w in origin %s; %s", err, c.Origin(), refreshHint)
+					err = fmt.Errorf("%w in %s; %s", err, c.Origin(), refreshHint)
 				} else if errors.Is(err, client.ErrChanged) && c.Origin() != "" && revision == "" {
 					err = fmt.Errorf("%w; %s", err, refreshHint)
 				} else if errors.Is(err, client.ErrChanged) && c.Origin() == "" {
@@ -149,7 +149,7 @@ func explainRead(w io.Writer, st client.Stats) {
 		subject = "lookup "
 		fmt.Fprintf(w, "data: %s by one-sided READs, %s over gRPC\n",
 			humanize.IBytes(st.ChunkBytes-st.ChunkRPCBytes), humanize.IBytes(st.ChunkRPCBytes))
-		fmt.Fprintf(w, "chunks: %d from memory, %d from disk, %d from other nodes, %d from the origin\n",
+		fmt.Fprintf(w, "chunks: %d from memory, %d from disk, %d from other nodes, %d from the bucket\n",
 			n.OneSided+n.Memory, n.Disk, n.Peer, n.Origin)
 	}
 	for _, g := range st.Gets {

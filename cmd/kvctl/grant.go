@@ -6,25 +6,24 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 )
 
 func newGrant(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:   "grant ACCOUNT NAMESPACE:PERMISSION,... ...",
-		Short: "Give a Kubernetes service account access to namespaces",
-		Long: `Set the permissions of a service account on the given namespaces, and keep those on others. ACCOUNT is
+		Use:   "grant ACCOUNT URL:PERMISSION,... ...",
+		Short: "Give a Kubernetes service account access to data",
+		Long: `Set the permissions of a service account on the given URLs or namespaces, and keep the others. ACCOUNT is
 the account's Kubernetes namespace and name, such as team/default. Nodes need --auth-kubernetes.
 
 The permissions are read, write and admin, or none to remove the grant. Taking a permission away
 interrupts the account's running requests. kvctl token ls lists accounts among the tokens, and
 kvctl token revoke removes all grants of one.`,
-		Example: `  kvctl grant team/default imagenet:read runs:read,write
-  kvctl grant team/default runs:none`,
+		Example: `  kvctl grant team/default s3://bucket/imagenet:read s3://bucket/runs:read,write
+  kvctl grant team/default s3://bucket/runs:none`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) < 2 {
-				return usagef("wrong number of arguments (%d): expected ACCOUNT NAMESPACE:PERMISSION,...", len(args))
+				return usagef("wrong number of arguments (%d): expected ACCOUNT URL:PERMISSION,...", len(args))
 			}
 			return nil
 		},
@@ -49,8 +48,9 @@ kvctl token revoke removes all grants of one.`,
 }
 
 func parseAccountGrant(s string) (admin.Grant, error) {
-	if namespace, ok := strings.CutSuffix(s, ":none"); ok && !client.IsURL(namespace) {
-		return admin.Grant{Namespace: namespace}, nil
+	if scope, ok := strings.CutSuffix(s, ":none"); ok {
+		g, err := parseGrant(scope + ":read")
+		return admin.Grant{Namespace: g.Namespace}, err
 	}
 	return parseGrant(s)
 }

@@ -31,13 +31,13 @@ input. Values that already match are not written again, so a second run resumes 
 Symbolic links are followed in a directory and skipped in an archive. A file that cannot be
 loaded is reported and leaves its key unchanged. Requires read and write permission.`,
 		Example: `  kvctl load ./imagenet/train --prefix train/
-  kvctl load shard-000.tar
+  kvctl load shard-000.tar --prefix s3://bucket/extracted --writable
   zcat shard-*.tar.gz | kvctl load -`,
 		Args: exactArgs("SOURCE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if client.IsURL(args[0]) {
-				return usagef("load reads a local directory or archive, and %s is a URL. To read a bucket, cache it with "+
-					"kvctl namespace create NAME --origin STORE/PATH, and fetch it with kvctl -n NAME warm", withoutQuery(args[0]))
+				return usagef("load reads a local directory or archive, and %s is a URL. To cache a bucket, "+
+					"run kvctl warm URL", withoutQuery(args[0]))
 			}
 			in, err := openInput(cmd, args[0])
 			if err != nil {
@@ -54,7 +54,7 @@ loaded is reported and leaves its key unchanged. Requires read and write permiss
 			})
 		},
 	}
-	cmd.Flags().StringVar(&prefix, "prefix", "", "prefix to add to every key, such as train/")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "prefix to add to every key, such as train/, or the URL of a directory")
 	return cmd
 }
 

@@ -28,7 +28,7 @@ func newLs(s *settings) *cobra.Command {
 
 The listing includes every write that completed before it began, but it is not a snapshot:
 concurrent writes may or may not appear.`,
-		Example: `  kvctl ls train/
+		Example: `  kvctl ls s3://bucket/imagenet/train
   kvctl ls -l checkpoints/
   kvctl ls train/ --limit 100 --start-after train/000099
   kvctl ls train/ --delimiter /
@@ -39,7 +39,7 @@ concurrent writes may or may not appear.`,
 			}
 			return nil
 		},
-		RunE: func(cmd *cobra.Command, _ []string) error {
+		RunE: func(cmd *cobra.Command, args []string) error {
 			l, err := parseConsistency(consistency)
 			if err != nil {
 				return err
@@ -47,10 +47,7 @@ concurrent writes may or may not appear.`,
 			if limit < 0 {
 				return usagef("--limit %d: must not be negative", limit)
 			}
-			prefix, err := s.prefixArgument(cmd)
-			if err != nil {
-				return err
-			}
+			prefix := optionalArg(args, 0)
 			opts := []client.ListOption{client.KeysOnly(), client.ListConsistency(l), client.Delimiter([]byte(delimiter))}
 			var skipped client.Skipped
 			opts = append(opts, client.CountSkipped(&skipped))

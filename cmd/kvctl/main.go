@@ -129,6 +129,7 @@ type settings struct {
 	mount          string
 	mountNode      *control.Address // set by findMount
 	namespace      string
+	writable       bool
 	clusterID      string
 	transport      string
 	rdma           bool
@@ -154,6 +155,9 @@ func newRootWith(s *settings) *cobra.Command {
 		Long: `kvctl caches datasets, reads and writes keys, and administers a kvd cluster. It discovers all nodes
 from any one endpoint.
 
+Name data by its URL, such as s3://bucket/prefix, in which % and # stand for themselves. With -n URL or
+-n NAME, arguments are instead keys, relative to that URL or namespace.
+
 Exit codes:
   0   success
   1   interrupted, declined or other error
@@ -168,7 +172,7 @@ Exit codes:
   10  cluster is degraded`,
 		Example: `  # Cache a dataset, and name its current version.
   kvctl warm s3://bucket/imagenet
-  kvctl -n s3://bucket/imagenet tag run-42
+  kvctl tag s3://bucket/imagenet run-42
 
   # Wait until the bucket has the checkpoints that a job has saved.
   kvctl flush s3://bucket/runs
@@ -185,9 +189,6 @@ Exit codes:
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			s.waits.out = cmd.ErrOrStderr()
 			s.waits.command = strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
-			if err := rejectURLs(cmd); err != nil {
-				return err
-			}
 			if err := s.findMount(cmd); err != nil {
 				return err
 			}
@@ -212,7 +213,7 @@ Exit codes:
 	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(),
 		"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	fs.StringVar(&s.mount, "mount", "", "use the node inside the mount of a URL on this directory, instead of a cluster")
-	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use, or a URL to which keys are relative")
+	fs.StringVarP(&s.namespace, "namespace", "n", defaultNamespace, "namespace to use, or a URL to which keys are relative")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
@@ -228,15 +229,25 @@ Exit codes:
 	}
 	complete("transport", transports...)
 	complete("output", "table", "json")
-	cliflags.GroupCommands(root, "Cache a dataset", newWarm(s), newEvict(s), newJobs(s))
-	cliflags.GroupCommands(root, "Manage a dataset's revisions", newRefresh(s), newRevisions(s), newTag(s), newDiff(s))
-	cliflags.GroupCommands(root, "Write back to an origin", newFlush(s), newResolve(s))
+	cliflags.GroupCommands(root, "Cache a dataset", newWarm(s), newEvict(s), s.withDataset(newJobs(s)))
+	cliflags.GroupCommands(root, "Manage a dataset's revisions",
+		newRefresh(s), s.withDataset(newRevisions(s)), s.withDataset(newTag(s)), s.withDataset(newDiff(s)))
+	cliflags.GroupCommands(root, "Upload checkpoints", newFlush(s), s.withURLs(s.keyOrDataset, newResolve(s)))
 	cliflags.GroupCommands(root, "Read and write keys",
-		newGet(s), newPut(s), newDel(s), newCp(s), newMv(s), newLs(s), newStat(s), newLoad(s), newDump(s))
+		s.withURLs(s.oneKey, newGet(s)),
+		s.withURLs(s.oneKey, s.writing(newPut(s))),
+		s.withURLs(s.keyOrPrefixFlag, s.writing(newDel(s))),
+		s.withURLs(s.twoKeys, s.writing(newCp(s))),
+		s.withURLs(s.twoKeys, s.writing(newMv(s))),
+		s.withURLs(s.anyPrefix, newLs(s)),
+		s.withURLs(s.oneKey, newStat(s)),
+		s.withURLs(s.prefixFlag, s.writing(newLoad(s))),
+		s.withURLs(s.anyPrefix, newDump(s)))
 	cliflags.GroupCommands(root, "Set up namespaces and access",
 		newNamespace(s), newToken(s), newGrant(s), newApply(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",
-		newCluster(s), newStatus(s), newShards(s), newExplain(s), newDoctor(s), newBench(s), newReport(s))
+		newCluster(s), newStatus(s), newShards(s), s.withURLs(s.oneKey, newExplain(s)),
+		newDoctor(s), newBench(s), newReport(s))
 	cliflags.GroupCommands(root, "Maintain nodes",
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newTransfer(s))
 	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))
@@ -280,29 +291,6 @@ func (s *settings) check(warn io.Writer) error {
 		return usagef("--connect-timeout %v: must be positive", s.connectTimeout)
 	}
 	s.warnings = newWarningLogger(warn)
-	return nil
-}
-
-// keyArguments holds the number of leading arguments that are keys or prefixes, for the commands that take no URL.
-var keyArguments = map[string]int{
-	"kvctl get": 1, "kvctl put": 1, "kvctl del": 1, "kvctl stat": 1, "kvctl explain": 1, "kvctl dump": 1,
-	"kvctl cp": 2, "kvctl mv": 2,
-}
-
-// rejectURLs keeps a URL from passing for a key of the default namespace, where a put would never reach the bucket.
-func rejectURLs(cmd *cobra.Command) error {
-	flags := cmd.Flags()
-	if flags.Changed("namespace") {
-		return nil
-	}
-	keys := slices.Clone(flags.Args()[:min(flags.NArg(), keyArguments[cmd.CommandPath()])])
-	if prefix := flags.Lookup("prefix"); prefix != nil {
-		keys = append(keys, prefix.Value.String())
-	}
-	if slices.ContainsFunc(keys, client.IsURL) {
-		return usagef("%s takes keys, not URLs; pass the directory with -n, as in kvctl -n s3://bucket/dir get file, "+
-			"or pass -n default if the key only looks like a URL", cmd.Name())
-	}
 	return nil
 }
 
@@ -351,6 +339,7 @@ func (s *settings) config() client.Config {
 	cfg := client.Config{
 		Endpoints:      s.endpoints,
 		Namespace:      s.namespace,
+		Writable:       s.writable,
 		ClusterID:      s.clusterID,
 		Transport:      s.transport,
 		RequireRDMA:    s.rdma,

@@ -7,11 +7,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -396,11 +398,44 @@ func TestConnectTimeout(t *testing.T) {
 	})
 }
 
-func TestURLIsNotAKey(t *testing.T) {
-	for _, line := range []string{"put s3://b/k v", "get s3://b/k", "cp k s3://b/k", "load . --prefix s3://b/"} {
+func TestURLsSelectTheirDirectory(t *testing.T) {
+	for line, want := range map[string]string{
+		"get s3://b/t=0%3A0/k#1":               "s3://b/t=0%3A0/",
+		"stat s3://b/k?region=r":               "s3://b/?region=r",
+		"cp s3://b/d/1/k s3://b/d/2/k":         "s3://b/d/",
+		"mv --prefix s3://b/d/1/ s3://b/d/2":   "s3://b/d/",
+		"del --prefix s3://b/d":                "s3://b/d",
+		"tag s3://b/d v1":                      "s3://b/d",
+		"resolve s3://b/d --rollback":          "s3://b/d",
+		"-n other put s3://looks/like/a/url v": "other",
+	} {
+		s := &settings{dialer: func(context.Context, string) (net.Conn, error) { return nil, syscall.ECONNREFUSED }}
+		root := newRootWith(s)
+		root.SetArgs(append(strings.Fields(line), "--endpoints=127.0.0.1:1", "--timeout=10ms"))
+		require.NotEqual(t, exitUsage, exitCode(execute(t.Context(), root)), line)
+		require.Equal(t, want, s.namespace, line)
+	}
+}
+
+func TestMistakenURLs(t *testing.T) {
+	for line, want := range map[string]string{
+		"warm my-bucket/x":                   "lacks a scheme",
+		"tag my-bucket/x v1":                 "lacks a scheme",
+		"ls my-bucket/x":                     "lacks a scheme",
+		"-n my-bucket/x ls":                  "lacks a scheme",
+		"namespace create n --origin s3/b/x": "lacks a scheme",
+		"token create t --grant b/x:read":    "lacks a scheme",
+		"warm s3:/my-bucket/x":               "must start with s3://",
+		"put s3:/my-bucket/x v":              "must start with s3://",
+		"warm /data":                         "file:///",
+		"revisions":                          "name a URL",
+		"get s3://b/d/":                      "add the name of an object",
+		"cp k s3://b/k":                      "two URLs or two keys",
+		"cp s3://a/k s3://b/k":               "within one bucket",
+	} {
 		root := newTestRoot()
-		root.SetArgs(strings.Fields(line))
-		require.ErrorContains(t, execute(t.Context(), root), "takes keys, not URLs", line)
+		root.SetArgs(append(strings.Fields(line), "--endpoints=127.0.0.1:1"))
+		require.ErrorContains(t, execute(t.Context(), root), want, line)
 	}
 }
 

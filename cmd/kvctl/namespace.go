@@ -34,18 +34,29 @@ namespace cannot be overwritten, so a get needs only one READ.`,
 func newNamespaceCreate(s *settings) *cobra.Command {
 	var spec admin.NamespaceSpec
 	cmd := &cobra.Command{
-		Use:   "create NAME",
-		Short: "Create a namespace",
+		Use:   "create NAME | URL",
+		Short: "Create a namespace, or give a URL a name",
+		Long: `A URL needs no namespace to be created for it. Giving it a name lets S3 clients use it as a bucket. If
+the URL is already cached, it keeps its cache and its tags.
+
+Without a URL, the namespace stores values in the cluster itself.`,
 		Example: `  kvctl namespace create embeddings
-  kvctl namespace create imagenet --origin datasets/imagenet
-  kvctl namespace create runs --origin checkpoints --writable
+  kvctl namespace create imagenet --origin s3://bucket/imagenet
+  kvctl namespace create s3://bucket/runs --writable
   kvctl namespace create samples --immutable
   kvctl namespace create features --storage-quota 500GiB --evict
   kvctl namespace create scratch --default-ttl 24h
   kvctl namespace create secrets --require-tls`,
 		Args: exactArgs("NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			spec.Name = args[0]
+			switch {
+			case !strings.Contains(args[0], "/"):
+				spec.Name = args[0]
+			case spec.Origin != "":
+				return usagef("with --origin, the argument must be a name instead of a URL")
+			default:
+				spec.Origin = args[0]
+			}
 			if spec.DefaultTTL < 0 {
 				return usagef("--default-ttl %v: must not be negative", spec.DefaultTTL)
 			}
@@ -67,8 +78,7 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
 	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false,
 		"disable one-sided READs and serve all reads over gRPC")
-	cmd.Flags().StringVar(&spec.Origin, "origin", "", "make the namespace a cache of this `origin`: "+
-		"the name of a store from kvd start --store, optionally followed by /BUCKET/PREFIX or /DIR")
+	cmd.Flags().StringVar(&spec.Origin, "origin", "", "the `URL` that the namespace caches")
 	cmd.Flags().BoolVar(&spec.Writable, "writable", false,
 		"accept writes and deletes in a namespace with --origin, and repeat them there in the background")
 	cmd.Flags().BoolVar(&spec.Evict, "evict", false,
@@ -108,7 +118,7 @@ func ifChanged[T any](cmd *cobra.Command, flag string, value *T) *T {
 func newNamespaceSet(s *settings) *cobra.Command {
 	var spec admin.NamespaceSpec
 	cmd := &cobra.Command{
-		Use:   "set NAME",
+		Use:   "set NAME | URL",
 		Short: "Change a namespace's limits, default TTL, refresh interval or automatic rollback",
 		Long: `Change the given settings and keep the others. Lowering the storage quota deletes keys only if
 the namespace was created with --evict.`,
@@ -143,7 +153,7 @@ the namespace was created with --evict.`,
 
 func newAcknowledgeLoss(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:   "acknowledge-loss NAME",
+		Use:   "acknowledge-loss NAME | URL",
 		Short: "Stop reporting that a namespace may have lost writes",
 		Long: `kvd recover and kvctl restore can lose writes that had not reached the origin of a writable
 namespace. Until you run this command, kvctl cluster health reports that, and every flush fails.
@@ -166,11 +176,11 @@ The command recovers nothing. First check that the origin has the files that you
 func newNamespaceDrop(s *settings) *cobra.Command {
 	var yes, force bool
 	cmd := &cobra.Command{
-		Use:   "drop NAME",
+		Use:   "drop NAME | URL",
 		Short: "Delete a namespace and all its keys",
 		Long: `Permanently delete a namespace. Its memory and disk space are freed in the background. Objects
-in its origin are not affected. Tokens refer to namespaces by name, so they also apply to a new
-namespace with the same name.
+in its origin are not affected. Grants stay, so they also apply to a new namespace with the same
+name or URL.
 
 The exit code is 4 if the origin lacks some of the namespace's writes. Run kvctl flush first.`,
 		Example: `  kvctl namespace drop scratch --yes`,
@@ -202,7 +212,7 @@ The exit code is 4 if the origin lacks some of the namespace's writes. Run kvctl
 
 func newRotateKeys(s *settings) *cobra.Command {
 	return &cobra.Command{
-		Use:   "rotate-keys NAME",
+		Use:   "rotate-keys NAME | URL",
 		Short: "Rotate a namespace's memory access keys and close its sessions",
 		Long: `Re-register the namespace's memory with new access keys on every node and close its sessions.
 Clients reconnect automatically. An unreachable node keeps its old keys and makes the command

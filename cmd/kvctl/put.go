@@ -19,13 +19,13 @@ func newPut(s *settings) *cobra.Command {
 		write *writeFlags
 	)
 	cmd := &cobra.Command{
-		Use:   "put KEY [VALUE | - | --file F]",
+		Use:   "put (URL | KEY) [VALUE | - | --file F]",
 		Short: "Store a value",
 		Long: `Store a value of any size from an argument, standard input (-) or a file, and print its version.
 The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.`,
 		Example: `  kvctl put greeting hello
   gzip -c data | kvctl put data.gz -
-  kvctl put model.bin --file ./model.bin
+  kvctl put s3://bucket/runs/model.bin --writable --file ./model.bin
   kvctl put cat.jpg --file cat.jpg --content-type image/jpeg --metadata label=cat
   kvctl put lock me --if-absent
   kvctl put counter 8 --if-version 41

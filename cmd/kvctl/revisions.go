@@ -17,7 +17,7 @@ import (
 // addRevisionFlag adds --revision to a command that reads.
 func addRevisionFlag(cmd *cobra.Command, revision *string) {
 	cmd.Flags().Var((*revisionName)(revision), "revision",
-		"read this revision of a cache namespace, by ID or tag (default: the current one)")
+		"read this revision, by ID or tag (default: the current one)")
 }
 
 // revisionName is the value of --revision. It rejects an empty name, so that a script with an unset
@@ -72,14 +72,14 @@ func prefixText(prefix string) string {
 func newRevisions(s *settings) *cobra.Command {
 	var consistency string
 	cmd := &cobra.Command{
-		Use:   "revisions",
-		Short: "List the revisions of a cache namespace",
-		Long: `A revision is an immutable listing of some prefixes of the origin. The current one is marked with *.
+		Use:   "revisions [URL]",
+		Short: "List the revisions of a dataset",
+		Long: `A revision is an immutable listing of some prefixes of a bucket. The current one is marked with *.
 The second table shows when each of its prefixes was last listed.
 
 The current revision, tagged ones and those in use are kept. Others are kept for 30 days after they
 were last current, unless their listings take too much space.`,
-		Example: `  kvctl -n imagenet revisions`,
+		Example: `  kvctl revisions s3://bucket/imagenet`,
 		Args:    exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			l, err := parseConsistency(consistency)
@@ -139,14 +139,14 @@ func (s *settings) printRevisions(
 func newTag(s *settings) *cobra.Command {
 	var remove bool
 	cmd := &cobra.Command{
-		Use:   "tag NAME [REVISION]",
-		Short: "Name a revision of a cache namespace",
+		Use:   "tag [URL] NAME [REVISION]",
+		Short: "Name a revision of a dataset",
 		Long: `Give a name to a revision, by default the current one, and keep the revision until the name is
 deleted. In a bucket with versioning, a tagged revision stays readable after its objects are
 replaced or deleted. The output says whether that holds. A tag fixes keys and bytes, but not content
 types or metadata. Requires write permission.`,
-		Example: `  kvctl -n imagenet tag run-42
-  kvctl -n imagenet tag --delete run-42`,
+		Example: `  kvctl tag s3://bucket/imagenet run-42
+  kvctl tag s3://bucket/imagenet --delete run-42`,
 		Args: oneOrTwoArgs("NAME", "REVISION"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			name := args[0]
@@ -160,7 +160,7 @@ types or metadata. Requires write permission.`,
 					}
 					return s.printResult(cmd, map[string]any{"tag": name, "deleted": true}, "deleted tag %s", name)
 				}
-				id, err := c.Tag(ctx, name, cmd.Flags().Arg(1))
+				id, err := c.Tag(ctx, name, optionalArg(args, 1))
 				if err != nil {
 					return err
 				}
@@ -191,8 +191,8 @@ func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning clie
 	result := map[string]any{"tag": name, "revision": id, "versioning": versioning}
 	text := fmt.Sprintf("tagged revision %s as %s", id, name)
 	if versioning.Enabled {
-		text += "\nthe origin keeps old versions, so from now on the tag keeps its bytes until the origin expires them" +
-			"\nbytes that the origin has already dropped stay lost; to rule that out, run kvctl refresh before you tag"
+		text += "\nthe bucket keeps old versions, so from now on the tag keeps its bytes until the bucket expires them" +
+			"\nbytes that the bucket has already dropped stay lost; to rule that out, run kvctl refresh before you tag"
 	}
 	err := s.printResult(cmd, result, "%s", text)
 	if warning := versioning.Warning(); warning != "" {
@@ -204,16 +204,16 @@ func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning clie
 func newDiff(s *settings) *cobra.Command {
 	var prefix string
 	cmd := &cobra.Command{
-		Use:   "diff FROM [TO]",
+		Use:   "diff [URL] FROM [TO]",
 		Short: "Show the objects that differ between two revisions",
 		Long: `Print each object that was added, changed or removed between two revisions, named by ID or tag. TO
 is the current revision by default. With -o json, print one object per line.`,
-		Example: `  kvctl -n imagenet diff run-42
-  kvctl -n imagenet diff run-41 run-42 --prefix train/`,
+		Example: `  kvctl diff s3://bucket/imagenet run-42
+  kvctl diff s3://bucket/imagenet run-41 run-42 --prefix train/`,
 		Args: oneOrTwoArgs("FROM", "TO"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				for change, err := range c.Diff(ctx, args[0], cmd.Flags().Arg(1), []byte(prefix)) {
+				for change, err := range c.Diff(ctx, args[0], optionalArg(args, 1), []byte(prefix)) {
 					if err != nil {
 						return err
 					}
@@ -246,12 +246,12 @@ func (s *settings) printChange(cmd *cobra.Command, change client.Change) error {
 func newJobs(s *settings) *cobra.Command {
 	var cancel string
 	cmd := &cobra.Command{
-		Use:   "jobs",
-		Short: "Show or cancel the listings and warm-ups of a cache namespace",
+		Use:   "jobs [URL]",
+		Short: "Show or cancel the listings and warm-ups of a dataset",
 		Long: `Listings, warm-ups and evictions run on the nodes, and continue if the command that started them is
 interrupted. Canceling one requires write permission.`,
-		Example: `  kvctl -n imagenet jobs
-  kvctl -n imagenet jobs --cancel 5f3a9c0d12e47b61`,
+		Example: `  kvctl jobs s3://bucket/imagenet
+  kvctl jobs s3://bucket/imagenet --cancel 5f3a9c0d12e47b61`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {

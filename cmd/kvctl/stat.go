@@ -18,13 +18,13 @@ import (
 func newStat(s *settings) *cobra.Command {
 	var revision string
 	cmd := &cobra.Command{
-		Use:   "stat KEY",
+		Use:   "stat URL | KEY",
 		Short: "Show a value's size, version and attributes",
 		Long: `Describe a value without downloading it. The ETag changes whenever the contents do. The digest is
-XXH3-128, as printed by xxh128sum. It is unknown for an origin object, and for a value that was
-appended to or uploaded in parts. In a writable cache namespace, "uploaded" tells whether the origin
+XXH3-128, as printed by xxh128sum. It is unknown for an object in a bucket, and for a value that was
+appended to or uploaded in parts. In a writable cache namespace, "uploaded" tells whether the bucket
 has the value.`,
-		Example: `  kvctl stat model.bin`,
+		Example: `  kvctl stat s3://bucket/runs/model.bin`,
 		Args:    exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.withClient(cmd.Context(), atRevision(revision, client.DefaultConsistency, func(
@@ -49,7 +49,7 @@ has the value.`,
 				j.Headers = info.Headers
 				if info.AttributesUnknown {
 					fmt.Fprintln(cmd.ErrOrStderr(),
-						"The attributes are unknown because the origin failed; see kvctl cluster health.")
+						"The attributes are unknown because the bucket failed; see kvctl cluster health.")
 				}
 				if hasDigest(info) {
 					j.Digest = hex.EncodeToString(info.Digest[:])

@@ -13,8 +13,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 func newToken(s *settings) *cobra.Command {
@@ -38,13 +38,16 @@ func newTokenCreate(s *settings) *cobra.Command {
 		expires, file string
 	)
 	cmd := &cobra.Command{
-		Use:   "create NAME --grant NAMESPACE:PERMISSION,...",
+		Use:   "create NAME --grant URL:PERMISSION,...",
 		Short: "Create a token",
 		Long: `Create a token and print it. It cannot be displayed again.
 
-The permissions are read, write and admin. Admin includes the others and allows rotate-keys. The
-namespace * matches all namespaces. A token with *:admin is an operator token and has full access.`,
-		Example: `  kvctl token create trainer --grant imagenet:read --expires 30d
+The permissions are read, write and admin. Admin includes the others and allows rotate-keys. Write
+allows tagging and refreshing, and on a URL also writing to the bucket under it.
+
+A grant applies to all that is under a URL, to a namespace by its name, or with * to everything. A
+token with *:admin is an operator token and has full access.`,
+		Example: `  kvctl token create trainer --grant s3://bucket/imagenet:read --grant s3://bucket/runs:read,write --expires 30d
   kvctl token create loader --grant imagenet:read,write --grant scratch:admin --file loader.token
   kvctl token create alice --grant '*:admin'`,
 		Args: exactArgs("NAME"),
@@ -58,7 +61,7 @@ namespace * matches all namespaces. A token with *:admin is an operator token an
 				spec.Grants = append(spec.Grants, grant)
 			}
 			if len(spec.Grants) == 0 {
-				return usagef("at least one --grant NAMESPACE:PERMISSION,... is required")
+				return usagef("at least one --grant URL:PERMISSION,... is required")
 			}
 			var err error
 			if spec.TTL, err = parseDays(expires); err != nil {
@@ -67,7 +70,7 @@ namespace * matches all namespaces. A token with *:admin is an operator token an
 			return s.createToken(cmd, spec, file)
 		},
 	}
-	cmd.Flags().StringArrayVar(&grants, "grant", nil, "permissions to grant, as NAMESPACE:PERMISSION,... (repeatable)")
+	cmd.Flags().StringArrayVar(&grants, "grant", nil, "permissions to grant, as URL:PERMISSION,... or NAMESPACE:PERMISSION,... (repeatable)")
 	cmd.Flags().StringVar(&expires, "expires", "", "token lifetime, such as 12h or 30d (default: unlimited)")
 	cmd.Flags().StringVar(&file, "file", "", "write the token to this new file (mode 0600) instead of standard output")
 	return cmd
@@ -124,19 +127,24 @@ func newSecretFile(file string) (*os.File, error) {
 	return f, nil
 }
 
+// parseGrant parses SCOPE:PERMISSION,... The scope can be a URL, which may contain colons itself.
 func parseGrant(s string) (admin.Grant, error) {
 	bad := func(why string) (admin.Grant, error) {
-		return admin.Grant{}, usagef("grant %q: %s; expected NAMESPACE:PERMISSION,... with read, write or admin", s, why)
+		return admin.Grant{}, usagef("grant %q: %s; expected URL:PERMISSION,... or NAMESPACE:PERMISSION,... "+
+			"with read, write or admin", withoutQuery(s), why)
 	}
-	if client.IsURL(s) {
-		return admin.Grant{}, usagef("grant %q: a grant takes the name of a namespace, not a URL; "+
-			"find the name with kvctl namespace ls, or create one with kvctl namespace create", s)
+	i := strings.LastIndexByte(s, ':')
+	if i <= 0 || strings.Contains(s[i:], "/") {
+		return bad("missing namespace or permission")
 	}
-	namespace, rights, ok := strings.Cut(s, ":")
-	if !ok || namespace == "" {
-		return bad("missing namespace")
+	scope, rights := s[:i], s[i+1:]
+	if strings.Contains(scope, "/") {
+		var err error
+		if scope, err = objecturl.ParseDir(scope); err != nil {
+			return admin.Grant{}, usagef("grant: %w", err)
+		}
 	}
-	g := admin.Grant{Namespace: namespace}
+	g := admin.Grant{Namespace: scope}
 	for _, r := range strings.Split(rights, ",") {
 		switch strings.TrimSpace(r) {
 		case "read":

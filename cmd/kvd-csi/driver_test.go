@@ -112,7 +112,9 @@ func testRefusals(t *testing.T, h *host) {
 		{trainer, attributes{"namespace": "data", "prefix": "../secret"}, codes.InvalidArgument, "invalid prefix"},
 		{trainer, attributes{"namespace": "runs", "client": "true"}, codes.InvalidArgument, "second volume"},
 		{trainer, attributes{"client": "true"}, codes.InvalidArgument, "set readOnly: true"},
-		{trainer, nil, codes.InvalidArgument, `"namespace" is missing`},
+		{trainer, nil, codes.InvalidArgument, `"url" is missing`},
+		{trainer, attributes{"url": "s3:/b"}, codes.InvalidArgument, "must start with s3://"},
+		{trainer, attributes{"url": "file:///etc"}, codes.InvalidArgument, "not set up to reach"},
 	} {
 		err := h.newPod(c.account, c.attributes).publish()
 		t.Log(err)
@@ -337,7 +339,7 @@ func TestServiceAccountsThroughOutages(t *testing.T) {
 
 func TestGrantsOutliveTheCluster(t *testing.T) {
 	testutil.Slow(t)
-	h := startHost(t, 1, "--state=states/main")
+	h := startHost(t, 1, "--state=file://$HOST/states/main")
 	running := h.runPod(trainer, dataset)
 	h.kvctl("grant", "team/late", "data:read")
 	h.kvctl("grant", "team/gone", "data:read")

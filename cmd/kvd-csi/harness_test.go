@@ -75,6 +75,7 @@ type host struct {
 	plugin, mounter *process
 }
 
+// startHost passes args to the nodes, with the host's directory in place of $HOST.
 func startHost(t *testing.T, nodes int, args ...string) *host {
 	t.Parallel()
 	dir, err := os.MkdirTemp("", "csi")
@@ -93,6 +94,9 @@ func startHost(t *testing.T, nodes int, args ...string) *host {
 	writeFile(t, h.path("origin/train/a"), "first")
 	writeFile(t, h.path("origin/train/b"), "second")
 
+	for i := range args {
+		args[i] = strings.ReplaceAll(args[i], "$HOST", dir)
+	}
 	ctx, cancel := context.WithTimeout(t.Context(), testutil.WaitTimeout)
 	defer cancel()
 	h.cluster, err = devcluster.Start(ctx, devcluster.Config{
@@ -103,8 +107,8 @@ func startHost(t *testing.T, nodes int, args ...string) *host {
 		TLS:    h.creds.TLS(),
 		Args: slices.Concat(h.creds.NodeArgs(), h.issuer.NodeArgs(), []string{
 			"--arena-size=256MiB", "--min-free-disk=16MiB", "--shm-dir", h.path("shm"), "--shm-uids=any",
-			"--replication", fmt.Sprint(nodes), "--store=files=file://" + h.path("origin"),
-			"--store=states=file://" + h.path("states"),
+			"--replication", fmt.Sprint(nodes), "--store=file://" + h.path("origin"),
+			"--store=file://" + h.path("states"),
 		}, args),
 	})
 	require.NoError(t, err)
@@ -112,7 +116,8 @@ func startHost(t *testing.T, nodes int, args ...string) *host {
 	operator, err := admin.Dial(h.creds.Operator(h.cluster.Endpoints()))
 	require.NoError(t, err)
 	defer func() { _ = operator.Close() }()
-	for _, spec := range []admin.NamespaceSpec{{Name: "data", Origin: "files"}, {Name: "runs"}} {
+	data := admin.NamespaceSpec{Name: "data", Origin: "file://" + h.path("origin")}
+	for _, spec := range []admin.NamespaceSpec{data, {Name: "runs"}} {
 		_, err = operator.CreateNamespace(ctx, spec)
 		require.NoError(t, err)
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // defaultDevPort is the port of the endpoint that clients use if they are given none.
@@ -58,7 +59,7 @@ programs. With --store or --hosts, it reaches only the given stores, and anyone 
 
 Before it stops, it waits for writable namespaces to reach their origins.`,
 		Example: `  kvd dev
-  kvd dev --store datasets=s3://bucket/prefix
+  kvd dev --store s3://bucket/prefix
 
   # Run a second cluster for a test, and delete it afterwards.
   kvd dev --temporary
@@ -203,7 +204,7 @@ func (s *devSettings) servesURLsByDefault() bool {
 // defaultDevStores returns a store for each kind of URL. Azure's needs an account in the environment.
 func defaultDevStores() []string {
 	var specs []string
-	for _, spec := range []string{"s3=s3://", "gs=gs://", "az=az://", "hf=hf://", "file=file:///"} {
+	for _, spec := range []string{"s3://", "gs://", "az://", "hf://", "file:///"} {
 		if _, err := parseStores([]string{spec}); err == nil {
 			specs = append(specs, spec)
 		}
@@ -235,12 +236,14 @@ func (s *devSettings) checkStores(ctx context.Context, cluster client.Config) er
 	if err != nil {
 		return err
 	}
+	stores, err := parseStores(s.stores)
+	if err != nil {
+		return err
+	}
 	for _, ns := range namespaces {
-		store, _, _ := strings.Cut(ns.Origin, "/")
-		defines := func(spec string) bool { return strings.HasPrefix(spec, store+"=") }
-		if store != "" && !slices.ContainsFunc(s.stores, defines) {
-			return fmt.Errorf("namespace %s cannot reach its origin; start kvd dev again with --store %s=URL, as before",
-				ns.Name, store)
+		if ns.Origin != "" && origin.CheckInStores(stores, ns.Origin) != nil {
+			return fmt.Errorf("namespace %s cannot reach its origin; start kvd dev again with --store %s, as before",
+				ns.Name, ns.Origin)
 		}
 	}
 	return nil
@@ -320,13 +323,9 @@ func (s *devSettings) printHints(out io.Writer, c *devcluster.Cluster, self, dir
 
 // exampleURL returns a URL in the first store.
 func (s *devSettings) exampleURL() string {
-	_, url, _ := strings.Cut(s.stores[0], "=")
-	root, _, _ := strings.Cut(url, "?")
-	switch {
-	case strings.HasSuffix(root, "://"):
+	root, _, _ := strings.Cut(s.stores[0], "?")
+	if strings.HasSuffix(root, "://") {
 		return root + "BUCKET/PREFIX"
-	case strings.HasPrefix(root, "/"):
-		return "file://" + root
 	}
 	return root
 }

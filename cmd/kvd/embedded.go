@@ -27,9 +27,6 @@ import (
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
-// embeddedOrigin is the name under which an embedded node knows its only origin.
-const embeddedOrigin = "source"
-
 // embeddedNotice is how a mount tells its user that it has an embedded node.
 const embeddedNotice = "using an embedded node instead of a cluster"
 
@@ -173,7 +170,7 @@ func (e *embeddedSettings) start(
 	}
 
 	n.client = client.Config{Endpoints: []string{n.Address()}, Dialer: address.Dial, Namespace: address.Namespace}
-	err = n.createNamespace(ctx, url, e.acceptsWrites())
+	err = n.createNamespace(ctx, cfg.Stores[0].URL, e.acceptsWrites())
 	if err == nil && e.acceptsWrites() {
 		err = n.takeOver(ctx, e.writeBack)
 	}
@@ -196,9 +193,9 @@ func (e *embeddedSettings) start(
 // embeddedStores returns the only store of an embedded node. Its errors omit the store's name, which the
 // user has not chosen, and the URL, which could contain a secret.
 func embeddedStores(url string) ([]origin.Store, error) {
-	store, err := cloud.NewStore(embeddedOrigin, url)
+	store, err := cloud.NewStore(url)
 	if err != nil {
-		return nil, usageError{fmt.Errorf("open the origin: %w", cmp.Or(errors.Unwrap(err), err))}
+		return nil, usageError{fmt.Errorf("open the origin: %w", err)}
 	}
 	return []origin.Store{store}, nil
 }
@@ -346,18 +343,17 @@ func (n *embeddedNode) createNamespace(ctx context.Context, url string, writable
 	}
 	defer func() { _ = a.Close() }()
 	_, err = a.CreateNamespace(ctx,
-		admin.NamespaceSpec{Name: n.client.Namespace, Origin: embeddedOrigin, Writable: writable})
+		admin.NamespaceSpec{Name: n.client.Namespace, Origin: url, Writable: writable})
 	if err == nil || errors.Is(err, client.ErrAlreadyExists) {
 		return nil
 	}
 	// The user named only the URL. The namespace, the node and its address would mislead.
-	if _, cause, ok := strings.Cut(err.Error(), "origin "+embeddedOrigin+": "); ok {
-		location, _, _ := strings.Cut(url, "?")
+	if _, cause, ok := strings.Cut(err.Error(), url+": "); ok {
 		verb := "read"
 		if writable {
 			verb = "write to"
 		}
-		return fmt.Errorf("%s the origin %s: %s", verb, location, cause)
+		return fmt.Errorf("%s the origin %s: %s", verb, url, cause)
 	}
 	return err
 }

@@ -48,7 +48,7 @@ func TestStopOfANodeThatIsNotServing(t *testing.T) {
 		}, flags...))
 		return root.ExecuteContext(signaled)
 	}
-	store := "--store=files=file://" + t.TempDir()
+	store := "--store=file://" + t.TempDir()
 	dir := t.TempDir()
 	require.NoError(t, stopWhileJoining(dir, store), "a new node has no writes")
 

@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
@@ -204,6 +205,8 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 	case source == "" || strings.HasPrefix(source, "/") || strings.HasPrefix(source, "."):
 		problem = fmt.Sprintf("source %q must be NAMESPACE[/PREFIX] or a URL such as s3://bucket/prefix or file:///dir",
 			source)
+	case objecturl.CheckScheme(source) != nil:
+		problem = objecturl.CheckScheme(source).Error()
 	case !client.IsURL(source) && changed(fs, "cache-", "memory", "http-listen", "writable", "write-back"):
 		problem = "--writable, --write-back, --cache-dir, --cache-size, " +
 			"--memory and --http-listen apply only if the source is a URL"

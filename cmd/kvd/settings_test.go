@@ -189,9 +189,9 @@ func TestNoSnapshotLimit(t *testing.T) {
 }
 
 func TestStateIsInAStore(t *testing.T) {
-	for state, valid := range map[string]bool{"data/state": true, "other/state": false} {
+	for state, valid := range map[string]bool{"file:///data/state": true, "file:///other": false, "data/state": false} {
 		args := []string{
-			"--data-dir", t.TempDir(), "--shm-dir", t.TempDir(), "--store", "data=file://" + t.TempDir(), "--state", state,
+			"--data-dir", t.TempDir(), "--shm-dir", t.TempDir(), "--store", "file:///data", "--state", state,
 		}
 		s, _, err := load(t, args, nil, "")
 		require.NoError(t, err)

@@ -24,13 +24,14 @@
 set -euo pipefail
 
 if [ $# -lt 2 ]; then
-	echo "usage: sbatch kvd.sbatch ORIGIN_URL COMMAND..." >&2
+	echo "usage: sbatch kvd.sbatch DATASET_URL COMMAND..." >&2
 	exit 2
 fi
-stores=(--store "dataset=$1")
+dataset=$1
+stores=(--store "$dataset")
 shift
 if [ -n "${CHECKPOINTS:-}" ]; then
-	stores+=(--store "checkpoints=$CHECKPOINTS")
+	stores+=(--store "$CHECKPOINTS")
 fi
 
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
@@ -225,10 +226,16 @@ start_cluster() {
 	start_nodes --bootstrap-expect "${#servers[@]}" --bootstrap-delay 1ms --replication "$server_count" "$@"
 }
 
-# ensure_namespace NAME [KVCTL_OPTION...] creates a namespace, unless the cluster has inherited it.
+# bare prints a URL without its parameters, which only --store takes, and without a trailing slash.
+bare() {
+	local url=${1%%\?*}
+	echo "${url%/}"
+}
+
+# ensure_namespace NAME URL [KVCTL_OPTION...] creates a namespace, unless the cluster has inherited it.
 ensure_namespace() {
 	if ! kvctl -o json namespace ls | grep "\"name\": \"$1\"" >/dev/null; then
-		kvctl --timeout 2m namespace create "$1" --origin "$@"
+		kvctl --timeout 2m namespace create "$1" --origin "$(bare "$2")" "${@:3}"
 	fi
 }
 
@@ -252,16 +259,16 @@ create_cluster() {
 		# job can go on from the origin.
 		members=("${hosts[0]}")
 		start_cluster "probe.$SLURM_JOB_ID.$restarts"
-		ensure_namespace checkpoints
+		ensure_namespace checkpoints "$CHECKPOINTS"
 		list_checkpoints
 		stop_step node keep
 		rm "$record"
 		members=("${hosts[@]}")
 	fi
 	start_cluster "$SLURM_JOB_ID.$restarts" "${state_options[@]}"
-	ensure_namespace dataset
+	ensure_namespace dataset "$dataset"
 	if [ -n "${CHECKPOINTS:-}" ]; then
-		ensure_namespace checkpoints --writable
+		ensure_namespace checkpoints "$CHECKPOINTS" --writable
 		# The earlier cluster has uploaded everything, or take_over has warned that it may not have.
 		kvctl --timeout 2m namespace acknowledge-loss checkpoints >/dev/null
 		# With a listing of the origin, the job can create and delete files while the origin is down.
@@ -358,11 +365,12 @@ fi
 if [ -n "${STATE:-}" ] && [ -n "${CHECKPOINTS:-}" ]; then
 	die "STATE is for jobs that prepare tags; set TAGS_FROM instead for a job with CHECKPOINTS"
 fi
-stores+=(--store "state=${STATE:-file://$state/store}")
-state_options=(--state state/kvd)
+state_url=${STATE:-file://$state/store}
+stores+=(--store "$state_url")
+state_options=(--state "$(bare "$state_url")/kvd")
 if [ -n "${TAGS_FROM:-}" ]; then
-	stores+=(--store "tags=$TAGS_FROM")
-	state_options+=(--state-from tags/kvd)
+	stores+=(--store "$TAGS_FROM")
+	state_options+=(--state-from "$(bare "$TAGS_FROM")/kvd")
 fi
 trap finish EXIT
 trap 'forward TERM' TERM

@@ -15,7 +15,7 @@ shm-dir: /run/kvd
 #credentials: /etc/kvd/credentials
 
 #memory: 64GiB
-#store: ["datasets=s3://my-bucket"]
+#store: ["s3://my-bucket"]
 
 # Users on this host that may read over shared memory.
 #shm-uids: [1000]

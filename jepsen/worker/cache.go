@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// CacheName is the name of both the cache namespace and its store.
+	// CacheName is the name of the cache namespace.
 	CacheName = "cache"
 	// unmountTime is how long an Unmount hides the origin.
 	unmountTime = 300 * time.Millisecond
@@ -31,7 +31,8 @@ type Origin string
 
 func (o Origin) path(name ...string) string { return filepath.Join(string(o), filepath.Join(name...)) }
 
-func (o Origin) mountPoint(node uint64) string { return o.path(fmt.Sprint("node", node)) }
+// MountPoint returns the directory in which a node sees the files.
+func (o Origin) MountPoint(node uint64) string { return o.path(fmt.Sprint("node", node)) }
 
 // Files returns the directory that the nodes mount.
 func (o Origin) Files() string { return o.path("files") }
@@ -42,11 +43,11 @@ func (o Origin) Mount(node uint64) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return o.mountPoint(node), o.point(node, "files")
+	return o.MountPoint(node), o.point(node, "files")
 }
 
 func (o Origin) point(node uint64, target string) error {
-	link := o.mountPoint(node)
+	link := o.MountPoint(node)
 	if err := os.Symlink(target, link+".new"); err != nil {
 		return err
 	}
@@ -85,7 +86,7 @@ func (o Origin) rewrite(op *history.Op) error {
 func (s *server) createCache(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
-	spec := admin.NamespaceSpec{Name: CacheName, Origin: CacheName}
+	spec := admin.NamespaceSpec{Name: CacheName, Origin: s.cfg.OriginURL}
 	if s.cfg.WriteBack {
 		spec.Writable = true
 		spec.DirtyLimit = dirtyLimit

@@ -17,6 +17,7 @@ type Config struct {
 	RootToken   string // for administration; the clients get a token with fewer rights
 	Clients     []ClientConfig
 	Origin      Origin // if set, each client also connects to a cache namespace
+	OriginURL   string // what the cache namespace caches
 	WriteBack   bool   // likewise, for a writable one
 	Pieces      bool   // the writable namespace has the keys of all workloads
 	CallTimeout time.Duration

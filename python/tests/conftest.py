@@ -20,8 +20,8 @@ def s3_origin(origin):
 
 @pytest.fixture(scope="session")
 def writable_s3():
-    """The store "writable", an empty bucket."""
-    with s3_server("-writable") as server:
+    """The empty bucket s3://writable."""
+    with s3_server("-writable", bucket="writable") as server:
         yield server
 
 
@@ -51,12 +51,11 @@ def write(origin, key):
 
 @pytest.fixture(scope="session", autouse=True)
 def cluster(origin, s3_origin, writable_s3):
-    origins = f"--store=files=file://{origin}", f"--store=broken=file://{origin}/removed"
     (origin / "removed").mkdir()
-    buckets = f"--store=s3={s3_origin.url}", f"--store=writable={writable_s3.url}"
-    with dev_cluster(*origins, *buckets) as cluster:
-        for name, source in ("cache", "files"), ("broken", "broken"), ("s3", "s3"):
-            cluster.kvctl("namespace", "create", name, "--origin", source)
+    files = f"file://{origin}"
+    with dev_cluster(*(f"--store={url}" for url in (files, s3_origin.url, writable_s3.url))) as cluster:
+        for name, url in ("cache", files), ("broken", f"{files}/removed"), ("s3", "s3://bucket"):
+            cluster.kvctl("namespace", "create", name, "--origin", url)
         (origin / "removed").rmdir()
         yield cluster
 

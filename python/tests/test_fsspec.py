@@ -228,8 +228,8 @@ def test_threads_children_and_pickles_are_fenced_with_their_process(tmp_path):
 
     @contextlib.contextmanager
     def new_cluster(data_dir):
-        flags = f"--listen={endpoints}", "--shards=1", f"--store=runs=file://{tmp_path}/runs"
-        create = "namespace", "create", "runs", "--origin=runs", "--writable"
+        flags = f"--listen={endpoints}", "--shards=1", f"--store=file://{tmp_path}/runs"
+        create = "namespace", "create", "runs", f"--origin=file://{tmp_path}/runs", "--writable"
         with running(BIN / "kvd", "start", f"--data-dir={tmp_path / data_dir}", *flags):
             eventually(lambda: kvd.Client(endpoints=endpoints), kvd.Error).close()
             subprocess.run([BIN / "kvctl", f"--endpoints={endpoints}", *create], check=True)

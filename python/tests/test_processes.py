@@ -145,7 +145,7 @@ def test_client_stays_fenced_in_a_new_agent(tmp_path):
     (tmp_path / "runs").mkdir()
 
     def start(data_dir):
-        flags = f"--listen={endpoints}", "--shards=1", f"--store=runs=file://{tmp_path}/runs"
+        flags = f"--listen={endpoints}", "--shards=1", f"--store=file://{tmp_path}/runs"
         return running(BIN / "kvd", "start", f"--data-dir={tmp_path / data_dir}", *flags)
 
     def connect():

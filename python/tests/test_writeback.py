@@ -7,9 +7,9 @@ import kvd
 
 
 @pytest.fixture
-def runs(cluster, key):
+def runs(cluster, origin, key):
     """A client of a new namespace whose origin is the directory `key`."""
-    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=files/{key}", "--writable")
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=file://{origin}/{key}", "--writable")
     with kvd.Client(f"n{key}") as client:
         yield client
 
@@ -17,7 +17,7 @@ def runs(cluster, key):
 @pytest.fixture
 def remote(cluster, writable_s3, key):
     """A client of a new namespace in `writable_s3`."""
-    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=writable/{key}", "--writable")
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=s3://writable/{key}", "--writable")
     with kvd.Client(f"n{key}", timeout=3) as client:
         yield client
     writable_s3.set_faults()

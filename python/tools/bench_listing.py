@@ -75,8 +75,8 @@ def measure(keys):
     with tempfile.TemporaryDirectory(prefix="kvd-bench-") as directory:
         write_classes(Path(directory, "few"), FEW_KEYS)
         write_classes(Path(directory, "many"), keys)
-        with dev_cluster(f"--store=files=file://{directory}") as cluster:
-            cluster.kvctl("namespace", "create", NAMESPACE, "--origin", "files")
+        with dev_cluster(f"--store=file://{directory}") as cluster:
+            cluster.kvctl("namespace", "create", NAMESPACE, "--origin", f"file://{directory}")
             with kvd.Client(NAMESPACE) as client:
                 client.refresh("few/")
                 return list(measure_listed(client, client.refresh("many/").objects))

@@ -51,9 +51,10 @@ def unused_host():
 class S3:
     """An S3 server that injects faults. The Go package internal/test/s3test describes them."""
 
-    def __init__(self, process):
+    def __init__(self, process, bucket):
         self._endpoint = process.stdout.readline().strip()
-        self.url = f"s3://bucket?anonymous=true&endpoint={self._endpoint}"
+        self._bucket = bucket
+        self.url = f"s3://{bucket}?anonymous=true&endpoint={self._endpoint}"
 
     def set_faults(self, **faults):
         url, body = f"{self._endpoint}/-/faults", json.dumps(faults).encode()
@@ -61,7 +62,7 @@ class S3:
 
     def put(self, key, data, headers):
         """Write an object as another program would."""
-        url = f"{self._endpoint}/bucket/{key}"
+        url = f"{self._endpoint}/{self._bucket}/{key}"
         urllib.request.urlopen(urllib.request.Request(url, data, headers, method="PUT")).close()
 
     def requests(self):
@@ -72,9 +73,10 @@ class S3:
 
 
 @contextlib.contextmanager
-def s3_server(*args):
-    with running(BIN / "s3test", *args, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        yield S3(process)
+def s3_server(*args, bucket="bucket"):
+    command = BIN / "s3test", "-bucket", bucket, *args
+    with running(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        yield S3(process, bucket)
 
 
 class Cluster:

@@ -80,10 +80,10 @@ def train(script, *args):
 def new_cluster(directory):
     """Start an empty cluster whose origins are in `directory`."""
     os.makedirs(f"{directory}/runs", exist_ok=True)
-    stores = f"--store=datasets=file://{directory}/data", f"--store=runs=file://{directory}/runs"
+    stores = f"--store=file://{directory}/data", f"--store=file://{directory}/runs"
     with dev_cluster(*stores) as cluster:
-        cluster.kvctl("namespace", "create", "fashion", "--origin=datasets")
-        cluster.kvctl("namespace", "create", "runs", "--origin=runs", "--writable")
+        cluster.kvctl("namespace", "create", "fashion", f"--origin=file://{directory}/data")
+        cluster.kvctl("namespace", "create", "runs", f"--origin=file://{directory}/runs", "--writable")
         yield cluster
 
 

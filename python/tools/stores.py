@@ -40,7 +40,7 @@ class Environment:
 
     @functools.cached_property
     def cluster(self):
-        flags = f"--node-arg=--shards={SHARDS}", f"--store=files=file://{self.files}"
+        flags = f"--node-arg=--shards={SHARDS}", f"--store=file://{self.files}"
         return self.stack.enter_context(dev_cluster(*flags))
 
     @functools.cached_property
@@ -51,7 +51,7 @@ class Environment:
 
     @functools.cached_property
     def cache(self):
-        self.cluster.kvctl("namespace", "create", "cache", "--origin=files")
+        self.cluster.kvctl("namespace", "create", "cache", f"--origin=file://{self.files}")
         return "cache"
 
     def start_s3(self):

@@ -46,7 +46,7 @@ func (d *scripted) Read(ctx context.Context, r Range) (Object, io.ReadCloser, er
 func (*scripted) Close() error { return nil }
 
 func (d *scripted) open(t *testing.T) *Origin {
-	return open(t, Store{Name: "s", Open: func(string) (Driver, error) { return d, nil }}, "s")
+	return open(t, Store{URL: "s3://b/", Open: func(string) (Driver, error) { return d, nil }}, "")
 }
 
 func withScripted(t *testing.T, test func(*testing.T, *scripted, *Origin)) {

@@ -28,16 +28,16 @@ const maxFileCalls = 128
 //
 // A file's version is derived from its size and mtime, which are the same in every mount of a network
 // file system. Change detection is only as good as those timestamps and the mount's attribute cache.
-func DirStore(name, dir string) Store { return dirStore(name, dir, false) }
+func DirStore(dir string) Store { return dirStore(dir, false) }
 
 // StrictDirStore is like DirStore, but versions also depend on the inode number and ctime. They then
 // change even if a file is replaced by one with the same size and mtime. All nodes must see the same
 // values, which rules out most FUSE file systems.
-func StrictDirStore(name, dir string) Store { return dirStore(name, dir, true) }
+func StrictDirStore(dir string) Store { return dirStore(dir, true) }
 
-func dirStore(name, dir string, strict bool) Store {
+func dirStore(dir string, strict bool) Store {
 	abs, err := filepath.Abs(dir)
-	return Store{Name: name, URL: dirURL(abs), Open: func(path string) (Driver, error) {
+	return Store{URL: dirURL(abs), Open: func(path string) (Driver, error) {
 		if err != nil {
 			return nil, err
 		}

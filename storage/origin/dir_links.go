@@ -55,9 +55,9 @@ func (s Store) Unconfined() Store {
 	return s
 }
 
-// IsUnconfined reports whether reads of the origin with the given name follow links that leave it.
-func IsUnconfined(stores []Store, name string) bool {
-	s, _ := storeOf(stores, name)
+// IsUnconfined reports whether reads of the origin at a canonical URL follow links that leave it.
+func IsUnconfined(stores []Store, url string) bool {
+	s, _ := storeOf(stores, url)
 	return s.unconfined
 }
 

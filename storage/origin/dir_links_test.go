@@ -16,7 +16,7 @@ func TestUnconfinedDir(t *testing.T) {
 	} {
 		require.NoError(t, os.Symlink(target, filepath.Join(dir, name)))
 	}
-	o := open(t, DirStore("test", dir).Unconfined(), "test")
+	o := open(t, DirStore(dir).Unconfined(), "")
 	require.Equal(t, []string{"a", "!broken", "class/b", "!class/back", "file"}, listKeys(t, o, "", ""))
 	require.Equal(t, []string{"class/b", "!class/back"}, listKeys(t, o, "class/", ""))
 
@@ -35,7 +35,7 @@ func TestUnconfinedDir(t *testing.T) {
 	require.NoError(t, err, "a copy inspects its source")
 	_, err = o.Put(t.Context(), Write{Key: "a", ID: "1", Approve: anyVersion}, []byte("new"))
 	require.NoError(t, err)
-	target := open(t, DirStore("test", outside), "test")
+	target := open(t, DirStore(outside), "")
 	require.Equal(t, []string{"a", "class/b", "!class/back"}, listKeys(t, target, "", ""))
 	data, err := os.ReadFile(outside + "/a")
 	require.NoError(t, err)
@@ -53,9 +53,9 @@ func TestNoDeleteThroughLink(t *testing.T) {
 	remove := func(o *Origin, key string) error {
 		return o.Delete(ctx, Write{Key: key, Approve: func(Object, string) error { return nil }})
 	}
-	confined := open(t, DirStore("test", dir), "test")
+	confined := open(t, DirStore(dir), "")
 	require.NoError(t, os.Mkdir(dir+"/run/step10/empty", 0o755))
-	for _, o := range []*Origin{confined, open(t, DirStore("test", dir).Unconfined(), "test")} {
+	for _, o := range []*Origin{confined, open(t, DirStore(dir).Unconfined(), "")} {
 		for _, key := range []string{"run/latest/model", "run/latest/shards/0", "run/latest/empty/", "absolute/model"} {
 			require.ErrorIs(t, o.CheckLinks(ctx, key, DeleteChange), ErrInvalidKey, key)
 			require.ErrorIs(t, remove(o, key), errDeleteThroughLink, key)

@@ -69,15 +69,13 @@ type Object struct {
 // A Store is a node's definition of where origins can be: an endpoint with credentials, or a
 // directory tree.
 type Store struct {
-	Name string
+	// URL is the canonical URL of all that the store covers, such as s3:// or file:///data/.
+	URL string
 	// Open returns a driver that is confined to a path in the store, which is empty or a valid key.
 	// It performs no I/O, so a node can serve cached data during an outage.
 	Open func(path string) (Driver, error)
 	// Locate is nil unless the store's origins are in buckets. It takes the same path as Open.
 	Locate func(path string) Location
-	// URL is the store's canonical URL (see [ParseURL]), or empty if it has none. Service tells apart the
-	// servers or accounts at which equal URLs name different objects.
-	URL, Service string
 
 	unconfined bool // see Unconfined
 }

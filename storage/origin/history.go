@@ -46,7 +46,7 @@ func (o *Origin) KeepsVersions(ctx context.Context) (bool, error) {
 		return err
 	}
 	if err := repeat(ctx, attempt, o.monitor.inOutage); err != nil {
-		return false, fmt.Errorf("origin %s: get the versioning status: %w", o.name, err)
+		return false, fmt.Errorf("%s: get the versioning status: %w", o.url, err)
 	}
 	if !keeps {
 		return false, nil

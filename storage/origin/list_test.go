@@ -44,8 +44,8 @@ func (f *fixedOrder) page(keys []string) (page Page) {
 }
 
 func (f *fixedOrder) open(t *testing.T) *Origin {
-	store := Store{Name: "fixed", Open: func(string) (Driver, error) { return f, nil }}
-	o, err := Open([]Store{store}, "fixed", NewMemory(1<<20))
+	store := Store{URL: "s3://b/", Open: func(string) (Driver, error) { return f, nil }}
+	o, err := Open([]Store{store}, store.URL, NewMemory(1<<20))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, o.Close()) })
 	return o

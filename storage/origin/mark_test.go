@@ -31,7 +31,7 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.ErrorIs(t, err, ErrMisconfigured)
 	require.ErrorIs(t, wrong.ProbeWrite(ctx), ErrMisconfigured)
 
-	right := open(t, DirStore("test", dir), "test")
+	right := open(t, DirStore(dir), "")
 	right.RequireMark("id", nil)
 	require.NoError(t, right.ProbeWrite(ctx))
 	name := filepath.Join(dir, MarkDir, "id")
@@ -52,9 +52,9 @@ func TestMarkIsRecreatedOnlyWhereItWasSeen(t *testing.T) {
 	creator, dir := tree(t, "old")
 	require.NoError(t, creator.Mark(ctx, "id"))
 	check := func(at Location, id string, seen SeenMarks) error {
-		store := DirStore("test", dir)
+		store := DirStore(dir)
 		store.Locate = func(string) Location { return at }
-		o := open(t, store, "test")
+		o := open(t, store, "")
 		o.RequireMark(id, seen)
 		return o.CheckMark(ctx)
 	}

@@ -25,15 +25,13 @@ import (
 	"io"
 	"io/fs"
 	"iter"
-	"slices"
-	"strings"
 	"sync/atomic"
 )
 
 // Origin is a bucket, prefix or directory in a store. It is safe for concurrent use. Its methods
 // never use a caller's buffer after they have returned.
 type Origin struct {
-	name     string
+	url      string
 	location Location
 	driver   Driver
 	memory   *share
@@ -50,16 +48,16 @@ type Origin struct {
 	served     atomic.Pointer[string] // the key of the latest request that succeeded
 }
 
-// Open returns the origin with the given name, which has the form STORE or STORE/PATH. It performs
-// no I/O. The origins of a node share one Memory.
-func Open(stores []Store, name string, memory *Memory) (*Origin, error) {
-	driver, err := openDriver(stores, name)
+// Open returns the origin at a canonical URL (see objecturl.URL.Dir), in the narrowest store that
+// contains it. It performs no I/O. The origins of a node share one Memory.
+func Open(stores []Store, url string, memory *Memory) (*Origin, error) {
+	driver, err := openDriver(stores, url)
 	if err != nil {
-		return nil, fmt.Errorf("origin %.256s: %w: %w", name, ErrMisconfigured, err)
+		return nil, fmt.Errorf("%.256s: %w: %w", url, ErrMisconfigured, err)
 	}
 	return &Origin{
-		name:          name,
-		location:      Locate(stores, name),
+		url:           url,
+		location:      Locate(stores, url),
 		driver:        driver,
 		memory:        newShare(memory),
 		throttle:      newThrottle(),
@@ -68,43 +66,27 @@ func Open(stores []Store, name string, memory *Memory) (*Origin, error) {
 	}, nil
 }
 
-// Locate returns the location of the origin with the given name, or zero if it is not in a bucket.
-func Locate(stores []Store, name string) Location {
-	if s, path := storeOf(stores, name); s.Locate != nil {
+// Locate returns the location of the origin at a canonical URL, or zero if it is not in a bucket.
+func Locate(stores []Store, url string) Location {
+	if s, path := storeOf(stores, url); s.Locate != nil {
 		return s.Locate(path)
 	}
 	return Location{}
 }
 
-func splitName(name string) (store, path string) {
-	store, path, _ = strings.Cut(strings.TrimSuffix(name, "/"), "/")
-	return store, path
+func openDriver(stores []Store, url string) (Driver, error) {
+	if err := CheckInStores(stores, url); err != nil {
+		return nil, err
+	}
+	s, path := storeOf(stores, url)
+	if path != "" && CheckKey(path) != nil {
+		return nil, errors.New(`the path is too long, or has control characters or empty, "." or ".." elements`)
+	}
+	return s.Open(path)
 }
 
-func openDriver(stores []Store, name string) (Driver, error) {
-	storeName, path := splitName(name)
-	var defined []string
-	for _, s := range stores {
-		defined = append(defined, s.Name)
-	}
-	known := "this node has no stores"
-	if len(defined) > 0 {
-		known = "this node's stores are " + strings.Join(defined, ", ")
-	}
-	i := slices.Index(defined, storeName)
-	switch {
-	case storeName == "" || strings.HasSuffix(storeName, ":"):
-		return nil, fmt.Errorf("use STORE or STORE/PATH instead of a URL or an absolute path; %s", known)
-	case i < 0:
-		return nil, fmt.Errorf("the store is not defined (%s); start every node with --store %.64s=URL", known, storeName)
-	case path != "" && CheckKey(path) != nil:
-		return nil, errors.New(`the path must not have control characters or empty, "." or ".." elements`)
-	}
-	return stores[i].Open(path)
-}
-
-// Name returns the name that was passed to Open.
-func (o *Origin) Name() string { return o.name }
+// URL returns the URL that was passed to Open.
+func (o *Origin) URL() string { return o.url }
 
 // Close stops the origin's background work. It does not wait for file system calls that hang.
 func (o *Origin) Close() error {
@@ -299,10 +281,10 @@ func (o *Origin) samples(ctx context.Context) iter.Seq2[Object, error] {
 	}
 }
 
-// wrap adds the origin's name, the operation and the key to err.
+// wrap adds the origin's URL, the operation and the key to err.
 func (o *Origin) wrap(op, key string, err error) error {
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("origin %s: %s %q: %w", o.name, op, key, err)
+	return fmt.Errorf("%s: %s %q: %w", o.url, op, key, err)
 }

@@ -27,11 +27,12 @@ func tree(t *testing.T, keys ...string) (*Origin, string) {
 		require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
 		require.NoError(t, os.WriteFile(name, []byte(key), 0o600))
 	}
-	return open(t, DirStore("test", dir), "test"), dir
+	return open(t, DirStore(dir), ""), dir
 }
 
-func open(t *testing.T, store Store, name string) *Origin {
-	o, err := Open([]Store{store}, name, NewMemory(1<<20))
+// open returns the origin at a path in the store.
+func open(t *testing.T, store Store, path string) *Origin {
+	o, err := Open([]Store{store}, store.URL+path, NewMemory(1<<20))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, o.Close()) })
 	return o
@@ -162,7 +163,7 @@ func TestDirNotMounted(t *testing.T) {
 				if leavesMountPoint {
 					require.NoError(t, os.Mkdir(dir, 0o700))
 				}
-				unused := open(t, DirStore("test", dir), "test")
+				unused := open(t, DirStore(dir), "")
 				for o, want := range map[*Origin]error{o: ErrUnavailable, unused: ErrMisconfigured} {
 					require.ErrorIs(t, o.ReadAt(t.Context(), obj, make([]byte, 1), 0), want)
 					_, err = o.Stat(t.Context(), "key")
@@ -231,8 +232,8 @@ func TestDirStore(t *testing.T) {
 	}
 	require.NoError(t, os.Mkdir(filepath.Join(dir, "empty"), 0o700))
 	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "fifo"), 0o600))
-	store := DirStore("s", dir)
-	for _, name := range []string{"s/a/b", "s/a/b/", "s/in"} {
+	store := DirStore(dir)
+	for _, name := range []string{"a/b", "a/b/", "in"} {
 		o := open(t, store, name)
 		require.NoError(t, o.Check(t.Context()))
 		require.Equal(t,
@@ -240,16 +241,14 @@ func TestDirStore(t *testing.T) {
 		_, err := o.Stat(t.Context(), "sibling")
 		require.ErrorIs(t, err, ErrInvalidKey)
 	}
-	require.NoError(t, open(t, store, "s/empty").Check(t.Context()))
-	for _, name := range []string{"s/typo", "s/out", "s/a/other", "s/fifo"} {
+	require.NoError(t, open(t, store, "empty").Check(t.Context()))
+	for _, name := range []string{"typo", "out", "a/other", "fifo"} {
 		o := open(t, store, name)
 		require.ErrorIs(t, o.Check(t.Context()), ErrMisconfigured, name)
 		_, err := o.Stat(t.Context(), "key")
 		require.ErrorIs(t, err, ErrMisconfigured, name)
 	}
-	for _, name := range []string{
-		"", "other", "s/../secret", "s//a", "s/a/./b", "/etc", "file:///etc", "s3://bucket", "s?endpoint=x",
-	} {
+	for _, name := range []string{store.URL + "../secret/", store.URL + "a//b/", "", "/etc", "file:///etc/", "s3://b/"} {
 		_, err := Open([]Store{store}, name, NewMemory(0))
 		require.ErrorIs(t, err, ErrMisconfigured, name)
 	}
@@ -262,12 +261,12 @@ func TestDirVersionsAcrossMounts(t *testing.T) {
 	for _, dir := range []string{first, second} {
 		require.NoError(t, os.Chtimes(dir+"/key", time.Unix(1, 2), time.Unix(1, 2)))
 	}
-	for newStore, want := range map[*func(string, string) Store]error{
+	for newStore, want := range map[*func(string) Store]error{
 		new(DirStore): nil, new(StrictDirStore): ErrChanged,
 	} {
-		obj, err := open(t, (*newStore)("s", first), "s").Stat(t.Context(), "key")
+		obj, err := open(t, (*newStore)(first), "").Stat(t.Context(), "key")
 		require.NoError(t, err)
-		require.ErrorIs(t, open(t, (*newStore)("s", second), "s").ReadAt(t.Context(), obj, make([]byte, 3), 0), want)
+		require.ErrorIs(t, open(t, (*newStore)(second), "").ReadAt(t.Context(), obj, make([]byte, 3), 0), want)
 	}
 }
 
@@ -289,7 +288,7 @@ func TestDirLargeFileAndListing(t *testing.T) {
 
 	// The file system disappears between two pages.
 	testutil.Bubble(t, func(t *testing.T) {
-		for obj, err = range open(t, DirStore("test", dir), "test").Scan(t.Context(), "", false) {
+		for obj, err = range open(t, DirStore(dir), "").Scan(t.Context(), "", false) {
 			if obj.Key == keys[0] {
 				require.NoError(t, os.Rename(dir, dir+".away"))
 				require.NoError(t, os.Mkdir(dir, 0o700))

@@ -15,7 +15,7 @@ type ProbeObject struct {
 // MarkOf returns the mark with the given ID as a probe object. It performs no I/O.
 func (o *Origin) MarkOf(id string) ProbeObject { return ProbeObject{o, markKey(id)} }
 
-// Contains reports whether a probe object can be reached through o. Unlike [Overlap], it asks the store, so it sees
+// Contains reports whether a probe object can be reached through o. Unlike a comparison of URLs, it sees
 // through symbolic links, and through two names of one bucket or file system.
 //
 // It looks under each suffix of the path of the probe object's origin. So it misses a bind mount or an export that

@@ -150,8 +150,8 @@ func PartSize(objectSize int64) int64 {
 }
 
 // OpenWritable is like Open, for an origin that kvd also writes. Such an origin may have no objects.
-func OpenWritable(stores []Store, name string, memory *Memory) (*Origin, error) {
-	o, err := Open(stores, name, memory)
+func OpenWritable(stores []Store, url string, memory *Memory) (*Origin, error) {
+	o, err := Open(stores, url, memory)
 	if err != nil {
 		return nil, err
 	}
@@ -182,7 +182,7 @@ func (o *Origin) WithProbeObject(ctx context.Context, f func(ProbeObject) error)
 	id := rand.Text()
 	probe, err := o.put(ctx, Write{Key: UploadDir + "/probe-" + id, ID: id}, []byte(id))
 	if err != nil {
-		return fmt.Errorf("origin %s: write a test object: %w", o.name, err)
+		return fmt.Errorf("%s: write a test object: %w", o.url, err)
 	}
 	err = f(ProbeObject{o, probe.Key})
 	deleteErr := o.delete(ctx, Write{Key: probe.Key, Replaces: probe.Version})

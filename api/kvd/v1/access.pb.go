@@ -76,10 +76,8 @@ type OpenSessionRequest struct {
 	ClientName    string                 `protobuf:"bytes,4,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"` // Program, host and PID, for the node's logs.
 	Topology      bool                   `protobuf:"varint,5,opt,name=topology,proto3" json:"topology,omitempty"`                      // Subscribes to Topology events.
 	// If set, the node ignores namespace and chooses the one that covers this URL, which it may create.
-	Url      string `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
-	Writable bool   `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"` // With a URL, the namespace must accept writes.
-	// In the later sessions of a client that was given a URL, the prefix that the first one reported.
-	UrlPrefix     *string   `protobuf:"bytes,8,opt,name=url_prefix,json=urlPrefix,proto3,oneof" json:"url_prefix,omitempty"`
+	Url           string    `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
+	Writable      bool      `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"` // With a URL, the namespace must accept writes.
 	Timeline      *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // The client's, unless it is new.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -164,13 +162,6 @@ func (x *OpenSessionRequest) GetWritable() bool {
 	return false
 }
 
-func (x *OpenSessionRequest) GetUrlPrefix() string {
-	if x != nil && x.UrlPrefix != nil {
-		return *x.UrlPrefix
-	}
-	return ""
-}
-
 func (x *OpenSessionRequest) GetTimeline() *Timeline {
 	if x != nil {
 		return x.Timeline
@@ -185,7 +176,7 @@ type SessionEvent struct {
 	//	*SessionEvent_Opened
 	//	*SessionEvent_Closing
 	//	*SessionEvent_Topology
-	//	*SessionEvent_Warning
+	//	*SessionEvent_WritableParts
 	Event         isSessionEvent_Event `protobuf_oneof:"event"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -255,13 +246,13 @@ func (x *SessionEvent) GetTopology() *Topology {
 	return nil
 }
 
-func (x *SessionEvent) GetWarning() string {
+func (x *SessionEvent) GetWritableParts() *WritableParts {
 	if x != nil {
-		if x, ok := x.Event.(*SessionEvent_Warning); ok {
-			return x.Warning
+		if x, ok := x.Event.(*SessionEvent_WritableParts); ok {
+			return x.WritableParts
 		}
 	}
-	return ""
+	return nil
 }
 
 type isSessionEvent_Event interface {
@@ -280,8 +271,8 @@ type SessionEvent_Topology struct {
 	Topology *Topology `protobuf:"bytes,3,opt,name=topology,proto3,oneof"` // Sent only if the client subscribed.
 }
 
-type SessionEvent_Warning struct {
-	Warning string `protobuf:"bytes,4,opt,name=warning,proto3,oneof"` // For the client's log. Every node sends the same, at most once per session.
+type SessionEvent_WritableParts struct {
+	WritableParts *WritableParts `protobuf:"bytes,4,opt,name=writable_parts,json=writableParts,proto3,oneof"` // Sent when they have changed.
 }
 
 func (*SessionEvent_Opened) isSessionEvent_Event() {}
@@ -290,7 +281,53 @@ func (*SessionEvent_Closing) isSessionEvent_Event() {}
 
 func (*SessionEvent_Topology) isSessionEvent_Event() {}
 
-func (*SessionEvent_Warning) isSessionEvent_Event() {}
+func (*SessionEvent_WritableParts) isSessionEvent_Event() {}
+
+// WritableParts names the keys of a read-only namespace that a writable namespace covers too. Only
+// that namespace knows their latest versions.
+type WritableParts struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefixes      []string               `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"` // Each is empty or ends in a slash.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WritableParts) Reset() {
+	*x = WritableParts{}
+	mi := &file_kvd_v1_access_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WritableParts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WritableParts) ProtoMessage() {}
+
+func (x *WritableParts) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_access_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WritableParts.ProtoReflect.Descriptor instead.
+func (*WritableParts) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *WritableParts) GetPrefixes() []string {
+	if x != nil {
+		return x.Prefixes
+	}
+	return nil
+}
 
 type SessionOpened struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -311,9 +348,10 @@ type SessionOpened struct {
 	Members        []*Member              `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
 	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members.
 	Namespace      string                 `protobuf:"bytes,18,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"`                                    // Of the keys under the request's URL, if it has one.
-	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                    // See NamespaceInfo.origin.
-	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                               // See NamespaceInfo.writable.
+	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"`      // Of the keys under the request's URL, if it has one.
+	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`      // See NamespaceInfo.origin.
+	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"` // See NamespaceInfo.writable.
+	WritableParts  *WritableParts         `protobuf:"bytes,22,opt,name=writable_parts,json=writableParts,proto3" json:"writable_parts,omitempty"`
 	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
 	Unconfined     bool                   `protobuf:"varint,31,opt,name=unconfined,proto3" json:"unconfined,omitempty"`                           // The origin is a directory, and reads follow symbolic links that leave it.
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"` // How long a replaced value stays readable without a hold.
@@ -330,7 +368,7 @@ type SessionOpened struct {
 
 func (x *SessionOpened) Reset() {
 	*x = SessionOpened{}
-	mi := &file_kvd_v1_access_proto_msgTypes[2]
+	mi := &file_kvd_v1_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -342,7 +380,7 @@ func (x *SessionOpened) String() string {
 func (*SessionOpened) ProtoMessage() {}
 
 func (x *SessionOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[2]
+	mi := &file_kvd_v1_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -355,7 +393,7 @@ func (x *SessionOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionOpened.ProtoReflect.Descriptor instead.
 func (*SessionOpened) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SessionOpened) GetSessionId() []byte {
@@ -498,6 +536,13 @@ func (x *SessionOpened) GetWritable() bool {
 	return false
 }
 
+func (x *SessionOpened) GetWritableParts() *WritableParts {
+	if x != nil {
+		return x.WritableParts
+	}
+	return nil
+}
+
 func (x *SessionOpened) GetMaxNameBytes() uint32 {
 	if x != nil {
 		return x.MaxNameBytes
@@ -570,7 +615,7 @@ type Topology struct {
 
 func (x *Topology) Reset() {
 	*x = Topology{}
-	mi := &file_kvd_v1_access_proto_msgTypes[3]
+	mi := &file_kvd_v1_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -582,7 +627,7 @@ func (x *Topology) String() string {
 func (*Topology) ProtoMessage() {}
 
 func (x *Topology) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[3]
+	mi := &file_kvd_v1_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -595,7 +640,7 @@ func (x *Topology) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topology.ProtoReflect.Descriptor instead.
 func (*Topology) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Topology) GetMembers() []*Member {
@@ -635,7 +680,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_kvd_v1_access_proto_msgTypes[4]
+	mi := &file_kvd_v1_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -647,7 +692,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[4]
+	mi := &file_kvd_v1_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -660,7 +705,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Member) GetNodeId() uint64 {
@@ -714,7 +759,7 @@ type SessionClosing struct {
 
 func (x *SessionClosing) Reset() {
 	*x = SessionClosing{}
-	mi := &file_kvd_v1_access_proto_msgTypes[5]
+	mi := &file_kvd_v1_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -726,7 +771,7 @@ func (x *SessionClosing) String() string {
 func (*SessionClosing) ProtoMessage() {}
 
 func (x *SessionClosing) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[5]
+	mi := &file_kvd_v1_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -739,7 +784,7 @@ func (x *SessionClosing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionClosing.ProtoReflect.Descriptor instead.
 func (*SessionClosing) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SessionClosing) GetReason() string {
@@ -760,7 +805,7 @@ type ConnectRequest struct {
 
 func (x *ConnectRequest) Reset() {
 	*x = ConnectRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[6]
+	mi := &file_kvd_v1_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -772,7 +817,7 @@ func (x *ConnectRequest) String() string {
 func (*ConnectRequest) ProtoMessage() {}
 
 func (x *ConnectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[6]
+	mi := &file_kvd_v1_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -785,7 +830,7 @@ func (x *ConnectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectRequest.ProtoReflect.Descriptor instead.
 func (*ConnectRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ConnectRequest) GetSessionId() []byte {
@@ -818,7 +863,7 @@ type ConnectResponse struct {
 
 func (x *ConnectResponse) Reset() {
 	*x = ConnectResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[7]
+	mi := &file_kvd_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -830,7 +875,7 @@ func (x *ConnectResponse) String() string {
 func (*ConnectResponse) ProtoMessage() {}
 
 func (x *ConnectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[7]
+	mi := &file_kvd_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -843,7 +888,7 @@ func (x *ConnectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectResponse.ProtoReflect.Descriptor instead.
 func (*ConnectResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ConnectResponse) GetAnswer() []byte {
@@ -864,7 +909,7 @@ type RegionsRequest struct {
 
 func (x *RegionsRequest) Reset() {
 	*x = RegionsRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[8]
+	mi := &file_kvd_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -876,7 +921,7 @@ func (x *RegionsRequest) String() string {
 func (*RegionsRequest) ProtoMessage() {}
 
 func (x *RegionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[8]
+	mi := &file_kvd_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -889,7 +934,7 @@ func (x *RegionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsRequest.ProtoReflect.Descriptor instead.
 func (*RegionsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RegionsRequest) GetSessionId() []byte {
@@ -922,7 +967,7 @@ type RegionsResponse struct {
 
 func (x *RegionsResponse) Reset() {
 	*x = RegionsResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[9]
+	mi := &file_kvd_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -934,7 +979,7 @@ func (x *RegionsResponse) String() string {
 func (*RegionsResponse) ProtoMessage() {}
 
 func (x *RegionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[9]
+	mi := &file_kvd_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -947,7 +992,7 @@ func (x *RegionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsResponse.ProtoReflect.Descriptor instead.
 func (*RegionsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RegionsResponse) GetRegions() []*Region {
@@ -968,7 +1013,7 @@ type Region struct {
 
 func (x *Region) Reset() {
 	*x = Region{}
-	mi := &file_kvd_v1_access_proto_msgTypes[10]
+	mi := &file_kvd_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -980,7 +1025,7 @@ func (x *Region) String() string {
 func (*Region) ProtoMessage() {}
 
 func (x *Region) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[10]
+	mi := &file_kvd_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -993,7 +1038,7 @@ func (x *Region) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Region.ProtoReflect.Descriptor instead.
 func (*Region) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Region) GetId() uint32 {
@@ -1027,7 +1072,7 @@ type RoutesRequest struct {
 
 func (x *RoutesRequest) Reset() {
 	*x = RoutesRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[11]
+	mi := &file_kvd_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1039,7 +1084,7 @@ func (x *RoutesRequest) String() string {
 func (*RoutesRequest) ProtoMessage() {}
 
 func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[11]
+	mi := &file_kvd_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1052,7 +1097,7 @@ func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesRequest.ProtoReflect.Descriptor instead.
 func (*RoutesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RoutesRequest) GetSessionId() []byte {
@@ -1080,7 +1125,7 @@ type RoutesResponse struct {
 
 func (x *RoutesResponse) Reset() {
 	*x = RoutesResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[12]
+	mi := &file_kvd_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1092,7 +1137,7 @@ func (x *RoutesResponse) String() string {
 func (*RoutesResponse) ProtoMessage() {}
 
 func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[12]
+	mi := &file_kvd_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1105,7 +1150,7 @@ func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesResponse.ProtoReflect.Descriptor instead.
 func (*RoutesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RoutesResponse) GetRoutes() []*Route {
@@ -1146,7 +1191,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_kvd_v1_access_proto_msgTypes[13]
+	mi := &file_kvd_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1158,7 +1203,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[13]
+	mi := &file_kvd_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1171,7 +1216,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Route) GetShard() uint32 {
@@ -1227,7 +1272,7 @@ type LocalReplica struct {
 
 func (x *LocalReplica) Reset() {
 	*x = LocalReplica{}
-	mi := &file_kvd_v1_access_proto_msgTypes[14]
+	mi := &file_kvd_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1239,7 +1284,7 @@ func (x *LocalReplica) String() string {
 func (*LocalReplica) ProtoMessage() {}
 
 func (x *LocalReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[14]
+	mi := &file_kvd_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1252,7 +1297,7 @@ func (x *LocalReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalReplica.ProtoReflect.Descriptor instead.
 func (*LocalReplica) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LocalReplica) GetSlot() uint32 {
@@ -1291,7 +1336,7 @@ type IndexTable struct {
 
 func (x *IndexTable) Reset() {
 	*x = IndexTable{}
-	mi := &file_kvd_v1_access_proto_msgTypes[15]
+	mi := &file_kvd_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1303,7 +1348,7 @@ func (x *IndexTable) String() string {
 func (*IndexTable) ProtoMessage() {}
 
 func (x *IndexTable) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[15]
+	mi := &file_kvd_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1316,7 +1361,7 @@ func (x *IndexTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IndexTable.ProtoReflect.Descriptor instead.
 func (*IndexTable) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *IndexTable) GetLayoutGen() uint64 {
@@ -1375,7 +1420,7 @@ type ReportReadsRequest struct {
 
 func (x *ReportReadsRequest) Reset() {
 	*x = ReportReadsRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1387,7 +1432,7 @@ func (x *ReportReadsRequest) String() string {
 func (*ReportReadsRequest) ProtoMessage() {}
 
 func (x *ReportReadsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1400,7 +1445,7 @@ func (x *ReportReadsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReadsRequest.ProtoReflect.Descriptor instead.
 func (*ReportReadsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReportReadsRequest) GetSessionId() []byte {
@@ -1451,7 +1496,7 @@ type LoaderUsage struct {
 
 func (x *LoaderUsage) Reset() {
 	*x = LoaderUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1508,7 @@ func (x *LoaderUsage) String() string {
 func (*LoaderUsage) ProtoMessage() {}
 
 func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1521,7 @@ func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoaderUsage.ProtoReflect.Descriptor instead.
 func (*LoaderUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LoaderUsage) GetJob() string {
@@ -1556,7 +1601,7 @@ type ClientUsage struct {
 
 func (x *ClientUsage) Reset() {
 	*x = ClientUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1613,7 @@ func (x *ClientUsage) String() string {
 func (*ClientUsage) ProtoMessage() {}
 
 func (x *ClientUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1626,7 @@ func (x *ClientUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientUsage.ProtoReflect.Descriptor instead.
 func (*ClientUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ClientUsage) GetReads() uint64 {
@@ -1631,7 +1676,7 @@ type ReportReadsResponse struct {
 
 func (x *ReportReadsResponse) Reset() {
 	*x = ReportReadsResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1643,7 +1688,7 @@ func (x *ReportReadsResponse) String() string {
 func (*ReportReadsResponse) ProtoMessage() {}
 
 func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1656,7 +1701,7 @@ func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReadsResponse.ProtoReflect.Descriptor instead.
 func (*ReportReadsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReportReadsResponse) GetSpareMemory() bool {
@@ -1675,17 +1720,19 @@ func (x *ReportReadsResponse) GetIntervalMs() uint32 {
 
 // NamespaceInfo describes a namespace.
 type NamespaceInfo struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	Id               uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name             string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Immutable        bool                   `protobuf:"varint,3,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	OneSided         bool                   `protobuf:"varint,4,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
-	DefaultTtlMs     uint64                 `protobuf:"varint,5,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
-	MemoryQuotaBytes uint64                 `protobuf:"varint,6,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3" json:"memory_quota_bytes,omitempty"` // Limit on registered memory per node; zero means none.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // Never changes.
+	// A second name, which an operator has given to a namespace whose name was derived from its origin.
+	Alias            string `protobuf:"bytes,13,opt,name=alias,proto3" json:"alias,omitempty"`
+	Immutable        bool   `protobuf:"varint,3,opt,name=immutable,proto3" json:"immutable,omitempty"`
+	OneSided         bool   `protobuf:"varint,4,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
+	DefaultTtlMs     uint64 `protobuf:"varint,5,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
+	MemoryQuotaBytes uint64 `protobuf:"varint,6,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3" json:"memory_quota_bytes,omitempty"` // Limit on registered memory per node; zero means none.
 	// Rejects plaintext RPCs and, unless plaintext_reads is set, unencrypted one-sided reads.
 	RequireTls     bool `protobuf:"varint,8,opt,name=require_tls,json=requireTls,proto3" json:"require_tls,omitempty"`
 	PlaintextReads bool `protobuf:"varint,9,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"`
-	// The origin of a cache namespace, as STORE or STORE/PATH. Empty for a replicated namespace.
+	// The origin of a cache namespace, as a canonical URL. Empty for a replicated namespace.
 	Origin string `protobuf:"bytes,10,opt,name=origin,proto3" json:"origin,omitempty"`
 	// Limit on the size of all keys and values in the cluster, not counting replication. For a cache
 	// namespace it limits the disk tier. Zero means no limit.
@@ -1711,7 +1758,7 @@ type NamespaceInfo struct {
 
 func (x *NamespaceInfo) Reset() {
 	*x = NamespaceInfo{}
-	mi := &file_kvd_v1_access_proto_msgTypes[20]
+	mi := &file_kvd_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1723,7 +1770,7 @@ func (x *NamespaceInfo) String() string {
 func (*NamespaceInfo) ProtoMessage() {}
 
 func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[20]
+	mi := &file_kvd_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1736,7 +1783,7 @@ func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceInfo.ProtoReflect.Descriptor instead.
 func (*NamespaceInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *NamespaceInfo) GetId() uint32 {
@@ -1749,6 +1796,13 @@ func (x *NamespaceInfo) GetId() uint32 {
 func (x *NamespaceInfo) GetName() string {
 	if x != nil {
 		return x.Name
+	}
+	return ""
+}
+
+func (x *NamespaceInfo) GetAlias() string {
+	if x != nil {
+		return x.Alias
 	}
 	return ""
 }
@@ -1869,7 +1923,7 @@ var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/access.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xc4\x02\n" +
+	"\x13kvd/v1/access.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x91\x02\n" +
 	"\x12OpenSessionRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
@@ -1879,17 +1933,16 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"clientName\x12\x1a\n" +
 	"\btopology\x18\x05 \x01(\bR\btopology\x12\x10\n" +
 	"\x03url\x18\x06 \x01(\tR\x03url\x12\x1a\n" +
-	"\bwritable\x18\a \x01(\bR\bwritable\x12\"\n" +
-	"\n" +
-	"url_prefix\x18\b \x01(\tH\x00R\turlPrefix\x88\x01\x01\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimelineB\r\n" +
-	"\v_url_prefix\"\xc8\x01\n" +
+	"\bwritable\x18\a \x01(\bR\bwritable\x12,\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\xec\x01\n" +
 	"\fSessionEvent\x12/\n" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
-	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopology\x12\x1a\n" +
-	"\awarning\x18\x04 \x01(\tH\x00R\awarningB\a\n" +
-	"\x05event\"\xc7\a\n" +
+	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopology\x12>\n" +
+	"\x0ewritable_parts\x18\x04 \x01(\v2\x15.kvd.v1.WritablePartsH\x00R\rwritablePartsB\a\n" +
+	"\x05event\"+\n" +
+	"\rWritableParts\x12\x1a\n" +
+	"\bprefixes\x18\x01 \x03(\tR\bprefixes\"\x85\b\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1915,7 +1968,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\tnamespace\x18\x12 \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06prefix\x18\x13 \x01(\tR\x06prefix\x12\x16\n" +
 	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
-	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
+	"\bwritable\x18\x15 \x01(\bR\bwritable\x12<\n" +
+	"\x0ewritable_parts\x18\x16 \x01(\v2\x15.kvd.v1.WritablePartsR\rwritableParts\x12$\n" +
 	"\x0emax_name_bytes\x18\x1e \x01(\rR\fmaxNameBytes\x12\x1e\n" +
 	"\n" +
 	"unconfined\x18\x1f \x01(\bR\n" +
@@ -2018,10 +2072,11 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xfc\x04\n" +
+	"intervalMs\"\x92\x05\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
+	"\x05alias\x18\r \x01(\tR\x05alias\x12\x1c\n" +
 	"\timmutable\x18\x03 \x01(\bR\timmutable\x12\x1b\n" +
 	"\tone_sided\x18\x04 \x01(\bR\boneSided\x12$\n" +
 	"\x0edefault_ttl_ms\x18\x05 \x01(\x04R\fdefaultTtlMs\x12,\n" +
@@ -2064,65 +2119,68 @@ func file_kvd_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_kvd_v1_access_proto_goTypes = []any{
 	(Role)(0),                   // 0: kvd.v1.Role
 	(*OpenSessionRequest)(nil),  // 1: kvd.v1.OpenSessionRequest
 	(*SessionEvent)(nil),        // 2: kvd.v1.SessionEvent
-	(*SessionOpened)(nil),       // 3: kvd.v1.SessionOpened
-	(*Topology)(nil),            // 4: kvd.v1.Topology
-	(*Member)(nil),              // 5: kvd.v1.Member
-	(*SessionClosing)(nil),      // 6: kvd.v1.SessionClosing
-	(*ConnectRequest)(nil),      // 7: kvd.v1.ConnectRequest
-	(*ConnectResponse)(nil),     // 8: kvd.v1.ConnectResponse
-	(*RegionsRequest)(nil),      // 9: kvd.v1.RegionsRequest
-	(*RegionsResponse)(nil),     // 10: kvd.v1.RegionsResponse
-	(*Region)(nil),              // 11: kvd.v1.Region
-	(*RoutesRequest)(nil),       // 12: kvd.v1.RoutesRequest
-	(*RoutesResponse)(nil),      // 13: kvd.v1.RoutesResponse
-	(*Route)(nil),               // 14: kvd.v1.Route
-	(*LocalReplica)(nil),        // 15: kvd.v1.LocalReplica
-	(*IndexTable)(nil),          // 16: kvd.v1.IndexTable
-	(*ReportReadsRequest)(nil),  // 17: kvd.v1.ReportReadsRequest
-	(*LoaderUsage)(nil),         // 18: kvd.v1.LoaderUsage
-	(*ClientUsage)(nil),         // 19: kvd.v1.ClientUsage
-	(*ReportReadsResponse)(nil), // 20: kvd.v1.ReportReadsResponse
-	(*NamespaceInfo)(nil),       // 21: kvd.v1.NamespaceInfo
-	(*Timeline)(nil),            // 22: kvd.v1.Timeline
+	(*WritableParts)(nil),       // 3: kvd.v1.WritableParts
+	(*SessionOpened)(nil),       // 4: kvd.v1.SessionOpened
+	(*Topology)(nil),            // 5: kvd.v1.Topology
+	(*Member)(nil),              // 6: kvd.v1.Member
+	(*SessionClosing)(nil),      // 7: kvd.v1.SessionClosing
+	(*ConnectRequest)(nil),      // 8: kvd.v1.ConnectRequest
+	(*ConnectResponse)(nil),     // 9: kvd.v1.ConnectResponse
+	(*RegionsRequest)(nil),      // 10: kvd.v1.RegionsRequest
+	(*RegionsResponse)(nil),     // 11: kvd.v1.RegionsResponse
+	(*Region)(nil),              // 12: kvd.v1.Region
+	(*RoutesRequest)(nil),       // 13: kvd.v1.RoutesRequest
+	(*RoutesResponse)(nil),      // 14: kvd.v1.RoutesResponse
+	(*Route)(nil),               // 15: kvd.v1.Route
+	(*LocalReplica)(nil),        // 16: kvd.v1.LocalReplica
+	(*IndexTable)(nil),          // 17: kvd.v1.IndexTable
+	(*ReportReadsRequest)(nil),  // 18: kvd.v1.ReportReadsRequest
+	(*LoaderUsage)(nil),         // 19: kvd.v1.LoaderUsage
+	(*ClientUsage)(nil),         // 20: kvd.v1.ClientUsage
+	(*ReportReadsResponse)(nil), // 21: kvd.v1.ReportReadsResponse
+	(*NamespaceInfo)(nil),       // 22: kvd.v1.NamespaceInfo
+	(*Timeline)(nil),            // 23: kvd.v1.Timeline
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
-	22, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
-	3,  // 1: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
-	6,  // 2: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
-	4,  // 3: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
-	5,  // 4: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
-	16, // 5: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
-	22, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
-	5,  // 7: kvd.v1.Topology.members:type_name -> kvd.v1.Member
-	14, // 8: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
-	0,  // 9: kvd.v1.Member.role:type_name -> kvd.v1.Role
-	11, // 10: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
-	14, // 11: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
-	5,  // 12: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
-	15, // 13: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
-	16, // 14: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	19, // 15: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
-	18, // 16: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	1,  // 17: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	7,  // 18: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	9,  // 19: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	12, // 20: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	17, // 21: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	2,  // 22: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	8,  // 23: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	10, // 24: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	13, // 25: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	20, // 26: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	22, // [22:27] is the sub-list for method output_type
-	17, // [17:22] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	23, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
+	4,  // 1: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
+	7,  // 2: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
+	5,  // 3: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
+	3,  // 4: kvd.v1.SessionEvent.writable_parts:type_name -> kvd.v1.WritableParts
+	6,  // 5: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
+	3,  // 6: kvd.v1.SessionOpened.writable_parts:type_name -> kvd.v1.WritableParts
+	17, // 7: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
+	23, // 8: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
+	6,  // 9: kvd.v1.Topology.members:type_name -> kvd.v1.Member
+	15, // 10: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
+	0,  // 11: kvd.v1.Member.role:type_name -> kvd.v1.Role
+	12, // 12: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
+	15, // 13: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
+	6,  // 14: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
+	16, // 15: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
+	17, // 16: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
+	20, // 17: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	19, // 18: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
+	1,  // 19: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	8,  // 20: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	10, // 21: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	13, // 22: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	18, // 23: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	2,  // 24: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	9,  // 25: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	11, // 26: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	14, // 27: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	21, // 28: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	24, // [24:29] is the sub-list for method output_type
+	19, // [19:24] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -2131,12 +2189,11 @@ func file_kvd_v1_access_proto_init() {
 		return
 	}
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_access_proto_msgTypes[0].OneofWrappers = []any{}
 	file_kvd_v1_access_proto_msgTypes[1].OneofWrappers = []any{
 		(*SessionEvent_Opened)(nil),
 		(*SessionEvent_Closing)(nil),
 		(*SessionEvent_Topology)(nil),
-		(*SessionEvent_Warning)(nil),
+		(*SessionEvent_WritableParts)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2144,7 +2201,7 @@ func file_kvd_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_access_proto_rawDesc), len(file_kvd_v1_access_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1567,7 +1567,7 @@ func (x *ArenaStatus) GetEvictions() uint64 {
 
 type CreateNamespaceRequest struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
-	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // With an origin, it may be empty, and is then derived from that.
 	Immutable         bool                   `protobuf:"varint,2,opt,name=immutable,proto3" json:"immutable,omitempty"`
 	TwoSidedOnly      bool                   `protobuf:"varint,3,opt,name=two_sided_only,json=twoSidedOnly,proto3" json:"two_sided_only,omitempty"` // Disables one-sided reads.
 	DefaultTtlMs      uint64                 `protobuf:"varint,4,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
@@ -2464,11 +2464,12 @@ func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
 // namespaces also permits cluster administration.
 type Grant struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"` // "*" matches all namespaces.
-	Read          bool                   `protobuf:"varint,2,opt,name=read,proto3" json:"read,omitempty"`
-	Write         bool                   `protobuf:"varint,3,opt,name=write,proto3" json:"write,omitempty"`
-	Admin         bool                   `protobuf:"varint,4,opt,name=admin,proto3" json:"admin,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A name, a URL for all namespaces whose origins lie under it, or "*" for all namespaces.
+	Namespace     string `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Read          bool   `protobuf:"varint,2,opt,name=read,proto3" json:"read,omitempty"`
+	Write         bool   `protobuf:"varint,3,opt,name=write,proto3" json:"write,omitempty"`
+	Admin         bool   `protobuf:"varint,4,opt,name=admin,proto3" json:"admin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -440,7 +440,7 @@ func (t tree) renameDirInOrder(from, to string) error {
 		return err
 	}
 	if skipped.Count > 0 {
-		return fmt.Errorf("%d names in the directory cannot be moved, such as %s; fix them in the origin and run "+
+		return fmt.Errorf("%d names in the directory cannot be moved, such as %s; fix them in the bucket and run "+
 			"kvctl refresh, or rename the directory there", skipped.Count, skipped.Example)
 	}
 	if len(items) == 0 {

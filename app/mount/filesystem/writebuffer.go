@@ -160,7 +160,7 @@ func (b *writeBuffer) translateError(err error) error {
 		return errWriteConflict
 	}
 	if b.condition == ifAbsent && errors.Is(err, client.ErrOriginConflict) {
-		return fmt.Errorf("%w: another program has created the object in the origin", client.ErrConflict)
+		return fmt.Errorf("%w: another program has created the object in the bucket", client.ErrConflict)
 	}
 	return err
 }

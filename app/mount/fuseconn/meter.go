@@ -113,7 +113,7 @@ func (c *Conn) LogWaits(ctx context.Context) {
 		}
 		switch {
 		case late > 0 && !reported:
-			c.log.Warn("calls are waiting for the cluster, the origin or a lock; run kvctl cluster health",
+			c.log.Warn("calls are waiting for the cluster, the bucket or a lock; run kvctl cluster health",
 				"calls", late)
 		case late == 0 && reported:
 			c.log.Info("calls are no longer waiting")

@@ -39,7 +39,7 @@ var (
 	ErrOriginArchived    = fmt.Errorf("%w: object archived", ErrOrigin)
 	ErrOriginFull        = fmt.Errorf("%w: full", ErrOrigin)
 	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
-	ErrDirty             = errors.New("the origin lacks some writes")
+	ErrDirty             = errors.New("the bucket lacks some writes")
 	ErrNotSaved          = errors.New("not saved")
 	ErrAwaitingLease     = fmt.Errorf("%w: awaiting the lease", ErrExhausted)
 	ErrReplaced          = fmt.Errorf("cluster replaced: %w", ErrReadOnly)
@@ -48,6 +48,7 @@ var (
 	ErrValueLost         = fmt.Errorf("%w: the value was lost", ErrCorrupt)
 	ErrInvalidKey        = fmt.Errorf("%w key", ErrInvalid)
 	ErrKeyTooLong        = fmt.Errorf("%w", ErrInvalidKey)
+	ErrWritablePart      = fmt.Errorf("%w", ErrInvalid)
 	ErrValueTooLarge     = fmt.Errorf("%w: value too large", ErrInvalid)
 
 	ErrUnknownRevision = errors.New("unknown revision")

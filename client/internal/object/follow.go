@@ -207,7 +207,7 @@ func (f *writableFinder) reconcile(
 	}
 	req := &kvdv1.ReconcileRequest{NamespaceId: f.cluster.Namespace().ID, Keys: keys}
 	_, shard := f.cluster.Namespace().HashKey(layout.WatermarkKey(req.NamespaceId))
-	err = f.cluster.CallLeader(ctx, "compare with the origin", shard, func(ctx context.Context, r *conn.Remote) error {
+	err = f.cluster.CallLeader(ctx, "compare with the bucket", shard, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.WriteBack.Reconcile(ctx, req)
 		removed = resp.GetRemoved()
 		return err

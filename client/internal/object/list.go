@@ -134,7 +134,8 @@ func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRe
 	return listing.ReadPage(ctx, cluster, req)
 }
 
-func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+// listOrigin lists a revision or the origin itself, whichever suits q.
+func (f *originFinder) listOrigin(ctx context.Context, q Query, yield func([]Item) bool) error {
 	// Markers are for those who browse directories. They are not part of a dataset.
 	q.markers = f.fixed == nil && len(q.Delimiter) > 0
 	short := len(q.Delimiter) > 0 || (q.Limit > 0 && q.Limit < minRecordedLimit)
@@ -176,6 +177,9 @@ func (f *originFinder) listCurrent(ctx context.Context, q Query, yield func([]It
 func (f *originFinder) listed(
 	ctx context.Context, prefix []byte, consistency read.Consistency,
 ) (*revision.Snapshot, error) {
+	if err := f.checkOutsideWritable(string(prefix)); err != nil {
+		return nil, err
+	}
 	head, err := f.head(ctx, consistency)
 	if err != nil {
 		return nil, err

@@ -1,6 +1,7 @@
 package object
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -87,7 +88,7 @@ func (f *originFinder) find(
 	for i, key := range keys {
 		covered := f.reads(head, names[i])
 		r := &results[i]
-		*r = read.Result{Err: f.cluster.Namespace().CheckKey(key)}
+		*r = read.Result{Err: cmp.Or(f.cluster.Namespace().CheckKey(key), f.checkOutsideWritable(names[i]))}
 		switch {
 		case r.Err != nil:
 		case covered && err != nil:
@@ -141,6 +142,6 @@ func (f *originFinder) invalidate(ctx context.Context, o *Object) {
 
 func (f *originFinder) lost(o *Object) error {
 	return fmt.Errorf(
-		"get %q: %w: origin %s no longer has the listed version; run kvctl refresh and read the new revision",
+		"get %q: %w: %s no longer has the listed version; run kvctl refresh and read the new revision",
 		o.Key, conn.ErrChanged, f.cluster.Namespace().Origin)
 }

@@ -96,6 +96,6 @@ func askBriefly[T any](ctx context.Context, f *originFinder, ask func(context.Co
 		f.seen.stalls.abandon(done, timeout)
 		return none, errStalled
 	case <-ctx.Done():
-		return none, f.cluster.AbortError(ctx, "ask the origin", "no response", nil)
+		return none, f.cluster.AbortError(ctx, "ask the bucket", "no response", nil)
 	}
 }

@@ -104,7 +104,7 @@ func (f *writableFinder) invalidate(ctx context.Context, o *Object) {
 
 func (f *writableFinder) lost(o *Object) error {
 	if source := o.Manifest.OriginKey; source != "" {
-		return fmt.Errorf("get %q: %w: it is a copy of %q, which was changed outside kvd before the origin had copied it; "+
+		return fmt.Errorf("get %q: %w: it is a copy of %q, which was changed outside kvd before the bucket had copied it; "+
 			"kvctl flush shows what to do", o.Key, conn.ErrChanged, source)
 	}
 	if o.Manifest.Cached() {
@@ -118,7 +118,7 @@ func (f *writableFinder) watermark(ctx context.Context, consistency read.Consist
 	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil,
 		read.Options{Consistency: consistency})
 	if err != nil && !errors.Is(err, conn.ErrNotFound) {
-		return 0, fmt.Errorf("check whether the origin has the value: %w", err)
+		return 0, fmt.Errorf("check whether the bucket has the value: %w", err)
 	}
 	return layout.DecodeWatermark(record.Data), nil
 }

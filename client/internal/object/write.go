@@ -103,9 +103,8 @@ func (ns *Namespace) checkDelete(key []byte) error {
 		return fmt.Errorf("%w: revision %s is read-only; write to the namespace without naming a revision",
 			conn.ErrInvalid, ns.origin.fixed.ID)
 	}
-	return fmt.Errorf("%w: namespace %s is a read-only cache of origin %s; change the object in the origin and run "+
-		"kvctl refresh, or create a namespace with --writable",
-		conn.ErrInvalid, cluster.Config().Namespace, cluster.Namespace().Origin)
+	return fmt.Errorf("%w: this is a read-only cache of %s; to write, open the URL of a directory with --writable, "+
+		"or with writable=True in Python", conn.ErrInvalid, cluster.Namespace().Origin)
 }
 
 // Writable reports whether the namespace accepts writes.

@@ -161,7 +161,7 @@ func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
 	var left conn.Backlog
 	err := ns.flush(ctx, earlier, func(b conn.Backlog) { left = b })
 	if err != nil && (left.Changes > 0 || !errors.Is(err, conn.ErrPossibleLoss)) {
-		return fmt.Errorf("roll back: the changes before the lost one must reach the origin first: %w", err)
+		return fmt.Errorf("roll back: the changes before the lost one must reach the bucket first: %w", err)
 	}
 	plan, err := ns.rollback(ctx, r)
 	switch {

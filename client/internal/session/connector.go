@@ -4,12 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -24,7 +24,7 @@ type connector struct {
 	lineage         lineage
 	verdicts        verdictBudget
 	topologyUpdates atomic.Uint64
-	nodeWarning     warning
+	writableParts   prefixSet
 }
 
 // memberList is what a session needs of Members.
@@ -115,22 +115,16 @@ func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 		req.Timeline = ns.Timeline
 	}
 	switch {
-	case !IsURL(c.cfg.Namespace):
+	case !objecturl.Is(c.cfg.Namespace):
 		req.Namespace = c.cfg.Namespace
 	case ns != nil:
 		req.Namespace = ns.Name
-		req.UrlPrefix = &ns.Prefix
 	default:
 		req.Url = c.cfg.Namespace
 		req.Writable = c.cfg.Writable
 	}
 	return req
 }
-
-var urlScheme = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9+.-]*://`)
-
-// IsURL reports whether s starts like a URL.
-func IsURL(s string) bool { return urlScheme.MatchString(s) }
 
 // startStream opens the session's stream and waits for its first event.
 func (c *connector) startStream(
@@ -184,6 +178,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		return err
 	}
 	c.lineage.note(o)
+	c.writableParts.add(o.GetWritableParts().GetPrefixes())
 	k := &Namespace{
 		ID:         o.GetNamespaceId(),
 		Name:       o.GetNamespace(),

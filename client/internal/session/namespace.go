@@ -38,7 +38,7 @@ func (ns *Namespace) Source() string {
 	if ns.Origin == "" {
 		return "reading chunks"
 	}
-	return "cache of origin " + ns.Origin
+	return "cache of " + ns.Origin
 }
 
 // Shard returns the shard with the given ID. IDs start at 1.
@@ -92,5 +92,5 @@ func (ns *Namespace) CheckNewName(key []byte) error {
 	if errors.Is(err, layout.ErrNameTooLong) {
 		class = conn.ErrKeyTooLong
 	}
-	return fmt.Errorf("%w: origin %s cannot store %.256q: %v", class, ns.Origin, key, err)
+	return fmt.Errorf("%w: %s cannot store %.256q: %v", class, ns.Origin, key, err)
 }

@@ -23,9 +23,7 @@ func (st *stream) listen(s *Session) {
 			if t := e.GetTopology(); t != nil {
 				s.c.applyTopology(s, t)
 			}
-			if text := e.GetWarning(); text != "" && s.c.nodeWarning.due() {
-				s.c.cfg.Logger.Warn(text, "namespace", s.c.cfg.Namespace)
-			}
+			s.c.writableParts.add(e.GetWritableParts().GetPrefixes())
 		}
 	})
 }

@@ -27,7 +27,7 @@ func (w *warning) due() bool {
 // WarnBlocked logs that a write has succeeded, but cannot be uploaded for now.
 func (c *Cluster) WarnBlocked(cause string) {
 	if c.blockedWarning.due() {
-		c.cfg.Logger.Warn("writes are stored in the cluster but are not reaching the origin",
+		c.cfg.Logger.Warn("writes are stored in the cluster but are not reaching the bucket",
 			"namespace", c.cfg.Namespace, "cause", cause)
 	}
 }
@@ -36,7 +36,7 @@ func (c *Cluster) WarnBlocked(cause string) {
 // because the origin cannot give a new one.
 func (c *Cluster) WarnStale(name string, asked time.Time, cause error) {
 	if c.staleWarning.due() {
-		c.cfg.Logger.Warn("using earlier listings, which lack what other programs have since changed in the origin",
+		c.cfg.Logger.Warn("using earlier listings, which lack what other programs have since changed in the bucket",
 			"namespace", c.cfg.Namespace, "name", name, "age", time.Since(asked).Round(time.Second), "cause", cause.Error())
 	}
 }

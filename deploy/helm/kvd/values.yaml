@@ -5,19 +5,19 @@
 image: ""
 imagePullSecrets: []
 
-# Stores by name, such as `bucket: s3://my-bucket`. Mount a file:// store with extraVolumes.
-stores: {}
+# The URLs that the cluster may reach, such as s3://my-bucket. Mount a file:// one with extraVolumes.
+stores: []
 # A secret with environment variables for the stores, such as AWS_ACCESS_KEY_ID.
 storeSecret: ""
 # An existing service account for the nodes, for access to stores through workload identity.
 serviceAccountName: ""
-# STORE/PREFIX in which to keep namespaces, grants and tags, so that they outlast the servers' volumes.
+# A URL in which to keep namespaces, grants and tags, so that they outlast the servers' volumes.
 state: ""
 
-# Namespaces to create, such as `runs: { origin: bucket/runs, writable: true }`. None is ever dropped.
+# Optional names for URLs, such as `runs: { origin: s3://my-bucket/runs, writable: true }`. None is ever dropped.
 # With `rollbackAfter: 5m`, a writable one rolls back by itself after losing a write; `0s` turns that off.
 namespaces: {}
-# What each service account may do, such as `team/trainer: ["imagenet:read", "runs:read,write"]`.
+# What each service account may do, such as `team/trainer: ["s3://my-bucket/imagenet:read", "runs:read,write"]`.
 # If this is set, even to {}, each install and upgrade revokes all other grants of service accounts.
 # grants: {}
 

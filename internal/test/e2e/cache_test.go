@@ -26,7 +26,7 @@ func TestCacheDirectory(t *testing.T) {
 	require.Regexp(t, `"memory": ?1\b`, run("explain", "01", "-o", "json"))
 	require.NoError(t, os.WriteFile(filepath.Join(c.origin, "cold"), make([]byte, 3_000_000), 0o600))
 	cold := c.kvctl(t, "-n", "data", "get", "cold", "-v")
-	require.Contains(t, cold.stderr, "chunks: 0 from memory, 0 from disk, 0 from other nodes, 3 from the origin")
+	require.Contains(t, cold.stderr, "chunks: 0 from memory, 0 from disk, 0 from other nodes, 3 from the bucket")
 	t.Log(cold.stderr)
 	require.Contains(t, c.kvctl(t, "-n", "data", "evict", "cold").stderr, `run kvctl refresh "cold"`)
 	run("refresh", "cold")
@@ -68,7 +68,8 @@ func TestRevisionCommands(t *testing.T) {
 	c.kvctl(t, "-n", "data", "ls", "--revision", "none").failed(t, 3, "kvctl revisions")
 	c.kvctl(t, "-n", "data", "ls", "--revision", "").failed(t, 2, "ID or tag")
 	c.kvctl(t, "-n", "data", "tag", "not valid").failed(t, 2)
-	c.kvctl(t, "namespace", "create", "typo", "--origin", "files/misspelled").failed(t, 1, "check its spelling")
+	c.kvctl(t, "namespace", "create", "typo", "--origin", "file://"+c.origin+"/misspelled").
+		failed(t, 1, "check its spelling")
 
 	dir := tempDir(t)
 	require.Contains(t, run("dump", "n", dir), "dumped 1 key")

@@ -40,11 +40,11 @@ func newCachedDir(t *testing.T, cfg devcluster.Config) *cachedDir {
 		require.NoError(t, os.WriteFile(filepath.Join(c.origin, key), value, 0o600))
 		c.keys, c.values = append(c.keys, []byte(key)), append(c.values, value)
 	}
-	cfg.Args = append(cfg.Args, "--store", "files=file://"+c.origin)
+	cfg.Args = append(cfg.Args, "--store", "file://"+c.origin)
 	c.cluster = newCluster(t, cfg)
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
-	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "data", Origin: "files"})
+	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "data", Origin: "file://" + c.origin})
 	require.NoError(t, err)
 	return c
 }

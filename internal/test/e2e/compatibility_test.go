@@ -13,6 +13,12 @@ import (
 	"github.com/kvd-io/kvd/app/devcluster"
 )
 
+const (
+	// fixtureRoot is the same URL wherever the fixture is unpacked.
+	fixtureRoot  = "file:///proc/self/cwd/"
+	fixtureState = "--state=" + fixtureRoot + "bucket/state"
+)
+
 // releaseFixture holds what a node of version 0.1 left when it was killed: its data directory, its bucket with
 // a state, and a backup. Every 0.1 release must read them, so never replace the file once one is published.
 // Until then, KVD_UPDATE_FIXTURE=1 does.
@@ -30,7 +36,7 @@ type fixtureNode struct {
 func startFixtureNode(t *testing.T, dir string, args ...string) fixtureNode {
 	// A state records the URLs of its stores, so those must not depend on the directory.
 	t.Chdir(dir)
-	args = append(args, "--store=bucket=file:///proc/self/cwd/bucket", "--store=runs=file:///proc/self/cwd/runs")
+	args = append(args, "--store="+fixtureRoot+"bucket", "--store="+fixtureRoot+"runs")
 	return fixtureNode{newClusterWith(t, dir, nil, devcluster.Config{Nodes: 1, Args: args}), t}
 }
 
@@ -52,13 +58,13 @@ func writeReleaseFixture(t *testing.T) {
 	require.NoError(t, os.MkdirAll(dir+"/bucket/data", 0o755))
 	require.NoError(t, os.MkdirAll(dir+"/runs", 0o755))
 	require.NoError(t, os.WriteFile(dir+"/bucket/data/sample", []byte("cat"), 0o644))
-	n := startFixtureNode(t, dir, "--state=bucket/state", "--state-lease=2s")
+	n := startFixtureNode(t, dir, fixtureState, "--state-lease=2s")
 	n.must("put", "small", "value")
 	n.must("put", "large", "-")
-	n.must("namespace", "create", "data", "--origin=bucket/data")
+	n.must("namespace", "create", "data", "--origin="+fixtureRoot+"bucket/data")
 	n.must("-n", "data", "warm")
 	n.must("-n", "data", "tag", "run-1")
-	n.must("namespace", "create", "runs", "--origin=runs", "--writable")
+	n.must("namespace", "create", "runs", "--origin="+fixtureRoot+"runs", "--writable")
 	n.must("backup", dir+"/backup")
 
 	// The checkpoint stays dirty while its origin is away.
@@ -89,7 +95,7 @@ func TestReadsWhatTheFirstReleaseWrote(t *testing.T) {
 
 	t.Run("data directory", func(t *testing.T) {
 		dir := unpack(t)
-		n := startFixtureNode(t, dir, "--state=bucket/state", "--state-lease=2s")
+		n := startFixtureNode(t, dir, fixtureState, "--state-lease=2s")
 		requireValues(n)
 		requireTag(n)
 		n.must("-n", "runs", "flush", "--wait=20s")
@@ -98,7 +104,7 @@ func TestReadsWhatTheFirstReleaseWrote(t *testing.T) {
 		require.True(t, string(uploaded) == largeValue)
 	})
 	t.Run("state", func(t *testing.T) {
-		requireTag(startFixtureNode(t, unpack(t, "bucket", "runs"), "--state=bucket/state", "--state-lease=2s"))
+		requireTag(startFixtureNode(t, unpack(t, "bucket", "runs"), fixtureState, "--state-lease=2s"))
 	})
 	t.Run("backup", func(t *testing.T) {
 		dir := unpack(t, "bucket", "runs", "backup")

@@ -82,9 +82,10 @@ func TestDevKeepsDataAndPorts(t *testing.T) {
 
 func TestDevRestartsAfterItIsKilled(t *testing.T) {
 	args := []string{"--dir", tempDir(t), "--port=0", "--nodes=1"}
-	dev := startDev(t, append(args, "--store=files=file://"+tempDir(t))...)
+	url := "file://" + tempDir(t)
+	dev := startDev(t, append(args, "--store="+url)...)
 	endpoint := regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(dev.hints)[1]
-	create := kvctl(t, nil, "--endpoints", endpoint, "namespace", "create", "runs", "--origin=files", "--writable")
+	create := kvctl(t, nil, "--endpoints", endpoint, "namespace", "create", "runs", "--origin="+url, "--writable")
 	require.Zero(t, create.code, create.text())
 	require.NoError(t, dev.cmd.Process.Kill())
 	require.Error(t, dev.cmd.Wait())
@@ -93,7 +94,7 @@ func TestDevRestartsAfterItIsKilled(t *testing.T) {
 	})
 
 	require.Contains(t, startDev(t, args...).hints,
-		"namespace runs cannot reach its origin; start kvd dev again with --store files=URL")
+		"namespace runs cannot reach its origin; start kvd dev again with --store "+url)
 }
 
 func TestDevReachesWhatItsUserCan(t *testing.T) {
@@ -124,9 +125,9 @@ func TestDevAnnouncesDeletion(t *testing.T) {
 func startDevWithBacklog(t *testing.T, origin *s3test.Server, faults s3test.Faults) *devProcess {
 	t.Helper()
 	t.Setenv("TMPDIR", tempDir(t))
-	dev := startDev(t, "--temporary", "--store=s3="+origin.BucketURL("bucket"))
+	dev := startDev(t, "--temporary", "--store="+origin.BucketURL("bucket"))
 	endpoints := "--endpoints=" + regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(dev.hints)[1]
-	create := kvctl(t, nil, endpoints, "namespace", "create", "runs", "--origin=s3", "--writable")
+	create := kvctl(t, nil, endpoints, "namespace", "create", "runs", "--origin=s3://bucket", "--writable")
 	require.Zero(t, create.code, create.text())
 	origin.SetFaults(faults)
 	put := kvctl(t, nil, endpoints, "-n", "runs", "put", "model.pt", "weights")
@@ -158,7 +159,7 @@ func TestTemporaryDevKeepsWhatTheOriginLacks(t *testing.T) {
 	require.NotNil(t, remedy, dev.output())
 
 	origin.SetFaults(s3test.Faults{})
-	args := append(strings.Fields(remedy[1]), "--port=0", "--store=s3="+origin.BucketURL("bucket"))
+	args := append(strings.Fields(remedy[1]), "--port=0", "--store="+origin.BucketURL("bucket"))
 	startDev(t, args...).stop(t)
 	_, uploaded := bucket.Get("model.pt")
 	require.True(t, uploaded)

@@ -35,9 +35,9 @@ func startWritable(t *testing.T, cfg devcluster.Config) *stoppingCluster {
 	c := &stoppingCluster{t: t, bucket: &s3test.Memory{}}
 	c.origin = s3test.Start(map[string]s3test.Bucket{"bucket": c.bucket})
 	t.Cleanup(c.origin.Close)
-	cfg.Args = append(cfg.Args, "--store=s3="+c.origin.BucketURL("bucket"))
+	cfg.Args = append(cfg.Args, "--store="+c.origin.BucketURL("bucket"))
 	c.cluster = newCluster(t, cfg)
-	c.run("namespace", "create", "runs", "--origin=s3", "--writable")
+	c.run("namespace", "create", "runs", "--origin=s3://bucket", "--writable")
 	return c
 }
 
@@ -80,7 +80,7 @@ func TestNodesWaitForUploads(t *testing.T) {
 	c := newStoppingCluster(t, 4, "2m")
 	for _, n := range c.Nodes() {
 		c.run("--endpoints", n.Address, "namespace", "drop", "runs", "--yes")
-		c.run("namespace", "create", "runs", "--origin=s3", "--writable")
+		c.run("namespace", "create", "runs", "--origin=s3://bucket", "--writable")
 	}
 
 	c.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})

@@ -62,12 +62,13 @@ func newCheckpointCluster(t *testing.T, device string) checkpointCluster {
 		Args: []string{
 			"--transports", "shm,verbs", "--require-rdma", "--rdma-devices", guestEnv(t, "KVD_GUEST_"+device),
 			"--tick", "400ms", "--replication", "1", "--arena-size", "256MiB", "--max-region-size", "8MiB",
-			"--store", "files=file://" + origin,
+			"--store", "file://" + origin,
 		},
 	})
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
-	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "runs", Origin: "files", Writable: true})
+	spec := admin.NamespaceSpec{Name: "runs", Origin: "file://" + origin, Writable: true}
+	_, err := c.admin(t).CreateNamespace(ctx, spec)
 	require.NoError(t, err)
 	return checkpointCluster{c, origin}
 }

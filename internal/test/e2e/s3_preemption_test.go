@@ -199,14 +199,14 @@ func TestS3CheckpointsSurvivePreemption(t *testing.T) {
 		return newCluster(t, devcluster.Config{
 			Env: []string{"AWS_ACCESS_KEY_ID=" + minio.AccessKey, "AWS_SECRET_ACCESS_KEY=" + minio.SecretKey},
 			Args: []string{
-				fmt.Sprintf("--store=bucket=s3://%s?endpoint=%s", minio.Bucket, s.Endpoint),
-				"--state=bucket/state", "--tick=200ms",
+				fmt.Sprintf("--store=s3://%s?endpoint=%s", minio.Bucket, s.Endpoint),
+				"--state=s3://" + minio.Bucket + "/state", "--tick=200ms",
 			},
 			NodeArgs: map[uint64][]string{1: {"--host=server-1"}, 2: {"--host=server-2"}, 3: {"--host=server-3"}},
 		})
 	}
 	c := startServers()
-	succeeded(t, c.kvctl(t, "namespace", "create", "runs", "--origin", "bucket/runs", "--writable"))
+	succeeded(t, c.kvctl(t, "namespace", "create", "runs", "--origin", "s3://"+minio.Bucket+"/runs", "--writable"))
 	// The successors inherit the namespace and the token.
 	job := jobRank{CAFile: creds.CAFile(), Token: c.jobToken}
 

@@ -30,6 +30,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+const (
+	imagesURL = "s3://" + seaweed.Bucket + "/root"
+	lockedURL = "s3://" + seaweed.Bucket + "/locked" // the nodes have a wrong secret for it
+)
+
 const wrongSecret = "wrong-secret-key"
 
 // s3Fixture is a cluster that reaches SeaweedFS through a proxy, which counts response bytes and
@@ -62,16 +67,12 @@ func newS3Fixture(t *testing.T) *s3Fixture {
 	require.NoError(t,
 		os.WriteFile(credentials, fmt.Appendf(nil, profile+profile, "right", seaweed.SecretKey, "wrong", wrongSecret), 0o600))
 	cfg := devcluster.Config{Env: []string{"AWS_SHARED_CREDENTIALS_FILE=" + credentials}}
-	origins := map[string]string{
-		"images": seaweed.Bucket + "/root?profile=right", "locked": seaweed.Bucket + "/root?profile=wrong",
-		"typo": "none?profile=right",
-	}
-	for name, location := range origins {
-		cfg.Args = append(cfg.Args, fmt.Sprintf("--store=%s=s3://%s&endpoint=%s", name, location, proxy.URL))
+	for url, profile := range map[string]string{imagesURL: "right", lockedURL: "wrong", "s3://none": "right"} {
+		cfg.Args = append(cfg.Args, fmt.Sprintf("--store=%s?profile=%s&endpoint=%s", url, profile, proxy.URL))
 	}
 	f.cluster = newCluster(t, cfg)
 	f.upload(t, "first", 1) // an origin must not be empty
-	f.mustRun(t, "namespace", "create", "images", "--origin", "images")
+	f.mustRun(t, "namespace", "create", "images", "--origin", imagesURL)
 	return f
 }
 
@@ -165,10 +166,10 @@ func (f *s3Fixture) testBadRequests(t *testing.T) {
 	}, 20*time.Second, 100*time.Millisecond, "nodes remember an absence for only a few seconds")
 	wantObject(t, c, "missing", added)
 
-	for name, want := range map[string]string{"locked": "access denied", "typo": "misconfigured"} {
-		r := f.kvctl(t, "namespace", "create", name, "--origin", name)
+	for url, want := range map[string]string{lockedURL: "access denied", "s3://none": "misconfigured"} {
+		r := f.kvctl(t, "namespace", "create", url)
 		require.NotZero(t, r.code)
-		require.Contains(t, r.text(), "origin "+name)
+		require.Contains(t, r.text(), url)
 		require.Contains(t, r.text(), want)
 		require.NotRegexp(t, seaweed.AccessKey+"|"+seaweed.SecretKey+"|"+wrongSecret, r.text())
 	}

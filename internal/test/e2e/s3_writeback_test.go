@@ -74,19 +74,20 @@ func (b realBucket) requireHolds(t *testing.T, want map[string][]byte) {
 	})
 }
 
-// startCluster starts a cluster whose store "bucket" can write, and whose store "reader" has the
+// startCluster starts a cluster that can write to the bucket. For the directory "denied", it has the
 // given URL parameter in place of those credentials.
 func (b realBucket) startCluster(t *testing.T, reader string) *cluster {
 	const profile = "[%s]\naws_access_key_id=%s\naws_secret_access_key=%s\n"
 	file := filepath.Join(tempDir(t), "credentials")
 	require.NoError(t, os.WriteFile(file, fmt.Appendf(nil, profile+profile, "writer", b.accessKey,
 		b.secretKey, "reader", seaweed.AccessKey, seaweed.SecretKey), 0o600))
-	url := fmt.Sprintf("s3://%s?endpoint=%s&", b.name, b.endpoint)
+	store := "--store=s3://" + b.name
+	query := "?endpoint=" + b.endpoint + "&"
 	c := newCluster(t, devcluster.Config{
 		Env:  []string{"AWS_SHARED_CREDENTIALS_FILE=" + file},
-		Args: []string{"--store=bucket=" + url + "profile=writer", "--store=reader=" + url + reader},
+		Args: []string{store + query + "profile=writer", store + "/denied" + query + reader},
 	})
-	r := c.kvctl(t, "namespace", "create", "runs", "--origin", "bucket/runs", "--writable")
+	r := c.kvctl(t, "namespace", "create", "runs", "--origin", "s3://"+b.name+"/runs", "--writable")
 	require.Zero(t, r.code, r.text())
 	return c
 }
@@ -118,7 +119,7 @@ func TestS3WriteBackToMinIO(t *testing.T) {
 // testWriteBack follows a job's checkpoints to the loss of its cluster. setQuota may be nil.
 func testWriteBack(t *testing.T, bucket realBucket, reader string, setQuota func(size int64)) {
 	c := bucket.startCluster(t, reader)
-	c.kvctl(t, "namespace", "create", "denied", "--origin", "reader/runs", "--writable").failed(t, 6, "access denied")
+	c.kvctl(t, "namespace", "create", "s3://"+bucket.name+"/denied", "--writable").failed(t, 6, "access denied")
 	run := func(args ...string) {
 		r := c.kvctl(t, append([]string{"-n", "runs"}, args...)...)
 		require.Zero(t, r.code, r.text())

@@ -27,10 +27,10 @@ func newDatasetCluster(t testing.TB) *cluster {
 	for i := range datasetSamples {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, fmt.Sprint(i)), make([]byte, 100<<10), 0o600))
 	}
-	c := newCluster(t, devcluster.Config{Args: []string{"--store", "files=file://" + dir}})
+	c := newCluster(t, devcluster.Config{Args: []string{"--store", "file://" + dir}})
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
-	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "train", Origin: "files"})
+	_, err := c.admin(t).CreateNamespace(ctx, admin.NamespaceSpec{Name: "train", Origin: "file://" + dir})
 	require.NoError(t, err)
 	c.awaitConverged(t)
 	return c

@@ -19,7 +19,7 @@ func TestKvctlWriteBack(t *testing.T) {
 	bucket := &s3test.Memory{}
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	t.Cleanup(origin.Close)
-	c := newCluster(t, devcluster.Config{Args: []string{"--store=s3=" + origin.BucketURL("bucket")}})
+	c := newCluster(t, devcluster.Config{Args: []string{"--store=" + origin.BucketURL("bucket")}})
 	try := func(args ...string) result { return c.kvctl(t, append([]string{"-n", "runs"}, args...)...) }
 	run := func(args ...string) string {
 		t.Helper()
@@ -34,7 +34,7 @@ func TestKvctlWriteBack(t *testing.T) {
 	}
 
 	try("namespace", "create", "runs", "--writable").failed(t, 2, "--origin")
-	require.Contains(t, run("namespace", "create", "runs", "--origin=s3/runs", "--writable"), "writable")
+	require.Contains(t, run("namespace", "create", "runs", "--origin=s3://bucket/runs", "--writable"), "writable")
 	require.Contains(t, run("flush"), "up to date")
 
 	origin.SetFaults(s3test.Faults{ReadOnly: true})
@@ -94,7 +94,7 @@ func TestKvctlWriteBack(t *testing.T) {
 
 	origin.SetFaults(s3test.Faults{Latency: 4 * time.Second})
 	run("put", "slow", "x")
-	try("flush", "--wait=1s").failed(t, 5, "origin s3/runs", "1 change")
+	try("flush", "--wait=1s").failed(t, 5, "s3://bucket/runs/", "1 change")
 	try("refresh", "--timeout=3s").failed(t, 5, "the job continues")
 	origin.SetFaults(s3test.Faults{})
 	run("flush")

@@ -25,19 +25,19 @@ func TestChartRejectsBadValues(t *testing.T) {
 		"servers.storage.size=100Mi": "storage.size",
 		"cache.drives={nvme0}":       "drives",
 		"rdma.resource=hca":          "resource",
-		"stores.A=s3://b":            "stores",
-		`stores.a=s3://b/x\,y`:       "stores",
-		"stores.a=bucket":            "stores",
-		"stores.a=file:///a":         "extraVolumes",
+		"stores.a=s3://b":            "stores",
+		`stores[0]=s3://b/x\,y`:      "stores",
+		"stores[0]=bucket":           "stores",
+		"stores[0]=file:///a":        "extraVolumes",
 		"state=a/state":              "state",
 		"namespaces.n.origin=a/n":    "namespaces.n.origin",
 		"grants.trainer={n:read}":    "trainer",
 		"grants.team/trainer={n}":    "grants",
 		"extraArgs={--join=a}":       "extraArgs",
 
-		"stores.a=file:///a,extraVolumeMounts[0].mountPath=/ab": "extraVolumes",
-		"hostNetwork=true,servers.antiAffinity=preferred":       "antiAffinity",
-		"credentialsSecret=a,certManager.issuerRef.name=b":      "credentialsSecret",
+		"stores[0]=file:///a,extraVolumeMounts[0].mountPath=/ab": "extraVolumes",
+		"hostNetwork=true,servers.antiAffinity=preferred":        "antiAffinity",
+		"credentialsSecret=a,certManager.issuerRef.name=b":       "credentialsSecret",
 	} {
 		out, err := sh.try(template + "--set '" + values + "'")
 		assert.Error(t, err, values)

@@ -83,8 +83,8 @@ func TestDifferentialCluster(t *testing.T) {
 	d := newDifferential(t)
 	d.bucket = newBucket(t)
 	d.seedBucket()
-	spec := admin.NamespaceSpec{Origin: "s3", Writable: true}
-	ns := ownCluster(t, 1, "--store=s3="+d.bucket.url("")).namespace(t, spec)
+	spec := admin.NamespaceSpec{Origin: "s3://bucket", Writable: true}
+	ns := ownCluster(t, 1, "--store="+d.bucket.url("")).namespace(t, spec)
 	d.mount = func(int) *mounted { return ns.mount("--ttl", shortTTL.String()) }
 	d.flush = func() error { return ns.Flush(t.Context(), nil, nil) }
 	d.discard = func(key string) { require.NoError(t, ns.Resolve(t.Context(), []byte(key), client.Discard)) }

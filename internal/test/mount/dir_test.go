@@ -43,12 +43,12 @@ func newBucketFixture(t *testing.T, emptyObjects ...string) *bucketFixture {
 }
 
 func (b *bucketFixture) startCluster() *cluster {
-	return ownCluster(b.t, 1, "--store=s3="+b.server.BucketURL("bucket"))
+	return ownCluster(b.t, 1, "--store="+b.server.BucketURL("bucket"))
 }
 
 // namespace returns a writable namespace in a new cluster, which knows only what the bucket has.
 func (b *bucketFixture) namespace() *namespace {
-	return b.startCluster().namespace(b.t, admin.NamespaceSpec{Origin: "s3", Writable: true})
+	return b.startCluster().namespace(b.t, admin.NamespaceSpec{Origin: "s3://bucket", Writable: true})
 }
 
 // flushed returns the bucket's keys once it has the changes of a namespace.
@@ -208,7 +208,7 @@ func TestMarkersOfOtherTools(t *testing.T) {
 			const all = "keep f\nold d\nold/empty d\nrun d\nrun/empty d\nrun/model f\nrun/sub d\nrun/sub/deep d\n"
 			m := ns.mount("--ttl=1ns")
 			require.Equal(t, all, describeTree(t, m.dir))
-			readOnly := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3"})
+			readOnly := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
 			require.Equal(t, all, describeTree(t, readOnly.mount("--ttl=1ns").dir))
 			require.Equal(t, []string{"keep", "run/model"}, readOnly.keys(), "markers are not samples")
 
@@ -331,7 +331,7 @@ func TestWalkListsEachDirectoryOnce(t *testing.T) {
 		keys = append(keys, fmt.Sprintf("%d/sample", i))
 	}
 	b := newBucketFixture(t, keys...)
-	m := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3"}).mount()
+	m := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"}).mount()
 	before := b.server.Counts().Lists
 	shell(t, m.dir, "find . -printf '%T@'")
 	// Without sharing, the time of each directory would take a request of its own.

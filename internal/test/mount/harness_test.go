@@ -118,7 +118,7 @@ func tempDir(t testing.TB) string {
 	return dir
 }
 
-// A cluster uses TLS and tokens. It has a store named "files", which is the directory origin.
+// A cluster uses TLS and tokens. Its store is the directory origin, whose name is "files".
 type cluster struct {
 	*devcluster.Cluster
 	origin string
@@ -126,7 +126,7 @@ type cluster struct {
 
 func startCluster(t testing.TB, nodes int, args ...string) *cluster {
 	dir := tempDir(t)
-	c := &cluster{origin: filepath.Join(dir, "origin")}
+	c := &cluster{origin: filepath.Join(dir, "files")}
 	writeFile(t, filepath.Join(c.origin, "README"), "an origin must not be empty")
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -139,7 +139,7 @@ func startCluster(t testing.TB, nodes int, args ...string) *cluster {
 		TLS:    creds.TLS(),
 		Args: slices.Concat(creds.NodeArgs(), []string{
 			"--arena-size=256MiB", "--min-free-disk=16MiB", "--shm-dir", filepath.Join(dir, "shm"),
-			"--replication", fmt.Sprint(nodes), "--store=files=file://" + c.origin,
+			"--replication", fmt.Sprint(nodes), "--store=file://" + c.origin,
 		}, args),
 	})
 	require.NoError(t, err)
@@ -187,7 +187,11 @@ type namespace struct {
 	tokenFile string
 }
 
+// namespace creates a namespace. Its origin is a URL, or a path that starts with "files".
 func (c *cluster) namespace(t testing.TB, spec admin.NamespaceSpec) *namespace {
+	if path, ok := strings.CutPrefix(spec.Origin, "files"); ok {
+		spec.Origin = "file://" + c.origin + path
+	}
 	spec.Name = fmt.Sprint("n", rand.Uint32())
 	operator := c.admin(t)
 	_, err := operator.CreateNamespace(t.Context(), spec)

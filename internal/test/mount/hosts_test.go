@@ -67,7 +67,7 @@ func startSite(t *testing.T, addrs []string, origin string) *site {
 		node := exec.Command(kvdBin, append([]string{
 			"start", "--data-dir", tempDir(t), "--listen", addr + ":7400", "--shm-dir", private, "--join", endpoints,
 			fmt.Sprint("--bootstrap-expect=", len(addrs)), "--shards=4", "--memory=1GiB", "--min-free-disk=16MiB",
-			"--store=files=file://" + origin, "--log-level=warn",
+			"--store=file://" + origin, "--log-level=warn",
 		}, secrets.NodeArgs()...)...)
 		node.Env = common
 		var log strings.Builder
@@ -115,7 +115,7 @@ func TestServerRanksOfAHostShareOneTransfer(t *testing.T) {
 	}
 	want := fmt.Sprintf("%x", sha256.Sum256([]byte(model)))
 	s := startSite(t, addrs, origin)
-	_, err := s.run(s.hosts[0], "kvctl namespace create models --origin files && kvctl -n models warm ''")
+	_, err := s.run(s.hosts[0], "kvctl namespace create models --origin file://"+origin+" && kvctl -n models warm ''")
 	require.NoError(t, err)
 
 	for frontEnd, script := range rankScripts {

@@ -90,8 +90,8 @@ func TestHubThroughCluster(t *testing.T) {
 		size += len(data)
 	}
 	hub.Commit("main", files)
-	c := ownCluster(t, 3, "--store=hub=hf://")
-	ns := c.namespace(t, admin.NamespaceSpec{Origin: "hub/datasets/org/name@main"})
+	c := ownCluster(t, 3, "--store=hf://")
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "hf://datasets/org/name@main"})
 	refresh := func() client.Job {
 		job, err := ns.Refresh(ctx, nil, client.RefreshOptions{})
 		require.NoError(t, err)

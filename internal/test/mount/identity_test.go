@@ -34,8 +34,8 @@ func TestFilesKeepTheirIdentityAndAttributes(t *testing.T) {
 	}
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	defer origin.Close()
-	spec := admin.NamespaceSpec{Origin: "s3", Writable: true, DirtyLimit: 8 * mib}
-	ns := ownCluster(t, 1, "--store=s3="+origin.BucketURL("bucket")).namespace(t, spec)
+	spec := admin.NamespaceSpec{Origin: "s3://bucket", Writable: true, DirtyLimit: 8 * mib}
+	ns := ownCluster(t, 1, "--store="+origin.BucketURL("bucket")).namespace(t, spec)
 	m := ns.mount()
 
 	before := origin.Counts()

@@ -95,7 +95,7 @@ func newLossScenario(t *testing.T) *lossScenario {
 		samples:  &s3test.Memory{},
 		saved:    &s3test.Memory{},
 		manifest: filepath.Join(tempDir(t), "manifest"),
-		nodeArgs: []string{"--arena-size=64MiB", "--state=state/kvd", "--state-lease=" + stateLease.String()},
+		nodeArgs: []string{"--arena-size=64MiB", "--state=s3://state/kvd", "--state-lease=" + stateLease.String()},
 	}
 	s.samplesServer = s.addStore("samples", s.samples)
 	s.runsServer = s.addStore("runs", s.saved)
@@ -104,17 +104,17 @@ func newLossScenario(t *testing.T) *lossScenario {
 
 	s.cluster = s.startCluster()
 	s.servers = slices.Clone(s.cluster.Nodes())
-	s.dataset = s.cluster.namespace(t, admin.NamespaceSpec{Origin: "samples"})
+	s.dataset = s.cluster.namespace(t, admin.NamespaceSpec{Origin: "s3://samples"})
 	s.dataset.mustRun(t, "refresh")
 	s.dataset.mustRun(t, "tag", "v1")
-	s.runs = s.cluster.namespace(t, admin.NamespaceSpec{Origin: "runs", Writable: true})
+	s.runs = s.cluster.namespace(t, admin.NamespaceSpec{Origin: "s3://runs", Writable: true})
 	return s
 }
 
 func (s *lossScenario) addStore(name string, bucket s3test.Bucket) *s3test.Server {
-	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	server := s3test.Start(map[string]s3test.Bucket{name: bucket})
 	s.t.Cleanup(server.Close)
-	s.nodeArgs = append(s.nodeArgs, "--store="+name+"="+server.BucketURL("bucket"))
+	s.nodeArgs = append(s.nodeArgs, "--store="+server.BucketURL(name))
 	return server
 }
 

@@ -25,9 +25,10 @@ func TestStoreThatListsOutOfOrder(t *testing.T) {
 	origin := s3test.Start(map[string]s3test.Bucket{"b": bucket})
 	defer origin.Close()
 	origin.SetFaults(s3test.Faults{Unordered: true})
-	c := ownCluster(t, 1, "--store=s3="+origin.BucketURL("b"))
-	cache := c.namespace(t, admin.NamespaceSpec{Origin: "s3"})
-	writable := c.namespace(t, admin.NamespaceSpec{Origin: "s3", Writable: true})
+	c := ownCluster(t, 1, "--store="+origin.BucketURL("b"))
+	cache := c.namespace(t, admin.NamespaceSpec{Origin: "s3://b"})
+	other := ownCluster(t, 1, "--store="+origin.BucketURL("b"))
+	writable := other.namespace(t, admin.NamespaceSpec{Origin: "s3://b", Writable: true})
 	writable.put("file1000", "replaced")
 	for _, ns := range []*namespace{cache, writable} {
 		entries, err := os.ReadDir(ns.mount().dir)

@@ -43,7 +43,7 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 	}
 	t.Run("cluster", func(t *testing.T) {
 		b := newBucketFixture(t, keys...)
-		ns := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3"})
+		ns := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
 		check(t, ns.mount(), b.server, ns.run)
 	})
 	for name, args := range map[string][]string{"embedded": nil, "embedded and writable": {"--writable"}} {
@@ -78,7 +78,7 @@ func TestFirstUseOfURLWaitsForExpiredCredentials(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucketFixture(t, "used/1", "data/1", "out/1")
 	c := b.startCluster()
-	c.namespace(t, admin.NamespaceSpec{Origin: "s3/used"})
+	c.namespace(t, admin.NamespaceSpec{Origin: "s3://bucket/used"})
 
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Expired})
 	// The fault outlasts the retries of one check of an origin.

@@ -128,7 +128,7 @@ func TestNamesThatAreNotPaths(t *testing.T) {
 }
 
 func TestRevision(t *testing.T) {
-	c := sharedCluster(t)
+	c := ownCluster(t, 1)
 	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files"})
 	origin := filepath.Join(c.origin, ns.name)
 	writeFile(t, origin+"/d/large", random(3*mib))
@@ -218,7 +218,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	_, _ = fmt.Sscan(os.Getenv("KVD_MOUNT_NAMES"), &names)
 	origin := s3test.Start(map[string]s3test.Bucket{"b": s3test.Generated{Count: names, PerDir: 2500, Size: 10}})
 	defer origin.Close()
-	ns := ownCluster(t, 1, "--store=many="+origin.BucketURL("b")).namespace(t, admin.NamespaceSpec{Origin: "many"})
+	ns := ownCluster(t, 1, "--store="+origin.BucketURL("b")).namespace(t, admin.NamespaceSpec{Origin: "s3://b"})
 	_, err := ns.Listing(t.Context(), nil) // this can take longer than a mount is given to start
 	require.NoError(t, err)
 	m := ns.mount("--snapshot", "--max-inodes=100000")

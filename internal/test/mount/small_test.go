@@ -21,8 +21,8 @@ import (
 
 // namespace starts a cluster with a writable namespace for the bucket.
 func (b *bucket) namespace() *namespace {
-	c := ownCluster(b.t, 1, "--store=s3="+b.url(""))
-	return c.namespace(b.t, admin.NamespaceSpec{Origin: "s3", Writable: true})
+	c := ownCluster(b.t, 1, "--store="+b.url(""))
+	return c.namespace(b.t, admin.NamespaceSpec{Origin: "s3://bucket", Writable: true})
 }
 
 func TestRequestsPerSmallFile(t *testing.T) {

@@ -34,34 +34,43 @@ func TestServerTagKeepsItsBytes(t *testing.T) {
 	require.NoError(t, bucket.KeepVersions(ctx))
 	t.Setenv("AWS_ACCESS_KEY_ID", minio.AccessKey)
 	t.Setenv("AWS_SECRET_ACCESS_KEY", minio.SecretKey)
-	url := "s3://" + minio.Bucket + "?endpoint=" + bucket.Endpoint
-	c := ownCluster(t, 3, "--store=minio="+url, "--store=public="+url+"&anonymous=true")
+	root := "s3://" + minio.Bucket
+	query := "?endpoint=" + bucket.Endpoint
+	c := ownCluster(t, 3, "--store="+root+query, "--store="+root+"/public"+query+"&anonymous=true")
+	// Each reader has its own copy of the dataset, so that none fills the cache for another.
+	readers := []string{"Python", "mount", "kvd-s3", "expired"}
+	put := func(key, data string) {
+		for _, dir := range append(readers, "public") {
+			require.NoError(t, bucket.Put(ctx, dir+"/"+key, []byte(data)))
+		}
+	}
 
 	const count = 40
 	key := func(i int) string { return fmt.Sprintf("train/%02d", i) }
 	want := map[string]string{}
 	for i := range count {
 		want[key(i)] = random(1 + i*i*1500) // up to three chunks
-		require.NoError(t, bucket.Put(ctx, key(i), []byte(want[key(i)])))
+		put(key(i), want[key(i)])
 	}
-	// Each reader has a namespace, so that none fills the cache for another.
 	namespaces := map[string]*namespace{}
-	for _, reader := range []string{"Python", "mount", "kvd-s3", "expired"} {
-		ns := c.namespace(t, admin.NamespaceSpec{Origin: "minio"})
+	for _, reader := range readers {
+		ns := c.namespace(t, admin.NamespaceSpec{Origin: root + "/" + reader})
 		ns.mustRun(t, "warm", "train/")
 		require.Contains(t, ns.mustRun(t, "tag", "v1"), "the tag keeps its bytes")
 		namespaces[reader] = ns
 	}
-	public := c.namespace(t, admin.NamespaceSpec{Origin: "public"})
+	public := c.namespace(t, admin.NamespaceSpec{Origin: root + "/public"})
 	public.mustRun(t, "refresh", "train/")
 	require.Regexp(t, "may not keep its bytes.*s3:GetBucketVersioning", public.mustRun(t, "tag", "v1"))
 
 	for i := range count {
 		switch i % 4 {
 		case 0, 1:
-			require.NoError(t, bucket.Put(ctx, key(i), []byte(strings.Repeat("!", len(want[key(i)])+i%4))))
+			put(key(i), strings.Repeat("!", len(want[key(i)])+i%4))
 		case 2:
-			require.NoError(t, bucket.Delete(ctx, key(i)))
+			for _, reader := range readers {
+				require.NoError(t, bucket.Delete(ctx, reader+"/"+key(i)))
+			}
 		}
 	}
 	for _, ns := range namespaces {
@@ -124,7 +133,7 @@ func TestServerTagKeepsItsBytes(t *testing.T) {
 
 	t.Run("expired", func(t *testing.T) {
 		for _, key := range []string{key(1), key(2)} {
-			require.NoError(t, bucket.Expire(ctx, key))
+			require.NoError(t, bucket.Expire(ctx, "expired/"+key))
 			out, err := namespaces["expired"].run("get", key, "--revision=v1")
 			require.Error(t, err)
 			require.Contains(t, out, "expired")

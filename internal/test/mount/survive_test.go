@@ -140,7 +140,7 @@ func (m *mounted) outlast() {
 }
 
 func TestReaderSurvivesKills(t *testing.T) {
-	c := sharedCluster(t)
+	c := ownCluster(t, 1)
 	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files"})
 	origin := filepath.Join(c.origin, ns.name)
 	writeFile(t, origin+"/a/b/large", random(5*mib))
@@ -205,8 +205,8 @@ func TestWalkSeesAllFiles(t *testing.T) {
 	}
 	origin := s3test.Start(map[string]s3test.Bucket{"b": bucket})
 	defer origin.Close()
-	c := ownCluster(t, 1, "--store=s3="+origin.BucketURL("b"))
-	ns := c.namespace(t, admin.NamespaceSpec{Origin: "s3"})
+	c := ownCluster(t, 1, "--store="+origin.BucketURL("b"))
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "s3://b"})
 
 	t.Run("crash", func(t *testing.T) {
 		m := ns.mount()
@@ -597,7 +597,7 @@ func TestJobCannotWriteBeneathStoppedMount(t *testing.T) {
 }
 
 func TestSnapshotKeepsItsRevision(t *testing.T) {
-	c := sharedCluster(t)
+	c := ownCluster(t, 1)
 	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files"})
 	origin := filepath.Join(c.origin, ns.name)
 	for name, args := range map[string][]string{
@@ -659,8 +659,8 @@ func TestStatusPageShowsWaitingJob(t *testing.T) {
 	testutil.Slow(t)
 	origin := s3test.Start(map[string]s3test.Bucket{"b": s3test.Generated{Count: 5000, PerDir: 5000, Size: 10}})
 	defer origin.Close()
-	c := ownCluster(t, 1, "--store=s3="+origin.BucketURL("b"))
-	m := c.namespace(t, admin.NamespaceSpec{Origin: "s3"}).mount("--snapshot")
+	c := ownCluster(t, 1, "--store="+origin.BucketURL("b"))
+	m := c.namespace(t, admin.NamespaceSpec{Origin: "s3://b"}).mount("--snapshot")
 	awaitFinding := func(pattern string) {
 		testutil.Eventually(t, "the status page says "+pattern, func() bool {
 			resp, err := creds.HTTPClient().Get(c.Node(1).StatusPage() + "api/status")

@@ -113,7 +113,11 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 		require.Error(t, err)
 		return string(out)
 	}
-	require.Contains(t, refused("file://"+c.origin), "use a URL inside it or beside it")
+	around := start(t, tempDir(t), nil, "file://"+c.origin)
+	require.FileExists(t, around.path("README"))
+	_, err = os.ReadFile(around.path("runs/1/config"))
+	require.ErrorIs(t, err, syscall.EREMOTE)
+	require.Contains(t, around.log(), url+"/ is writable")
 	require.NoError(t, c.Kill())
 	require.Contains(t, refused(url), "check the endpoints")
 }

@@ -43,8 +43,8 @@ func TestNamesThatTheBucketRejects(t *testing.T) {
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	defer origin.Close()
 	prefix := strings.Repeat(strings.Repeat("p", 199)+"/", 4) // leaves 224 bytes
-	c := ownCluster(t, 1, "--store=s3="+origin.BucketURL("bucket"))
-	ns := c.namespace(t, admin.NamespaceSpec{Origin: "s3/" + prefix, Writable: true})
+	c := ownCluster(t, 1, "--store="+origin.BucketURL("bucket"))
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "s3://bucket/" + prefix, Writable: true})
 	m := ns.mount()
 	longest := strings.Repeat("f", 224)
 	writeFile(t, m.path(longest), "fits")
@@ -66,8 +66,8 @@ func TestCheckpointDuringAnOutage(t *testing.T) {
 	bucket.Put("README", []byte("runs"))
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	defer origin.Close()
-	ns := ownCluster(t, 1, "--store=s3="+origin.BucketURL("bucket")).namespace(t,
-		admin.NamespaceSpec{Origin: "s3", Writable: true})
+	ns := ownCluster(t, 1, "--store="+origin.BucketURL("bucket")).namespace(t,
+		admin.NamespaceSpec{Origin: "s3://bucket", Writable: true})
 	_, err := ns.Refresh(t.Context(), nil, client.RefreshOptions{})
 	require.NoError(t, err)
 	m := ns.mount("--timeout=10s")

@@ -145,14 +145,14 @@ func TestArm64(t *testing.T) {
 		Dir:    t.TempDir(),
 		Nodes:  3,
 		Memory: 1 << 30,
-		Args:   []string{"--shards", "4", "--store", "data=file://" + bucket},
+		Args:   []string{"--shards", "4", "--store", "file://" + bucket},
 	})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, cluster.Stop(t.Context())) }()
 	t.Setenv("KVD_ENDPOINTS", strings.Join(cluster.Endpoints(), ","))
 
 	armClient := emulated(t, dir+"/kvctl", arm64)
-	run(t, armClient, "--timeout", "1m", "namespace", "create", "data", "--origin", "data", "--writable")
+	run(t, armClient, "--timeout", "1m", "namespace", "create", "data", "--origin", "file://"+bucket, "--writable")
 	for i, kvctl := range []string{armClient, unpack(t, amd64) + "/kvctl"} {
 		// Shared memory needs robust futexes, which QEMU does not emulate.
 		for _, transport := range []string{"grpc", "tcp"} {

@@ -24,7 +24,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-const storeName = "files"
+// inStore stands for the URL of a namespace's own directory in the cluster's store.
+const inStore = "file://"
 
 // A cluster is three nodes that require tokens and have a directory as their store.
 type cluster struct {
@@ -62,7 +63,7 @@ func startCluster(t *testing.T) *cluster {
 			MinFreeDisk:     1,
 			Auth:            auth,
 			Providers:       []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}},
-			Stores:          []origin.Store{origin.DirStore(storeName, c.store)},
+			Stores:          []origin.Store{origin.DirStore(c.store)},
 			Logger:          slog.New(slog.DiscardHandler),
 		}
 		starts.Go(func() (err error) {

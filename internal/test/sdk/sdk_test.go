@@ -35,12 +35,12 @@ var kinds = []admin.NamespaceSpec{
 	{Name: "on-disk", MemoryQuota: 4 * mib},
 	{Name: "immutable", Immutable: true},
 	{Name: "evicting", Evict: true, StorageQuota: 8 * mib},
-	{Name: "cache", Origin: storeName},
-	{Name: "cache-on-disk", Origin: storeName, MemoryQuota: 4 * mib},
-	{Name: "writable", Origin: storeName, Writable: true},
-	{Name: "writable-evicted", Origin: storeName, Writable: true, DirtyLimit: 4 * mib},
-	{Name: "url-cache", Origin: storeName},
-	{Name: "url-writable", Origin: storeName, Writable: true},
+	{Name: "cache", Origin: inStore},
+	{Name: "cache-on-disk", Origin: inStore, MemoryQuota: 4 * mib},
+	{Name: "writable", Origin: inStore, Writable: true},
+	{Name: "writable-evicted", Origin: inStore, Writable: true, DirtyLimit: 4 * mib},
+	{Name: "url-cache", Origin: inStore},
+	{Name: "url-writable", Origin: inStore, Writable: true},
 }
 
 // keys are few and sorted, so that operations meet and the model can enumerate them.
@@ -148,8 +148,8 @@ type caller struct {
 func newWorld(t *testing.T, c *cluster, spec admin.NamespaceSpec, random *rand.Rand) *world {
 	w := &world{t: t, ctx: t.Context(), random: random, retired: map[string]version{}}
 	if spec.Origin != "" {
-		spec.Origin += "/" + spec.Name
 		w.origin = filepath.Join(c.store, spec.Name)
+		spec.Origin = "file://" + w.origin
 		require.NoError(t, os.Mkdir(w.origin, 0o700))
 	}
 	target := spec.Name

@@ -45,7 +45,7 @@ func newBucket(s *sim) *bucket {
 // store returns the bucket as one process sees it.
 func (b *bucket) store(from *boot) origin.Store {
 	open := func(string) (origin.Driver, error) { return &bucketDriver{b, from}, nil }
-	return origin.Store{Name: writableName, Open: open}
+	return origin.Store{URL: writableURL, Open: open}
 }
 
 func (b *bucket) get(key string) *object {

@@ -23,9 +23,10 @@ import (
 )
 
 const (
-	// writableName names the namespace of a run with Options.Writable, and its store. It is the first
+	// writableName names the namespace of a run with Options.Writable. It is the first
 	// namespace after the default one.
 	writableName = "writable"
+	writableURL  = "s3://writable/"
 	writableID   = 2
 
 	// localWriters is the number of clients that are on a node's host.
@@ -86,7 +87,7 @@ func (b *boot) awaitProposal(ctx context.Context, m proto.Message) {
 
 // createWritable creates the namespace, and waits until all clients have opened it.
 func (s *sim) createWritable() {
-	req := &kvdv1.CreateNamespaceRequest{Name: writableName, Origin: writableName, Writable: true}
+	req := &kvdv1.CreateNamespaceRequest{Name: writableName, Origin: writableURL, Writable: true}
 	s.tickUntil(healBound, func() bool { return s.leader(0, nil) != nil })
 	err := s.administer(s.leader(0, nil), func(ctx context.Context, conn grpc.ClientConnInterface) error {
 		_, err := kvdv1.NewClusterClient(conn).CreateNamespace(ctx, req)

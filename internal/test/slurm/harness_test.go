@@ -68,8 +68,8 @@ func newUser(t *testing.T, uid uint32) *user {
 	u := &user{t: t, uid: uid, dir: dir, checkpoints: &s3test.Memory{}}
 	u.dataset = &s3test.Memory{}
 	u.dataset.Put("sample", []byte(sample))
-	u.datasetURL = serve(t, u.dataset).BucketURL("bucket")
-	u.origin = serve(t, u.checkpoints)
+	u.datasetURL = serve(t, "dataset", u.dataset).BucketURL("dataset")
+	u.origin = serve(t, "bucket", u.checkpoints)
 	u.env = []string{
 		"HOME=" + dir,
 		"CACHE_DIR=/var/tmp",
@@ -87,10 +87,10 @@ func newUser(t *testing.T, uid uint32) *user {
 	return u
 }
 
-func serve(t *testing.T, bucket s3test.Bucket) *s3test.Server {
+func serve(t *testing.T, name string, bucket s3test.Bucket) *s3test.Server {
 	l, err := net.Listen("tcp", loginAddress+":0")
 	require.NoError(t, err)
-	s := s3test.Serve(l, map[string]s3test.Bucket{"bucket": bucket})
+	s := s3test.Serve(l, map[string]s3test.Bucket{name: bucket})
 	t.Cleanup(s.Close)
 	return s
 }

@@ -48,7 +48,7 @@ func TestJob(t *testing.T) {
 func TestSharedTags(t *testing.T) {
 	u := newUser(t, nobody)
 	env := slices.Clip(u.env)
-	shared := serve(t, &s3test.Memory{}).BucketURL("bucket")
+	shared := serve(t, "shared", &s3test.Memory{}).BucketURL("shared")
 	u.env = append(env, "CHECKPOINTS=", "STATE="+shared)
 	tagger := u.submit("gpu1", "sh", "-ec", "kvctl -n dataset refresh && kvctl -n dataset tag v1")
 	require.Equal(t, "COMPLETED 0:0", tagger.awaitEnd())

@@ -14,6 +14,7 @@ import (
 func main() {
 	var generated s3test.Generated
 	var faults s3test.Faults
+	name := flag.String("bucket", "bucket", "name of the bucket")
 	dir := flag.String("dir", "", "serve the files in this directory instead of generated objects")
 	writable := flag.Bool("writable", false, "serve a bucket in memory that is empty and accepts writes")
 	flag.IntVar(&generated.Count, "count", 1, "number of generated objects")
@@ -30,7 +31,7 @@ func main() {
 	if *writable {
 		bucket = &s3test.Memory{}
 	}
-	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	server := s3test.Start(map[string]s3test.Bucket{*name: bucket})
 	server.SetFaults(faults)
 	fmt.Println(server.URL)
 	_, _ = io.Copy(io.Discard, os.Stdin)

@@ -136,9 +136,9 @@ class Client:
         if not isinstance(namespace, str):
             raise TypeError(f"namespace must be str, not {type(namespace).__name__}")
         is_url = "://" in namespace
-        if ":" in namespace and not is_url:
+        if ":" in namespace and "/" not in namespace:  # the agent names the mistakes in a URL
             raise InvalidError(f"{namespace!r} is not a namespace; pass addresses as endpoints=")
-        if writable and not is_url:
+        if writable and "/" not in namespace:
             raise InvalidError("writable=True applies only to a URL, not to a namespace's name")
         if endpoints is None:
             endpoints = os.getenv("KVD_ENDPOINTS") or None
@@ -550,7 +550,7 @@ class Client:
 
     @property
     def origin(self) -> str | None:
-        """The name of the origin that the namespace caches, or None if it is replicated."""
+        """The URL that the namespace caches, or None if it is replicated."""
         return self._pool.origin or None
 
     @property

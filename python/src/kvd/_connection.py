@@ -288,7 +288,8 @@ class Pool:
         self._id = os.urandom(16).hex()
         self.timeout_ns: int = settings["timeout"]
         self.cluster = ""  # the cluster's ID
-        self.origin = ""  # the name of the namespace's origin, if it has one
+        self.origin = ""  # the URL that the namespace caches, if any
+        self.writable_urls: list[str] = []  # those that overlap a read-only namespace
         self.writes_back = False
         self._closed = False
         self._idle: list[Connection] = []
@@ -399,6 +400,7 @@ class Pool:
         connection.backend = trailer["result"]["backend"]
         self.cluster = trailer["result"]["cluster"]
         self.origin = trailer["result"]["origin"]
+        self.writable_urls = trailer["result"]["writable_urls"] or []
         self.writes_back = trailer["result"]["writes_back"]
         # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
         self._settings["timeline"] = trailer["result"]["timeline"]

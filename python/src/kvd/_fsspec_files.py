@@ -89,7 +89,7 @@ class WriteFile(Writer):
     ) -> None:
         super().__init__(client._pool, encode_key(key), options, append)
         self.fs = fs
-        self.path = f"{client.namespace}/{key}"
+        self.path = fs._strip_protocol(f"{client.namespace}/{key}")
         self.full_name = fs.unstrip_protocol(self.path)
         self.autocommit = autocommit
         self._exclusive = options["if_version"] == 0

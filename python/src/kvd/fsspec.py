@@ -1,4 +1,4 @@
-"""The fsspec file system for `kvd://namespace/key` URLs. Installing kvd registers it."""
+"""The fsspec file system for `kvd://s3://bucket/key` and the like. Installing kvd registers it."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from ._errors import (
     UnknownRevisionError,
 )
 from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile
+from ._fsspec_urls import Roots, is_url, to_path, to_url
 from ._types import Info, write_options
 
 __all__ = ["KvdFileSystem"]
@@ -60,7 +61,10 @@ _timelines: dict[str, dict[str, str]] = {}
 
 
 class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
-    """Presents namespaces as top-level directories and keys as files.
+    """Reads and writes through kvd what follows `kvd://`.
+
+    That is a URL, as in `kvd://s3://bucket/key`, or the name of a namespace and a key, as in
+    `kvd://imagenet/key`. Listings write the former as `s3:/bucket/key`.
 
     As in object stores, a directory exists while it contains a file. A directory made with
     `mkdir` is visible only to this process until a file is written in it. Listings are not cached.
@@ -72,6 +76,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         batch_size: The number of files that bulk operations transfer at the same time.
         default_block_size, default_cache_type: Defaults for `open`. By default there is no fsspec
             cache, because kvd reads ahead itself.
+        writable: The URL of a directory to open as writable, such as "s3://bucket/runs". It is not
+            needed for one that a cluster already has as writable.
         options: Keyword arguments of `kvd.Client`.
     """
 
@@ -82,15 +88,20 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         batch_size: int | None = None,
         default_block_size: int | None = None,
         default_cache_type: str | None = None,
+        writable: str | None = None,
         **options: Any,
     ) -> None:
         super().__init__(**options)
+        if writable and not (isinstance(writable, str) and is_url(self._strip_protocol(writable))):
+            raise InvalidError('writable must be the URL of a directory, such as "s3://bucket/runs"')
+        self._writable = self._strip_protocol(writable) if writable else None
         self.batch_size = batch_size if batch_size and batch_size > 0 else 32
         self.default_block_size = default_block_size
         self.default_cache_type = default_cache_type or "none"
         self._options = {name: options[name] for name in options.keys() - _IGNORED_OPTIONS}
         inspect.signature(Client).bind("namespace", **self._options)  # reject misspelled options
         self._clients: dict[str, Client] = {}
+        self._roots = Roots(self._probe, self._writable)
         cluster = str(options.get("endpoints") or os.getenv("KVD_ENDPOINTS"))
         self._empty_directories = _empty_directories.setdefault(cluster, set())
         self._timelines = _timelines.setdefault(cluster, {})
@@ -105,30 +116,51 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
         path = super()._strip_protocol(path)
-        return path.lstrip("/") if isinstance(path, str) else path
+        return to_path(path.lstrip("/")) if isinstance(path, str) else path
+
+    def _split(self, path: str) -> tuple[str, str]:
+        """Return the root of a path, which is a namespace's name or a directory, and its key."""
+        path = self._strip_protocol(path)
+        if not is_url(path):
+            root, _, key = path.partition("/")
+            return root, key
+        try:
+            root = self._roots.find(path)
+        except NotFoundError as error:
+            raise FileNotFoundError(errno.ENOENT, str(error), path) from error
+        return root, path[len(root) + 1 :]
 
     @contextlib.contextmanager
     def _resolve(self, path: str) -> Iterator[tuple[Client, str]]:
         """Yield the client and key for `path`, and translate errors to `OSError`."""
-        top, _, key = self._strip_protocol(path).partition("/")
-        if not top:
-            raise FileNotFoundError(errno.ENOENT, "expected kvd://namespace/key", path)
+        root, key = self._split(path)
+        if not root:
+            raise FileNotFoundError(errno.ENOENT, "expected kvd://URL or kvd://namespace/key", path)
         try:
-            yield self._client(top), key
+            yield self._client(root), key
         except (NotFoundError, UnknownNamespaceError) as error:
             raise FileNotFoundError(errno.ENOENT, str(error), path) from error
+        except InvalidError:
+            self._roots.forget(root)  # the path may have become writable
+            raise
 
-    def _client(self, top: str) -> Client:
-        """Return the client for the first component of a path."""
-        if top not in self._clients:
-            namespace, _, revision = top.partition("@")
-            self._clients[top] = (
-                self._client(namespace).at(revision) if revision else self._connect(namespace)
-            )
-        return self._clients[top]
+    def _client(self, root: str) -> Client:
+        if root not in self._clients:
+            name, _, revision = root.partition("@")
+            if is_url(root):
+                client = self._connect(to_url(root), writable=root == self._writable)
+            else:
+                client = self._client(name).at(revision) if revision else self._connect(name)
+            self._clients[root] = client
+        return self._clients[root]
 
-    def _connect(self, namespace: str) -> Client:
-        client = Client(namespace, _timeline=self._timelines.get(namespace, ""), **self._options)
+    def _probe(self, url: str) -> Client:
+        """Return a new client, to learn which namespace serves a URL."""
+        return Client(url, **{**self._options, "revision": None})
+
+    def _connect(self, namespace: str, writable: bool = False) -> Client:
+        timeline = self._timelines.get(namespace, "")
+        client = Client(namespace, writable=writable, _timeline=timeline, **self._options)
         if timeline := client._pool.timeline:
             self._timelines.setdefault(namespace, timeline)
         return client
@@ -139,7 +171,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return list(threads.map(call, *arguments))
 
     def flush(self, path: str, **options: Any) -> None:
-        """Wait until the origin has what was written under `path`. See `kvd.Client.flush`."""
+        """Wait until the bucket has what was written under `path`. See `kvd.Client.flush`."""
         with self._resolve(path) as (client, key):
             client.flush(key, **options)
 
@@ -152,24 +184,15 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with self._resolve(path) as (client, key):
             if not key:
                 return _directory(path)
-            if client._follows_revisions:
-                # A listing of "d/" does not cover the key "d", so stat would ask the origin.
-                with contextlib.suppress(NotListedError, UnknownRevisionError):
-                    return self._info(client.at(), path, key)
-            return self._info(client, path, key)
-
-    def _info(self, client: Client, path: str, key: str) -> Details:
-        try:
-            return _details(path, client.stat(key))
-        except NotFoundError:
-            if path in self._empty_directories:
+            if not _is_listed_as_absent(client, key):
+                with contextlib.suppress(NotFoundError):
+                    return _details(path, key, client.stat(key))
+            if path in self._empty_directories or any(client.list(key + "/", delimiter="/", limit=1)):
                 return _directory(path)
-            if not any(client.list(key + "/", delimiter="/", limit=1)):
-                raise
-        return _directory(path)
+            raise NotFoundError(key)
 
     def modified(self, path: str, **_: Any) -> datetime:
-        """Return when the file was written, in UTC. In a cache namespace, the origin's time."""
+        """Return when the file was written, in UTC. In a cache namespace, the bucket's time."""
         return self._stat(path).modified or datetime.fromtimestamp(0, timezone.utc)
 
     def ukey(self, path: str) -> str:
@@ -262,7 +285,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Return the entries below `root` whose relative names start with `prefix`."""
         with self._resolve(root) as (client, key):
             items = client.list((key and key + "/") + prefix, delimiter=delimiter)
-            entries = [_details(root, item) for item in items]
+            entries = [_details(root, key, item) for item in items]
         found = {
             name: _directory(name)
             for name in self._empty_directories.copy()
@@ -386,17 +409,22 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise InvalidError(f"if_version requires mode 'wb', not {mode!r}")
         with self._resolve(path) as (client, key):
             if not key:
-                raise IsADirectoryError(errno.EISDIR, "expected kvd://namespace/key", path)
+                raise IsADirectoryError(errno.EISDIR, "expected the path of a file", path)
             if mode == "rb":
                 reader = client.open(key)
                 cache_type = cache_type or self.default_cache_type
                 return ReadFile(
                     self,
                     reader,
-                    _details(self._strip_protocol(path), reader.info),
+                    _details(self._strip_protocol(path), key, reader.info),
                     block_size=block_size or self.default_block_size,
                     cache_type=cache_type,
                     cache_options=None if cache_type == "none" else cache_options,
+                )
+            if is_url(self._strip_protocol(path)) and client._follows_revisions:
+                raise InvalidError(
+                    f"{path} is read-only; to write there, pass the URL of a directory above it as "
+                    "the option writable, or set FSSPEC_KVD_WRITABLE to it"
                 )
             write = write_options(
                 if_absent=mode == "xb", if_version=if_version, **_attributes(options)
@@ -412,7 +440,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> bytes:
         with self._resolve(path) as (client, key):
             if not key:
-                raise IsADirectoryError(errno.EISDIR, "expected kvd://namespace/key", path)
+                raise IsADirectoryError(errno.EISDIR, "expected the path of a file", path)
             if not start and end is None:
                 return client.get(key)
             with client.open(key) as file:
@@ -501,7 +529,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _get_many(self, paths: Iterable[str]) -> dict[str, bytes]:
         """Read files in batches. Omit any that fail: reading them alone gives each its error."""
         contents = {}
-        for namespace, keys in _by_namespace(paths):
+        for namespace, keys in self._by_root(paths):
             with contextlib.suppress(OSError, Error), self._resolve(namespace) as (client, _):
                 for key, value in zip(keys, client.get_many(keys, None), strict=True):
                     if value is not None:
@@ -642,7 +670,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             if skipped["count"]:
                 raise InvalidError(
                     f"moving {path!r} would leave behind {skipped['count']} names that kvd cannot "
-                    f"serve, such as {skipped['example']}; fix them in the origin and refresh, or "
+                    f"serve, such as {skipped['example']}; fix them in the bucket and refresh, or "
                     "rename the directory there"
                 )
 
@@ -654,10 +682,10 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return client._pool.writes_back and self._same_namespace(min(paths), max(paths))
 
     def _move_in_write_order(self, targets: dict[str, str]) -> None:
-        """Move files so that the origin never has a marker without the files written before it."""
-        namespace = next(iter(targets)).partition("/")[0]
+        """Move files so that the bucket never has a marker without the files written before it."""
+        namespace = self._split(next(iter(targets)))[0]
         with self._resolve(namespace) as (client, _):
-            keys = [source.partition("/")[2] for source in targets]
+            keys = [self._split(source)[1] for source in targets]
             files = _oldest_first(client, keys + [key + "/" for key in keys])
             copied = []
             for file in files:
@@ -710,13 +738,22 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return reader.info.version
 
     def _same_namespace(self, path1: str, path2: str) -> bool:
-        return len({self._strip_protocol(path).partition("/")[0] for path in (path1, path2)}) == 1
+        return self._split(path1)[0] == self._split(path2)[0]
+
+    def _by_root(self, paths: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
+        """Yield each root that `paths` refer to, with their keys."""
+        parts = []
+        for path in paths:
+            with contextlib.suppress(FileNotFoundError):
+                parts.append(self._split(path))
+        for root, group in itertools.groupby(sorted(parts), lambda part: part[0]):
+            yield root, [key for _, key in group if key]
 
     def _key(self, path: str) -> str:
         """Return the key of a path that must name a file."""
-        key: str = self._strip_protocol(path).partition("/")[2]
+        key = self._split(path)[1]
         if not key:
-            raise IsADirectoryError(errno.EISDIR, "expected kvd://namespace/key", path)
+            raise IsADirectoryError(errno.EISDIR, "expected the path of a file", path)
         return key
 
     def rm_file(self, path: str) -> None:
@@ -735,7 +772,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._delete(paths, markers=recursive)
 
     def _delete(self, paths: Collection[str], markers: bool = False) -> None:
-        for namespace, keys in _by_namespace(paths):
+        for namespace, keys in self._by_root(paths):
             if markers:  # of those paths that are directories
                 keys.extend([key + "/" for key in keys])
             with self._resolve(namespace) as (client, _):
@@ -774,13 +811,6 @@ class _Planner:
         return getattr(self._fs, name)
 
 
-def _by_namespace(paths: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
-    """Yield each namespace that `paths` refer to, with their keys."""
-    parts = sorted(path.partition("/") for path in paths)
-    for namespace, group in itertools.groupby(parts, lambda part: part[0]):
-        yield namespace, [key for _, _, key in group if key]
-
-
 def _oldest_first(client: Client, keys: list[str]) -> list[Info]:
     """Describe the keys that exist, in the order of the Go SDK's `ListInWriteOrder`."""
     wanted = set(keys)
@@ -802,9 +832,25 @@ def _raise_unless_missing(error: OSError) -> None:
         raise error
 
 
-def _details(path: str, info: Info) -> Details:
-    """Describe an entry of the namespace that `path` is in."""
-    name = f"{path.partition('/')[0]}/{info.key}"
+def _is_listed_as_absent(client: Client, key: str) -> bool:
+    """Report whether the current revision shows that no file has the key.
+
+    A listing of "d/" does not cover the key "d", so stat would ask the bucket about a directory.
+    """
+    if not client._follows_revisions:
+        return False
+    try:
+        client.at().stat(key)
+    except NotFoundError:
+        return True
+    except (NotListedError, UnknownRevisionError):
+        pass
+    return False
+
+
+def _details(path: str, key: str, info: Info) -> Details:
+    """Describe an entry that the same client has as `path`, whose key is `key`."""
+    name = f"{path.removesuffix(key).removesuffix('/')}/{info.key}"
     if info.is_prefix or (info.key.endswith("/") and not info.size):
         return _directory(name.rstrip("/"))
     details = {

@@ -33,7 +33,7 @@ def train_rank(rank, url, rendezvous, directory):
 
 
 def test_async_save(cluster, origin, key, tmp_path):
-    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=files/{key}", "--writable")
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=file://{origin}/{key}", "--writable")
     directory = origin / key / "run"
     arguments = f"kvd://n{key}/run", tmp_path / "rendezvous", directory
     torch.multiprocessing.spawn(train_rank, arguments, nprocs=2)

@@ -27,8 +27,8 @@ def bucket():
 def watched(monkeypatch, bucket):
     """A cluster of its own, so that other tests do not appear on the page."""
     monkeypatch.setenv("KVD_ENDPOINTS", os.environ["KVD_ENDPOINTS"])  # restores it afterwards
-    with dev_cluster(f"--store=bucket={bucket.url}") as cluster:
-        cluster.kvctl("namespace", "create", "train", "--origin=bucket")
+    with dev_cluster(f"--store={bucket.url}") as cluster:
+        cluster.kvctl("namespace", "create", "train", "--origin=s3://bucket")
         monkeypatch.setenv("KVD_JOB", "resnet")
         yield cluster
 

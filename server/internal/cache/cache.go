@@ -146,7 +146,6 @@ func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.P
 		FollowsOrigins: cfg.FollowsOrigins,
 		Namespaces:     cfg.Cluster.Namespaces,
 		Directory:      cfg.Cluster.Meta,
-		Stores:         cfg.Stores,
 		Catalogs:       c.Catalogs,
 		Cache:          c.ReadThrough,
 		State:          state,

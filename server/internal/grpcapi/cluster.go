@@ -107,7 +107,7 @@ func (s clusterService) ListNamespaces(
 	}
 	p := auth.FromContext(ctx)
 	visible := slices.DeleteFunc(all, func(ns *kvdv1.NamespaceInfo) bool {
-		return !p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName())
+		return !p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns)
 	})
 	return &kvdv1.ListNamespacesResponse{Namespaces: visible}, nil
 }
@@ -117,11 +117,11 @@ func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv
 	p := auth.FromContext(ctx)
 	resp := &kvdv1.UsageResponse{}
 	for _, ns := range s.backend().Meta.Namespaces.List() {
-		if !p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
+		if !p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns) {
 			continue
 		}
 		u := s.backend().usage(ns)
-		if ns.GetWritable() && p.Allows(meta.RightAdmin, ns.GetName()) {
+		if ns.GetWritable() && p.Allows(meta.RightAdmin, ns) {
 			u.FencedClients = s.backend().Sessions.FencedClients(ctx, ns)
 		}
 		resp.Namespaces = append(resp.Namespaces, u)

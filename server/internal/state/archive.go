@@ -27,7 +27,7 @@ type Archive struct {
 	segments *segmentCache // nil until it is needed
 }
 
-// NewArchive returns an Archive. The name function returns the STORE/PREFIX of the saved cluster
+// NewArchive returns an Archive. The name function returns the URL of the saved cluster
 // state to read, or "" for as long as the cluster has none. The caller must call Close.
 func NewArchive(stores []origin.Store, name func() string) *Archive {
 	a := &Archive{stores: stores, name: name}

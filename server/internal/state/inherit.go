@@ -6,12 +6,13 @@ import (
 	"fmt"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Settings say where in a bucket or directory a cluster's saved states are, each as STORE/PREFIX or
-// "".
+// Settings say where in a bucket or directory a cluster's saved states are, each as a canonical
+// URL or "".
 type Settings struct {
 	Stores []origin.Store
 	// Name is where the cluster saves its own state.
@@ -28,13 +29,16 @@ func (s Settings) Validate() error {
 		if name == "" {
 			continue
 		}
+		if _, err := objecturl.ParseDir(name); err != nil {
+			return fmt.Errorf("--state or --state-from: %w", err)
+		}
 		st, err := openStore(s.Stores, name)
 		if err != nil {
 			return err
 		}
 		st.close()
 	}
-	if s.Name != "" && s.From != "" && origin.Overlap(s.Stores, s.Name, s.From) {
+	if s.Name != "" && s.From != "" && objecturl.Overlap(s.Name, s.From) {
 		return fmt.Errorf("--state %s and --state-from %s overlap; give each its own prefix", s.Name, s.From)
 	}
 	return nil
@@ -44,9 +48,9 @@ func (s Settings) Validate() error {
 // state, because the namespace's clients could then read or write that state.
 func (s Settings) checkNoOverlap(ns *kvdv1.NamespaceInfo) error {
 	for _, name := range []string{s.Name, s.From} {
-		if name != "" && ns.GetOrigin() != "" && origin.Overlap(s.Stores, name, ns.GetOrigin()) {
-			return rpcerr.Invalid("origin %s of namespace %s overlaps state %s, which its clients must not reach; "+
-				"give each its own prefix", ns.GetOrigin(), ns.GetName(), name)
+		if name != "" && ns.GetOrigin() != "" && objecturl.Overlap(name, ns.GetOrigin()) {
+			return rpcerr.Invalid("%s overlaps the cluster's state %s, which clients must not reach; "+
+				"give each its own prefix", ns.GetOrigin(), name)
 		}
 	}
 	return nil
@@ -81,7 +85,7 @@ func (s Settings) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	if err != nil {
 		return err
 	}
-	if err := s.verify(ctx, own, r); err != nil {
+	if _, err := own.verify(ctx, r); err != nil {
 		return err
 	}
 	if r.GetSnapshot() == nil {
@@ -126,28 +130,8 @@ func (s Settings) inheritSource(ctx context.Context, spec *kvdv1.ClusterSpec) er
 		return err
 	}
 	spec.StateFrom = s.From
-	return s.verify(ctx, source, r)
-}
-
-// verify checks that the saved snapshot that r names is intact, and that this node's --store
-// settings lead to the same URL for each read-only namespace as when the snapshot was saved.
-// Otherwise the namespace would use a listing of one location to read another, and could omit
-// objects or serve cached data from the old location. Writable namespaces need no such check,
-// because a new cluster does not use their saved listings.
-func (s Settings) verify(ctx context.Context, st *store, r *kvdv1.StateRecord) error {
-	snapshot, err := st.verify(ctx, r)
-	if err != nil {
-		return err
-	}
-	for _, ns := range snapshot.GetCluster().GetNamespaces() {
-		saved := snapshot.GetUrls()[ns.GetId()]
-		now := origin.URL(s.Stores, ns.GetOrigin())
-		if !ns.GetWritable() && saved != "" && now != "" && saved != now {
-			return st.invalid("it has the listing of %s for namespace %s, but --store now leads to %s; "+
-				"restore that setting, or use another state", saved, ns.GetName(), now)
-		}
-	}
-	return nil
+	_, err = source.verify(ctx, r)
+	return err
 }
 
 func (s *store) newestToCopy(ctx context.Context) (*kvdv1.StateRecord, error) {

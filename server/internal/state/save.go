@@ -18,7 +18,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/index"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -320,10 +319,6 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 		Cluster:  &kvdv1.BackupCluster{Namespaces: namespaces, Tokens: all.Tokens, LastNamespaceId: all.LastNamespaceId},
 		Catalogs: map[uint32]*kvdv1.Catalog{},
 		Indexes:  map[uint64]*kvdv1.StateBlob{},
-		Urls:     map[uint32]string{},
-	}
-	for _, ns := range namespaces {
-		snapshot.Urls[ns.GetId()] = origin.URL(t.cfg.Settings.Stores, ns.GetOrigin())
 	}
 	catalogs := make([]*kvdv1.Catalog, len(namespaces))
 	errs := make([]error, len(namespaces))

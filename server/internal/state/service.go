@@ -86,7 +86,7 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Name returns the STORE/PREFIX under which the cluster saves its state, or under which this node's
+// Name returns the URL under which the cluster saves its state, or under which this node's
 // setting asks it to. It returns "" if there is neither.
 func Name(setting string, spec *kvdv1.ClusterSpec, lease *meta.StateLease) string {
 	return cmp.Or(recordedName(spec, lease.Get()), setting, lease.Get().GetName())

@@ -38,7 +38,7 @@ func newVersionedBucket() *versionedBucket { return &versionedBucket{objects: ma
 
 func (b *versionedBucket) open(t *testing.T) *store {
 	open := func(string) (origin.Driver, error) { return b, nil }
-	s, err := openStore([]origin.Store{{Name: "bucket", URL: "s3://bucket/", Open: open}}, "bucket/state")
+	s, err := openStore([]origin.Store{{URL: "s3://bucket/", Open: open}}, "s3://bucket/state/")
 	require.NoError(t, err)
 	t.Cleanup(s.close)
 	return s

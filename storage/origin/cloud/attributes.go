@@ -105,7 +105,7 @@ func (b *bucket) withTags(ctx context.Context, obj origin.Object) (origin.Object
 	return obj, nil
 }
 
-var errStorageClass = fmt.Errorf("%w: the store does not have the storage class", origin.ErrMisconfigured)
+var errStorageClass = fmt.Errorf("%w: the service does not have the storage class", origin.ErrMisconfigured)
 
 // create is like do for a request that creates an object with the headers of w. It leaves out a storage
 // class that the store does not have, which would keep the object out of the origin forever.

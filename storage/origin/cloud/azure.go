@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -23,6 +24,7 @@ import (
 	"golang.org/x/oauth2"
 	"golang.org/x/sync/singleflight"
 
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -42,13 +44,14 @@ var errNoAzureCredentials = origin.MaybeTransient(fmt.Errorf("%w: failed to obta
 	"a public container", origin.ErrDenied))
 
 // newAzureStore also accepts Hadoop's spelling, CONTAINER@ACCOUNT.dfs.core.windows.net/PREFIX.
-func newAzureStore(name string, u *url.URL) (origin.Store, error) {
-	if u.User == nil {
-		return bucketStore(newAzure)(name, u)
+func newAzureStore(u objecturl.URL, query url.Values) (origin.Store, error) {
+	authority, prefix, _ := strings.Cut(u.Path, "/")
+	container, host, hasHost := strings.Cut(authority, "@")
+	if !hasHost {
+		return bucketStore(newAzure)(u, query)
 	}
-	account, domain, _ := strings.Cut(u.Host, ".")
+	account, domain, _ := strings.Cut(host, ".")
 	service, suffix, _ := strings.Cut(domain, ".")
-	query := u.Query()
 	if (service != "blob" && service != "dfs") || query.Has("account_name") {
 		return origin.Store{}, errors.New("invalid URL; use az://CONTAINER/PREFIX?account_name=ACCOUNT or " +
 			"abfs://CONTAINER@ACCOUNT.dfs.core.windows.net/PREFIX")
@@ -57,8 +60,8 @@ func newAzureStore(name string, u *url.URL) (origin.Store, error) {
 	if suffix != "core.windows.net" && !query.Has("endpoint") {
 		query.Set("endpoint", "https://"+account+".blob."+suffix)
 	}
-	plain := &url.URL{Scheme: u.Scheme, Host: u.User.Username(), Path: u.Path, RawQuery: query.Encode()}
-	return bucketStore(newAzure)(name, plain)
+	u.Path = path.Join(container, prefix)
+	return bucketStore(newAzure)(u, query)
 }
 
 // azureSettings describe a storage account. Any field may be empty.

@@ -246,7 +246,7 @@ func TestAzureDataLakeLosesNoKeys(t *testing.T) {
 		require.NoError(t, f.put(key, []byte(key), layout.Attributes{}))
 	}
 	require.NoError(t, f.put("z", nil, layout.Attributes{Metadata: map[string]string{"hdi_isfolder": "true"}}))
-	o := open(t, "az://container", "test")
+	o := open(t, "az://container", "")
 	checkListings(t, o, keys, "", "", "z-1")
 	_, err := o.Stat(t.Context(), "z")
 	require.ErrorIs(t, err, origin.ErrNotFound, "a directory is no object")
@@ -255,7 +255,7 @@ func TestAzureDataLakeLosesNoKeys(t *testing.T) {
 // A node that has not listed the container cannot know that it is a Data Lake.
 func TestRefusedSearchForVersionIsNoFault(t *testing.T) {
 	(&fakeAzure{dataLake: true}).start(t)
-	_, err := open(t, "az://container", "test").FindVersion(t.Context(), origin.Object{Key: "key", Version: "old"})
+	_, err := open(t, "az://container", "").FindVersion(t.Context(), origin.Object{Key: "key", Version: "old"})
 	require.ErrorIs(t, err, origin.ErrChanged)
 	require.False(t, origin.IsFault(err))
 }
@@ -311,7 +311,7 @@ func TestAzureBehindFaultyProxy(t *testing.T) {
 }
 
 func openAzure(t *testing.T, url string) *azureContainer {
-	store, err := NewStore("test", url)
+	store, err := NewStore(url)
 	require.NoError(t, err)
 	d, err := store.Open("")
 	require.NoError(t, err)
@@ -334,7 +334,7 @@ func TestAzureSpellings(t *testing.T) {
 	} {
 		isolate(t)
 		t.Setenv("AZURE_STORAGE_CONNECTION_STRING", test.connection)
-		store, err := NewStore("test", test.url)
+		store, err := NewStore(test.url)
 		require.NoError(t, err, test.url)
 		d, err := store.Open("")
 		require.NoError(t, err, test.url)
@@ -357,14 +357,14 @@ func TestAzureDefaultCredential(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("PATH", dir)
 	url := "abfs://container@account.dfs.core.windows.net?endpoint=" + f.URL
-	err := open(t, url, "test").Check(t.Context())
+	err := open(t, url, "").Check(t.Context())
 	require.ErrorIs(t, err, origin.ErrDenied)
 	require.ErrorContains(t, err, "az login")
 
 	script := fmt.Sprintf("#!/bin/sh\necho \"$*\" >>%s/calls\necho '{\"accessToken\": \"%s\", \"expires_on\": %d}'\n",
 		dir, secret, time.Now().Add(time.Hour).Unix())
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "az"), []byte(script), 0o700))
-	o := open(t, url, "test")
+	o := open(t, url, "")
 	require.NoError(t, o.Check(t.Context()))
 	requireContent(t, o, "key", content)
 	require.Equal(t, "Bearer "+secret, f.lastRequest().Header.Get("Authorization"))

@@ -113,14 +113,14 @@ func TestServerAzurite(t *testing.T) {
 	} {
 		t.Run(variable, func(t *testing.T) {
 			t.Setenv(variable, value)
-			o := open(t, url, "test")
+			o := open(t, url, "")
 			require.NoError(t, o.Check(t.Context()))
 			requireContent(t, o, "key", content)
 		})
 	}
 	t.Run("signature that cannot list", func(t *testing.T) {
 		t.Setenv("AZURE_STORAGE_SAS_TOKEN", azuriteSignature(t, "r"))
-		err := open(t, url, "test").Check(t.Context())
+		err := open(t, url, "").Check(t.Context())
 		require.ErrorIs(t, err, origin.ErrDenied)
 		require.ErrorContains(t, err, "read and list")
 	})

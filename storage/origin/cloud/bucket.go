@@ -102,7 +102,7 @@ func (b *bucket) explainBadSignature(ctx context.Context, request func() error) 
 }
 
 func malformed(what string) error {
-	return fmt.Errorf("%w: %s; check that the endpoint in the node's --store flag is the object store",
+	return fmt.Errorf("%w: %s; check that the endpoint is that of an object storage service",
 		origin.ErrUnavailable, what)
 }
 
@@ -182,7 +182,7 @@ func (d download) check(r origin.Range) (origin.Object, error) {
 		return origin.Object{}, malformed("the response has no ETag or generation")
 	}
 	if first != r.Offset && (r.Version == "" || r.Version == obj.Version) {
-		return origin.Object{}, fmt.Errorf("%w: the store does not support range requests; use one that does",
+		return origin.Object{}, fmt.Errorf("%w: the service does not support range requests; use one that does",
 			origin.ErrMisconfigured)
 	}
 	return obj, checkObject(obj)

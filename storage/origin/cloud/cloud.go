@@ -20,19 +20,18 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A scheme returns the store at a URL, which has no password, fragment or invalid query.
-type scheme = func(name string, u *url.URL) (origin.Store, error)
+// A scheme returns the store at a URL with the given parameters. It need not set the store's URL.
+type scheme = func(u objecturl.URL, query url.Values) (origin.Store, error)
 
 var schemes = map[string]scheme{
-	"abfs":  newAzureStore,
-	"abfss": newAzureStore,
-	"az":    newAzureStore,
-	"gs":    bucketStore(newGCS),
-	"hf":    newHubStore,
-	"s3":    bucketStore(newS3),
+	"az": newAzureStore,
+	"gs": bucketStore(newGCS),
+	"hf": newHubStore,
+	"s3": bucketStore(newS3),
 }
 
 // Schemes names the ways in which the URL of a store can start, for use in a sentence.
@@ -43,7 +42,7 @@ func Schemes() string {
 // NewStore returns the store at rawURL. It does not contact the store, so a node can start and serve
 // cached data during an outage. The URL has one of these forms:
 //
-//	file:///directory?strict=true, or an absolute path
+//	file:///directory?strict=true
 //	s3://bucket/prefix?region=REGION&endpoint=URL&profile=NAME&anonymous=true&use_path_style=false
 //	s3://bucket/prefix?requester_pays=true&sse=ALGORITHM&sse_kms_key_id=KEY
 //	gs://bucket/prefix?anonymous=true&user_project=PROJECT
@@ -52,73 +51,54 @@ func Schemes() string {
 //	hf://datasets/org/name@revision/prefix?endpoint=URL&cdn=HOST&anonymous=true
 //
 // The bucket, the prefix and all parameters are optional. Without a bucket, the store covers all that
-// its credentials can read, and the path of an origin starts with one. Credentials come from the
-// provider's default chain. Errors never quote rawURL, in case it contains a secret.
-func NewStore(name, rawURL string) (origin.Store, error) {
-	if dir := strings.TrimPrefix(rawURL, "file://"); strings.HasPrefix(dir, "/") {
-		if dir, ok := strings.CutSuffix(dir, "?strict=true"); ok {
-			return origin.StrictDirStore(name, dir), nil
-		}
-		return origin.DirStore(name, dir), nil
-	}
-	store, err := newRemoteStore(name, rawURL)
+// its credentials can read. Credentials come from the provider's default chain. Errors never quote
+// rawURL, in case it contains a secret.
+func NewStore(rawURL string) (origin.Store, error) {
+	u, err := objecturl.Parse(rawURL)
 	if err != nil {
-		return origin.Store{}, fmt.Errorf("store %s: %w", name, err)
+		return origin.Store{}, err
 	}
-	return store, nil
-}
-
-func newRemoteStore(name, rawURL string) (origin.Store, error) {
-	u, err := url.Parse(rawURL)
-	if err != nil || u.Opaque != "" || u.Fragment != "" {
-		return origin.Store{}, errURL
+	if u.Scheme == "file" && u.Query != "" {
+		return origin.StrictDirStore(u.Path + "/"), nil
 	}
-	if _, hasPassword := u.User.Password(); hasPassword {
-		return origin.Store{}, errCredentials
+	if u.Scheme == "file" {
+		return origin.DirStore(u.Path + "/"), nil
 	}
 	newStore := schemes[u.Scheme]
 	if newStore == nil {
 		return origin.Store{}, fmt.Errorf("invalid URL; it must start with %s", Schemes())
 	}
-	if _, err := url.ParseQuery(u.RawQuery); err != nil {
-		return origin.Store{}, errURL
-	}
-	store, err := newStore(name, u)
-	if err != nil {
-		return origin.Store{}, err
-	}
-	root, _, _ := strings.Cut(rawURL, "?")
-	store.URL, err = origin.ParseURL(root)
-	store.Service = strings.TrimRight(u.Query().Get("endpoint"), "/") + " " + u.Query().Get("account_name")
+	query, _ := url.ParseQuery(u.Query) // Parse has checked it
+	store, err := newStore(u, query)
+	store.URL = u.Dir()
 	return store, err
 }
 
-// bucketStore returns the scheme of URLs whose host is a bucket. configure takes a URL's parameters, and
+// bucketStore returns the scheme of URLs that start with a bucket. configure takes a URL's parameters, and
 // returns a function that connects to a bucket.
 func bucketStore(configure func(url.Values) (func(bucket string) api, error)) scheme {
-	return func(name string, u *url.URL) (origin.Store, error) {
-		if u.User != nil {
+	return func(u objecturl.URL, query url.Values) (origin.Store, error) {
+		root := u.Path
+		switch bucketName, _ := splitBucket(root); {
+		case strings.Contains(bucketName, "@"):
 			return origin.Store{}, errCredentials
-		}
-		root := strings.TrimSuffix(u.Host+u.Path, "/")
-		if root != "" && (!validBucket.MatchString(u.Host) || origin.CheckKey(root) != nil) {
+		case root != "" && (!validBucket.MatchString(bucketName) || origin.CheckKey(root) != nil):
 			return origin.Store{}, errURL
 		}
-		connect, err := configure(u.Query())
+		connect, err := configure(query)
 		if err != nil {
 			return origin.Store{}, err
 		}
-		service := u.String()
+		service := u.Dir() + "?" + query.Encode()
 		for _, variable := range endpointVariables {
 			service += " " + os.Getenv(variable)
 		}
 		classifier := &origin.Classifier{} // the buckets of a store have the same credentials
 		return origin.Store{
-			Name: name,
 			Open: func(inside string) (origin.Driver, error) {
 				bucketName, prefix := splitBucket(path.Join(root, inside))
 				if !validBucket.MatchString(bucketName) {
-					return nil, fmt.Errorf("the store has many buckets; name one, as in %s/BUCKET or %[1]s/BUCKET/PREFIX", name)
+					return nil, fmt.Errorf("the URL names no valid bucket; write it as %s://BUCKET/PREFIX", u.Scheme)
 				}
 				return newBucket(connect(bucketName), prefix, classifier), nil
 			},

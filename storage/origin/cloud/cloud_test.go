@@ -55,18 +55,18 @@ func useEndpoint(t testing.TB, server *httptest.Server) {
 	t.Setenv("STORAGE_EMULATOR_HOST", server.Listener.Addr().String())
 }
 
-// open returns an origin in a store named "test".
-func open(t *testing.T, url, name string) *origin.Origin {
-	store, err := NewStore("test", url)
+// open returns the origin at a path in the store at url.
+func open(t *testing.T, url, path string) *origin.Origin {
+	store, err := NewStore(url)
 	require.NoError(t, err)
-	o, err := origin.Open([]origin.Store{store}, name, origin.NewMemory(0))
+	o, err := origin.Open([]origin.Store{store}, store.URL+path, origin.NewMemory(0))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, o.Close()) })
 	return o
 }
 
 func openDriver(t testing.TB, scheme string) origin.Driver {
-	store, err := NewStore("test", scheme+"://bucket")
+	store, err := NewStore(scheme + "://bucket")
 	require.NoError(t, err)
 	d, err := store.Open("prefix")
 	require.NoError(t, err)
@@ -84,7 +84,7 @@ func forEachProvider(t *testing.T, name string, handler http.HandlerFunc, test f
 			server := httptest.NewServer(handler)
 			defer server.Close()
 			useEndpoint(t, server)
-			test(t, open(t, scheme+"://bucket/prefix", "test"))
+			test(t, open(t, scheme+"://bucket/prefix", ""))
 		})
 	}
 }
@@ -198,14 +198,14 @@ func TestNewStore(t *testing.T) {
 		"az://c", "az://c?account_name=hunter2.example.com", "az://c?account_name=abc&sig=hunter2", "abfs://c@hunter2",
 		"abfs://c:hunter2@abc.dfs.core.windows.net", "az://c?account_name=abc&endpoint=http://host",
 	} {
-		_, err := NewStore("test", u)
+		_, err := NewStore(u)
 		require.Error(t, err, u)
 		require.NotContains(t, err.Error(), secret)
 	}
 	server := httptest.NewServer(serve("7", "2345"))
 	defer server.Close()
 	for parameter, want := range map[string]error{"": origin.ErrDenied, "&anonymous=true": nil} {
-		o := open(t, "s3://bucket?endpoint="+server.URL+parameter, "test")
+		o := open(t, "s3://bucket?endpoint="+server.URL+parameter, "")
 		require.ErrorIs(t, o.ReadAt(t.Context(), object, make([]byte, 4), 2), want)
 	}
 }
@@ -238,29 +238,29 @@ func TestStoreOfManyBuckets(t *testing.T) {
 	s := startS3(t, "train/a/1", "train2/1")
 	endpoint := s.BucketURL("")
 	for _, name := range []string{
-		"test/bucket", "test/bucket/train", "test/bucket/train/", "test/bucket/empty", "test/unused",
+		"bucket", "bucket/train", "bucket/train/", "bucket/empty", "unused",
 	} {
 		require.NoError(t, open(t, endpoint, name).Check(t.Context()), name)
 	}
 	for name, want := range map[string]string{
-		"test/buckt": "does not exist", "test/bucket/trai": `no object with the prefix "trai/"`,
+		"buckt": "does not exist", "bucket/trai": `no object with the prefix "trai/"`,
 	} {
 		require.ErrorContains(t, open(t, endpoint, name).Check(t.Context()), want)
 	}
 	for _, o := range []*origin.Origin{
-		open(t, endpoint, "test/bucket/train"), open(t, s.BucketURL("bucket"), "test/train"),
+		open(t, endpoint, "bucket/train"), open(t, s.BucketURL("bucket"), "train"),
 	} {
 		keys, err := listKeys(t.Context(), o)
 		require.NoError(t, err)
 		require.Equal(t, []string{"a/1"}, keys)
 	}
-	store, err := NewStore("test", endpoint)
+	store, err := NewStore(endpoint)
 	require.NoError(t, err)
-	for _, name := range []string{
-		"test", "test/arn:aws:s3:us-east-1:1:accesspoint/x", "test/b?endpoint=x", "test/host@b", "test/b/../c",
+	for _, path := range []string{
+		"", "arn:aws:s3:us-east-1:1:accesspoint/x", "b?endpoint=x", "host@b", "b/../c",
 	} {
-		_, err := origin.Open([]origin.Store{store}, name, origin.NewMemory(0))
-		require.ErrorIs(t, err, origin.ErrMisconfigured, name)
+		_, err := origin.Open([]origin.Store{store}, store.URL+path, origin.NewMemory(0))
+		require.ErrorIs(t, err, origin.ErrMisconfigured, path)
 	}
 }
 
@@ -273,7 +273,7 @@ func TestTransientFaults(t *testing.T) {
 		s3test.Unavailable, s3test.Internal, s3test.Reset, s3test.Truncate, s3test.Malformed,
 	} {
 		s := startS3(t)
-		o := open(t, s.BucketURL("many"), "test")
+		o := open(t, s.BucketURL("many"), "")
 		s.SetFaults(s3test.Faults{Failure: failure, Every: 2, Unordered: true})
 		check := func(t *testing.T) {
 			for range 2 {
@@ -293,7 +293,7 @@ func TestTransientFaults(t *testing.T) {
 
 func TestIncompleteListings(t *testing.T) {
 	s := startS3(t)
-	store, err := NewStore("test", s.BucketURL("many"))
+	store, err := NewStore(s.BucketURL("many"))
 	require.NoError(t, err)
 	d, err := store.Open("")
 	require.NoError(t, err)
@@ -329,7 +329,7 @@ func TestChangedCredentials(t *testing.T) {
 		s.SetFaults(s3test.Faults{AccessKey: id})
 	}
 	rotate("OLD")
-	o := open(t, "s3://bucket?endpoint="+s.URL, "test")
+	o := open(t, "s3://bucket?endpoint="+s.URL, "")
 	_, err := o.Stat(t.Context(), "key")
 	require.NoError(t, err)
 	rotate("NEW")
@@ -352,7 +352,7 @@ func TestBucketInAnotherRegion(t *testing.T) {
 	}))
 	defer server.Close()
 	useEndpoint(t, server)
-	o := open(t, "s3://", "test/bucket")
+	o := open(t, "s3://", "bucket")
 	for range 2 {
 		require.NoError(t, o.ReadAt(t.Context(), object, make([]byte, 4), 2))
 	}
@@ -423,7 +423,7 @@ func FuzzResponse(f *testing.F) {
 // A listing by directory finds the same invalid names as a flat one, in which markers do not count.
 func TestInvalidDirectories(t *testing.T) {
 	s := startS3(t, "a//", "b//", "b//file")
-	o := open(t, s.BucketURL("bucket"), "test")
+	o := open(t, s.BucketURL("bucket"), "")
 	for _, shallow := range []bool{false, true} {
 		var skipped []string
 		for _, prefix := range []string{"a/", "b/"} {

@@ -112,7 +112,7 @@ func newFixture(t *testing.T, s subject, dir string) fixture {
 	if s.put != nil {
 		return fixture{s, t, dir}
 	}
-	writer := openWritableAt(t, s.url, "test")
+	writer := openWritableAt(t, s.url, "")
 	always := func(origin.Object, string) error { return nil }
 	s.put = func(key string, data []byte, a layout.Attributes) error {
 		_, err := writer.Put(t.Context(), origin.Write{
@@ -129,8 +129,8 @@ func newFixture(t *testing.T, s subject, dir string) fixture {
 	return fixture{s, t, dir}
 }
 
-func (f fixture) open() *origin.Origin         { return open(f.t, f.url, "test/"+f.dir) }
-func (f fixture) openWritable() *origin.Origin { return openWritableAt(f.t, f.url, "test/"+f.dir) }
+func (f fixture) open() *origin.Origin         { return open(f.t, f.url, f.dir) }
+func (f fixture) openWritable() *origin.Origin { return openWritableAt(f.t, f.url, f.dir) }
 func (f fixture) absolute(key string) string   { return f.dir + "/" + key }
 
 func (f fixture) put(key string, data []byte) {
@@ -468,7 +468,7 @@ func testAbsent(t *testing.T, f fixture) {
 		assert.ErrorIs(t, err, want, key)
 	}
 	require.Nil(t, o.Fault())
-	misspelled := open(t, f.url, "test/"+f.dir[:len(f.dir)-1])
+	misspelled := open(t, f.url, f.dir[:len(f.dir)-1])
 	require.ErrorIs(t, misspelled.Check(ctx), origin.ErrMisconfigured)
 }
 
@@ -496,7 +496,7 @@ func testArchived(t *testing.T, f fixture) {
 func testFault(url string, want error) func(*testing.T, fixture) {
 	return func(t *testing.T, f fixture) {
 		f.put("key", []byte(content))
-		o := open(t, url, "test/"+f.dir)
+		o := open(t, url, f.dir)
 		errs := []error{o.Check(t.Context())}
 		if errors.Is(want, origin.ErrDenied) { // some stores do not tell a missing bucket from a missing key
 			_, statErr := o.Stat(t.Context(), "key")
@@ -512,7 +512,7 @@ func testFault(url string, want error) func(*testing.T, fixture) {
 
 // testUnreachable calls the driver, because an Origin would retry for seconds.
 func testUnreachable(t *testing.T, f fixture) {
-	store, err := NewStore("test", f.unreachableURL)
+	store, err := NewStore(f.unreachableURL)
 	require.NoError(t, err)
 	d, err := store.Open(f.dir)
 	require.NoError(t, err)

@@ -46,7 +46,7 @@ func TestGCS(t *testing.T) {
 		g := startGCS(t)
 		g.noncurrent = map[string][]fakeObject{}
 		g.requesterPays = true
-		require.ErrorContains(t, open(t, s.url, "test").Check(t.Context()), "user_project")
+		require.ErrorContains(t, open(t, s.url, "").Check(t.Context()), "user_project")
 		s.url += "?user_project=p"
 		s.missingURL += "?user_project=p"
 		s.deniedURL = "gs://bucket?user_project=other"

@@ -21,6 +21,7 @@ import (
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -78,21 +79,20 @@ type hub struct {
 	classifier origin.Classifier
 }
 
-func newHubStore(name string, u *url.URL) (origin.Store, error) {
-	if u.User != nil {
+func newHubStore(u objecturl.URL, query url.Values) (origin.Store, error) {
+	root := u.Path
+	if owner, _, _ := strings.Cut(root, "/"); strings.Contains(owner, "@") {
 		return origin.Store{}, errCredentials
 	}
-	// As in fsspec, only the revision is unescaped.
-	root := strings.TrimSuffix(u.Host+cmp.Or(u.RawPath, u.EscapedPath()), "/")
 	if root != "" && origin.CheckKey(root) != nil {
 		return origin.Store{}, errURL
 	}
-	h, err := newHub(u.Query())
+	h, err := newHub(query)
 	if err != nil {
 		return origin.Store{}, err
 	}
 	open := func(inside string) (origin.Driver, error) { return h.open(path.Join(root, inside)) }
-	return origin.Store{Name: name, Open: open}, nil
+	return origin.Store{Open: open}, nil
 }
 
 func newHub(query url.Values) (*hub, error) {
@@ -148,6 +148,7 @@ func (h *hub) open(location string) (origin.Driver, error) {
 		return nil, errHubPath
 	}
 	name := match[1]
+	// As in fsspec, only the revision is unescaped.
 	revision, err := url.PathUnescape(cmp.Or(match[2], "main"))
 	if err != nil || origin.CheckKey(revision) != nil {
 		return nil, errHubPath
@@ -188,7 +189,7 @@ func (h *hub) redirectTarget(from *url.URL, resp *http.Response) (*url.URL, erro
 			return to, nil
 		}
 	}
-	return nil, fmt.Errorf("%w: the Hub redirects to %.100q; if you trust that host, add cdn=HOST to the store's URL",
+	return nil, fmt.Errorf("%w: the Hub redirects to %.100q; if you trust that host, add cdn=HOST to the URL",
 		origin.ErrMisconfigured, to.Hostname())
 }
 

@@ -94,18 +94,18 @@ func TestHubSpellings(t *testing.T) {
 			"@refs/pr/12":               "refs/pr/12",
 		} {
 			root := repository + revision
-			requireContent(t, open(t, "hf://"+root+"/", "test"), "a b/key", want)
-			requireContent(t, open(t, "hf://"+root+"/a b", "test"), "key", want)
-			requireContent(t, open(t, "hf://"+root, "test/a b"), "key", want)
-			o := open(t, "hf://", "test/"+root+"/a b")
+			requireContent(t, open(t, "hf://"+root+"/", ""), "a b/key", want)
+			requireContent(t, open(t, "hf://"+root+"/a b", ""), "key", want)
+			requireContent(t, open(t, "hf://"+root, "a b"), "key", want)
+			o := open(t, "hf://", root+"/a b")
 			requireContent(t, o, "key", want)
 			require.NoError(t, o.Check(t.Context()))
 		}
 	}
 	startHub(t, "org/name")
-	requireContent(t, open(t, "hf://models/org", "test/name"), "config", content)
+	requireContent(t, open(t, "hf://models/org", "name"), "config", content)
 
-	store, err := NewStore("test", "hf://")
+	store, err := NewStore("hf://")
 	require.NoError(t, err)
 	invalid := []string{"", "gpt2", "datasets/squad", "buckets/a/b", "a/b@", "a/b@..", "a/b@%2e%2e", "a/b?c"}
 	for _, path := range invalid {
@@ -135,7 +135,7 @@ func TestHubErrors(t *testing.T) {
 			h.Commit("main", map[string][]byte{"README.md": []byte("anyone may read this")})
 			h.SetOptions(test.options)
 			t.Setenv("HF_TOKEN", test.token)
-			o := open(t, "hf://"+test.url, "test")
+			o := open(t, "hf://"+test.url, "")
 			_, readErr := readWhole(t.Context(), o, "config")
 			for _, err := range []error{o.Check(t.Context()), readErr} {
 				require.ErrorIs(t, err, test.class)
@@ -164,13 +164,13 @@ func TestHubToken(t *testing.T) {
 			require.NoError(t, os.MkdirAll(filepath.Dir(file), 0o700))
 			require.NoError(t, os.WriteFile(file, []byte(secret+"\n"), 0o600))
 
-			o := open(t, "hf://org/name", "test")
+			o := open(t, "hf://org/name", "")
 			requireContent(t, o, "config", content)
 			requireContent(t, o, "weights", string(weights))
 			stats := h.TakeStats()
 			require.Equal(t, 1, stats.Requests[hubtest.Download])
 			require.Zero(t, stats.LeakedTokens)
-			require.ErrorIs(t, open(t, "hf://org/name?anonymous=true", "test").Check(t.Context()), origin.ErrDenied)
+			require.ErrorIs(t, open(t, "hf://org/name?anonymous=true", "").Check(t.Context()), origin.ErrDenied)
 		})
 	}
 }
@@ -209,7 +209,7 @@ func TestHubRedirectTargets(t *testing.T) {
 func TestHubRedirects(t *testing.T) {
 	h := startHub(t, "org/name")
 	h.SetOptions(hubtest.Options{DownloadURL: "http://169.254.169.254"})
-	_, err := readWhole(t.Context(), open(t, "hf://org/name", "test"), "weights")
+	_, err := readWhole(t.Context(), open(t, "hf://org/name", ""), "weights")
 	require.ErrorIs(t, err, origin.ErrMisconfigured)
 	require.ErrorContains(t, err, "cdn=HOST")
 
@@ -220,7 +220,7 @@ func TestHubRedirects(t *testing.T) {
 		}
 		return moved
 	}})
-	renamed := open(t, "hf://old/name", "test")
+	renamed := open(t, "hf://old/name", "")
 	require.NoError(t, renamed.Check(t.Context()))
 	requireContent(t, renamed, "weights", string(weights))
 	_, err = driverAt(t, "hf://loop/name").Stat(t.Context(), "config")
@@ -229,9 +229,9 @@ func TestHubRedirects(t *testing.T) {
 
 func TestHubIsAskedOncePerFile(t *testing.T) {
 	h := startHub(t, "org/name")
-	obj, err := open(t, "hf://org/name", "test").Stat(t.Context(), "weights")
+	obj, err := open(t, "hf://org/name", "").Stat(t.Context(), "weights")
 	require.NoError(t, err)
-	o := open(t, "hf://org/name", "test") // as on another node
+	o := open(t, "hf://org/name", "") // as on another node
 	readInParts := func(limit int) hubtest.Stats {
 		h.TakeStats()
 		got := make([]byte, len(weights))
@@ -249,7 +249,7 @@ func TestHubIsAskedOncePerFile(t *testing.T) {
 	h.ExpireDownloads()
 	require.Equal(t, map[string]int{hubtest.Resolve: 1, hubtest.Download: 65}, readInParts(1).Requests)
 
-	small, err := open(t, "hf://org/name", "test").Stat(t.Context(), "config")
+	small, err := open(t, "hf://org/name", "").Stat(t.Context(), "config")
 	require.NoError(t, err)
 	h.TakeStats()
 	require.NoError(t, o.ReadAt(t.Context(), small, make([]byte, small.Size), 0))
@@ -259,14 +259,14 @@ func TestHubIsAskedOncePerFile(t *testing.T) {
 func TestHubVersions(t *testing.T) {
 	ctx := t.Context()
 	h := startHub(t, "org/name")
-	o := open(t, "hf://org/name", "test")
+	o := open(t, "hf://org/name", "")
 	stat := func(key string) origin.Object {
 		obj, err := o.Stat(ctx, key)
 		require.NoError(t, err)
 		return obj
 	}
 	readElsewhere := func(obj origin.Object) error {
-		return open(t, "hf://org/name", "test").ReadAt(ctx, obj, make([]byte, obj.Size), 0)
+		return open(t, "hf://org/name", "").ReadAt(ctx, obj, make([]byte, obj.Size), 0)
 	}
 	unchanged := stat("weights")
 	replaced := stat("config")
@@ -320,7 +320,7 @@ func TestHubListingLosesNoFiles(t *testing.T) {
 		}
 	}
 	_, err := list(func(w http.ResponseWriter) { http.Error(w, "a proxy's page", http.StatusNotFound) })
-	require.ErrorContains(t, err, "not from the store")
+	require.ErrorContains(t, err, "not from the service")
 	_, err = list(linkTo(`</page/2>; rel="next"`))
 	require.ErrorContains(t, err, "invalid link")
 	page, err := list(linkTo(`<?cursor=0>; rel="prev", <?cursor=2>; type="application/json"; rel=next`))
@@ -334,7 +334,7 @@ func TestHubBehindRedirectingMirror(t *testing.T) {
 		http.Redirect(w, r, h.URL+r.RequestURI, http.StatusPermanentRedirect)
 	}))
 	defer mirror.Close()
-	o := open(t, "hf://org/name?endpoint="+mirror.URL, "test")
+	o := open(t, "hf://org/name?endpoint="+mirror.URL, "")
 	requireContent(t, o, "config", content)
 	requireContent(t, o, "weights", string(weights))
 	_, err := o.Stat(t.Context(), "absent")
@@ -366,7 +366,7 @@ func TestHubListsOneCommit(t *testing.T) {
 		h.Commit("main", files)
 		return false
 	}})
-	o := open(t, "hf://org/name", "test")
+	o := open(t, "hf://org/name", "")
 	commits := map[string]int{}
 	count := func(obj origin.Object, err error) bool {
 		require.NoError(t, err)
@@ -396,7 +396,7 @@ func TestHubIsKnownToBeUnsorted(t *testing.T) {
 	for _, key := range keys {
 		h.Commit("main", map[string][]byte{key: []byte(key)})
 	}
-	o := open(t, "hf://org/name", "test")
+	o := open(t, "hf://org/name", "")
 	checkListings(t, o, keys, "data/a/", "")
 	checkListings(t, o, keys, "data/", "", "data/b3")
 }
@@ -446,13 +446,13 @@ func TestHubRateLimitIsWaitedOut(t *testing.T) {
 			return refuse
 		}})
 		ctx := origin.WithRetryPolicy(t.Context(), func(time.Duration, error) bool { return true })
-		got, err := readWhole(ctx, open(t, "hf://org/name", "test"), "weights")
+		got, err := readWhole(ctx, open(t, "hf://org/name", ""), "weights")
 		require.NoError(t, err)
 		require.True(t, got == string(weights) && refused.Load(), limited)
 	}
 }
 
 func TestOnlyHubHasSnapshots(t *testing.T) {
-	require.True(t, open(t, "hf://org/name", "test").HasSnapshots())
-	require.False(t, open(t, "s3://bucket?anonymous=true&region=test", "test").HasSnapshots())
+	require.True(t, open(t, "hf://org/name", "").HasSnapshots())
+	require.False(t, open(t, "s3://bucket?anonymous=true&region=test", "").HasSnapshots())
 }

@@ -127,7 +127,7 @@ func (r *reloadable[T]) reload() {
 
 var (
 	errNoBucket = fmt.Errorf(
-		"%w: the bucket does not exist; check its spelling, and the endpoint in the node's --store flag",
+		"%w: the bucket does not exist; check its spelling, and the endpoint",
 		origin.ErrMisconfigured)
 	errNoCredentials = origin.MaybeTransient(fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
 		"environment, check their provider, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied))
@@ -143,7 +143,7 @@ var (
 // transportError converts an error that has no HTTP status. It drops a library's own message, because
 // stores echo access keys, session tokens and signatures in their responses.
 func transportError(err error) error {
-	const remedy = "check the store and the network between it and the node"
+	const remedy = "check the service and the network between it and the node"
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		converted := fmt.Errorf("%w: %v; %s", origin.ErrUnavailable, op, remedy)
 		if op.Op == "dial" {
@@ -182,8 +182,8 @@ func credentialsError(status int, code string) error {
 // proxyError returns the error for a response that comes from something in front of the store. A reverse proxy
 // answers 404 while it has no route to the store, which must not pass for the absence of an object.
 func proxyError(status int) error {
-	return origin.MaybeTransient(fmt.Errorf("%w (%s): the response is not from the store; check any proxy in front "+
-		"of it, and the endpoint in the node's --store flag", origin.ErrMisconfigured, describeStatus(status, "")))
+	return origin.MaybeTransient(fmt.Errorf("%w (%s): the response is not from the service; check any proxy in front "+
+		"of it, and the endpoint", origin.ErrMisconfigured, describeStatus(status, "")))
 }
 
 // statusError converts an HTTP status and the provider's error code, which may be empty.
@@ -197,7 +197,7 @@ func statusError(status int, code string) error {
 	case code == "NoSuchUpload", code == "InvalidPart":
 		return origin.ErrNoUpload
 	case status == http.StatusInsufficientStorage, strings.HasSuffix(code, "QuotaExceeded"):
-		return fmt.Errorf("%w (%s): free some space in the store, or raise the bucket's quota", origin.ErrFull, response)
+		return fmt.Errorf("%w (%s): free some space in the service, or raise the bucket's quota", origin.ErrFull, response)
 	case code == "BadDigest", code == "XAmzContentChecksumMismatch", code == "IncompleteBody":
 		return origin.Answered(fmt.Errorf("%w (%s): the data was damaged on its way; check the network",
 			origin.ErrUnavailable, response))
@@ -206,10 +206,10 @@ func statusError(status int, code string) error {
 			origin.ErrUnavailable, response))
 	case code == "KeyTooLongError", code == "XMinioInvalidObjectName", code == "XMinioObjectExistsAsDirectory",
 		code == "ExistingObjectIsDirectory", code == "ExistingObjectIsFile":
-		return fmt.Errorf("%w (%s): the store cannot hold an object with this name; use another",
+		return fmt.Errorf("%w (%s): the service cannot hold an object with this name; use another",
 			origin.ErrInvalidKey, response)
 	case status == http.StatusNotImplemented, code == "NotImplemented":
-		return fmt.Errorf("%w (%s): the store does not implement this request; use one that does",
+		return fmt.Errorf("%w (%s): the service does not implement this request; use one that does",
 			errNotImplemented, response)
 	case status == http.StatusNotFound:
 		return origin.ErrNotFound
@@ -220,7 +220,7 @@ func statusError(status int, code string) error {
 	case status == http.StatusUnauthorized, status == http.StatusForbidden:
 		return fmt.Errorf("%w (%s): check the node's credentials and their permissions", origin.ErrDenied, response)
 	case status == http.StatusServiceUnavailable, status == http.StatusTooManyRequests:
-		err := fmt.Errorf("%w (%s); check the store's status and its limit on requests", origin.ErrOverloaded, response)
+		err := fmt.Errorf("%w (%s); check the service's status and its limit on requests", origin.ErrOverloaded, response)
 		// A proxy also answers 503 if it has lost the store's response.
 		if status == http.StatusTooManyRequests {
 			return origin.Answered(err)
@@ -228,15 +228,15 @@ func statusError(status int, code string) error {
 		return err
 	case status == http.StatusInternalServerError, code == "InternalError":
 		// Unlike the errors of gateways, this one comes from the server that handled the request.
-		return origin.Answered(fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w (%s); check the service's status", origin.ErrUnavailable, response))
 	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout",
 		status == statusClientClosedRequest:
-		return fmt.Errorf("%w (%s); check the store's status", origin.ErrUnavailable, response)
+		return fmt.Errorf("%w (%s); check the service's status", origin.ErrUnavailable, response)
 	case status == http.StatusFound, status == http.StatusSeeOther, status == http.StatusTemporaryRedirect,
 		status == http.StatusProxyAuthRequired, status == http.StatusMisdirectedRequest:
 		return proxyError(status)
 	}
-	return fmt.Errorf("%w (%s): check the region and endpoint parameters of the node's --store flag",
+	return fmt.Errorf("%w (%s): check the region and the endpoint",
 		origin.ErrMisconfigured, response)
 }
 

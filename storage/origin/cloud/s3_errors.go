@@ -61,13 +61,13 @@ func (o s3Options) statusError(status int, code, message string) error {
 		return explain(origin.ErrArchived, "restore it first, for example with aws s3api restore-object")
 	case code == "RequestTimeTooSkewed":
 		return origin.MaybeTransient(
-			explain(origin.ErrMisconfigured, "the node's clock differs from the store's; synchronize it"))
+			explain(origin.ErrMisconfigured, "the node's clock differs from the service's; synchronize it"))
 	case slices.Contains(s3CredentialsCodes, code), status == http.StatusUnauthorized && !o.anonymous:
 		return credentialsError(status, code)
 	case code == "SignatureDoesNotMatch":
 		return explain(errBadSignature, "check the node's credentials, and that no proxy alters requests")
 	case slices.Contains(s3ThrottlingCodes, code):
-		return origin.Answered(explain(origin.ErrOverloaded, "check the store's status and its limit on requests"))
+		return origin.Answered(explain(origin.ErrOverloaded, "check the service's status and its limit on requests"))
 	case strings.HasSuffix(code, "ThrottlingException"):
 		return origin.Answered(explain(origin.ErrOverloaded, "raise the KMS request quota, or enable S3 Bucket Keys"))
 	case status >= http.StatusInternalServerError && status != http.StatusNotImplemented:
@@ -76,7 +76,7 @@ func (o s3Options) statusError(status int, code, message string) error {
 	case fromKMS:
 		return explain(origin.ErrMisconfigured, "the KMS key is missing or disabled; check it, and sse_kms_key_id in the URL")
 	case status == http.StatusNotImplemented && mentions("encryption"):
-		return explain(origin.ErrMisconfigured, "the store cannot encrypt this way; configure its KMS, or do not ask for it")
+		return explain(origin.ErrMisconfigured, "the service cannot encrypt this way; configure its KMS, or do not ask for it")
 	case code == "InvalidRequest" && mentions("stored using a form of"):
 		return explain(origin.ErrMisconfigured, "the object is encrypted with a customer-provided key (SSE-C), "+
 			"which kvd does not support; copy it with SSE-KMS")

@@ -218,7 +218,7 @@ func TestS3VersionPermissions(t *testing.T) {
 	url, server, bucket := startSignedS3(t, s3test.Faults{})
 	bucket.KeepVersions()
 	f := fixture{t: t}
-	o := open(t, url, "test")
+	o := open(t, url, "")
 	bucket.Put("key", []byte(content))
 	first := f.listed(o, "key")
 	for i := range 2 * versionPageSize {

@@ -6,12 +6,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
 func TestOriginKnowsEveryScheme(t *testing.T) {
 	for scheme := range schemes {
-		canonical, err := origin.ParseURL(scheme + "://")
+		canonical, err := objecturl.ParseDir(scheme + "://")
 		require.NoError(t, err)
 		require.Contains(t, origin.Schemes, strings.TrimSuffix(canonical, "://"))
 	}

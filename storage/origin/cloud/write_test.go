@@ -21,13 +21,13 @@ import (
 )
 
 func openWritable(t *testing.T, url string) *origin.Origin {
-	return openWritableAt(t, url, "test/runs")
+	return openWritableAt(t, url, "runs")
 }
 
-func openWritableAt(t *testing.T, url, name string) *origin.Origin {
-	store, err := NewStore("test", url)
+func openWritableAt(t *testing.T, url, path string) *origin.Origin {
+	store, err := NewStore(url)
 	require.NoError(t, err)
-	o, err := origin.OpenWritable([]origin.Store{store}, name, origin.NewMemory(0))
+	o, err := origin.OpenWritable([]origin.Store{store}, store.URL+path, origin.NewMemory(0))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, o.Close()) })
 	return o
@@ -199,7 +199,7 @@ func TestProbeObjectIsFoundUnderAnotherNameOfItsBucket(t *testing.T) {
 	bucket := &s3test.Memory{}
 	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket, "alias": bucket, "other": &s3test.Memory{}})
 	t.Cleanup(server.Close)
-	at := func(name, path string) *origin.Origin { return openWritableAt(t, server.BucketURL(name), "test"+path) }
+	at := func(name, path string) *origin.Origin { return openWritableAt(t, server.BucketURL(name), path) }
 	err := at("bucket", "/team/runs").WithProbeObject(t.Context(), func(probe origin.ProbeObject) error {
 		for o, want := range map[*origin.Origin]bool{
 			at("alias", ""): true, at("alias", "/team"): true, at("alias", "/team/runs"): true,
@@ -207,7 +207,7 @@ func TestProbeObjectIsFoundUnderAnotherNameOfItsBucket(t *testing.T) {
 		} {
 			found, err := o.Contains(t.Context(), probe)
 			require.NoError(t, err)
-			require.Equal(t, want, found, o.Name())
+			require.Equal(t, want, found, o.URL())
 		}
 		return nil
 	})

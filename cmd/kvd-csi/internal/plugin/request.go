@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 // The kubelet adds these to a volume's attributes, and overwrites any that a pod has set itself.
@@ -27,7 +28,8 @@ const (
 	tokensKey       = kubeletPrefix + "serviceAccount.tokens"
 )
 
-// namespaceName also keeps a pod from naming a URL, which the mounter would open with its own rights.
+// namespaceName also keeps a URL from the mounter, which would open it with its own rights. The plugin
+// resolves a volume's URL to a namespace first.
 var namespaceName = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{0,62}$`)
 
 // A token identifies a pod's service account. Its JSON form is the kubelet's.
@@ -44,6 +46,10 @@ type volume struct {
 	// Client is set for a directory of credentials. Other volumes have a Spec.
 	Client bool     `json:"client,omitempty"`
 	Spec   ipc.Spec `json:"spec,omitzero"`
+	// URL, if set, stands for the namespace and prefix of a Spec that has not been resolved yet. Writable
+	// asks for a writable namespace for it.
+	URL      string `json:"-"`
+	Writable bool   `json:"-"`
 	// ID names the mount, which several volumes may share, or the directory of credentials.
 	ID string `json:"id"`
 }
@@ -95,6 +101,16 @@ func (v *volume) setAttributes(attributes map[string]string) error {
 	for _, name := range slices.Sorted(maps.Keys(attributes)) {
 		switch value := attributes[name]; {
 		case strings.HasPrefix(name, kubeletPrefix):
+		case name == "url":
+			url, err := objecturl.ParseDir(value)
+			if err != nil {
+				return fmt.Errorf(`the attribute "url": %w`, err)
+			}
+			v.URL = url
+		case name == "writable" && value != "true":
+			return fmt.Errorf(`the attribute "writable" is %q; set it to "true" or remove it`, value)
+		case name == "writable":
+			v.Writable = true
 		case name == "namespace":
 			v.Spec.Namespace = value
 		case name == "prefix":
@@ -114,17 +130,23 @@ func (v *volume) setAttributes(attributes map[string]string) error {
 		case name == "client":
 			v.Client = true
 		default:
-			return fmt.Errorf("unknown attribute %q; use namespace, prefix, revision and fileMode, or client", name)
+			return fmt.Errorf("unknown attribute %q; use url and writable, or namespace and prefix, with revision and "+
+				"fileMode; or client", name)
 		}
 	}
 	switch spec := v.Spec; {
-	case v.Client && spec != ipc.Spec{}:
+	case v.Client && (spec != ipc.Spec{} || v.URL != "" || v.Writable):
 		return errors.New(`the attribute "client" takes no others; use a second volume for the files`)
 	case v.Client:
+	case v.URL != "" && (spec.Namespace != "" || spec.Prefix != ""):
+		return errors.New(`the attribute "url" takes the place of "namespace" and "prefix"; remove those`)
+	case v.Writable && (v.URL == "" || spec.Revision != ""):
+		return errors.New(`the attribute "writable" needs "url", and cannot be combined with "revision"`)
+	case v.URL != "":
 	case spec.Namespace == "":
-		return errors.New(`the attribute "namespace" is missing; set it to a name from kvctl namespace ls`)
+		return errors.New(`the attribute "url" is missing; set it to one such as s3://bucket/prefix`)
 	case !namespaceName.MatchString(spec.Namespace):
-		return fmt.Errorf(`invalid namespace %.100q; use a name from kvctl namespace ls, and put a path in "prefix"`,
+		return fmt.Errorf(`invalid namespace %.100q; use a name from kvctl namespace ls, or the attribute "url"`,
 			spec.Namespace)
 	case strings.Contains(spec.Prefix, "//"), strings.Contains("/"+spec.Prefix, "/../"),
 		len(spec.Prefix) > client.MaxKeySize:

@@ -1,6 +1,7 @@
 package plugin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,7 +28,8 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error)
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
 	spec := v.Spec
-	cfg.Namespace = spec.Namespace
+	cfg.Namespace = v.source()
+	cfg.Writable = v.Writable
 	cfg.Token = v.Token.Text
 	cfg.Transport = client.TransportGRPC
 	cfg.ClientName = "kvd-csi " + v.Account
@@ -55,6 +57,8 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error)
 		}
 		empty = false
 	}
+	spec.Namespace = c.Namespace()
+	spec.Prefix = c.Prefix() + spec.Prefix
 	// A job would take a misspelled prefix for an empty dataset. Where kvd takes writes, files may yet come.
 	if empty && spec.Prefix != "" && (spec.Revision != "" || !c.Writable()) {
 		return spec, fmt.Errorf("%w %q", errEmptyPrefix, spec.Prefix)
@@ -71,9 +75,12 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error)
 	return spec, err
 }
 
+// source returns the URL or the namespace that v asks for.
+func (v volume) source() string { return cmp.Or(v.URL, v.Spec.Namespace) }
+
 // explain returns the status for a failure to resolve v. The kubelet shows its message as an event.
 func explain(v volume, audience string, err error) error {
-	namespace := v.Spec.Namespace
+	namespace := v.source()
 	// The chart's next upgrade revokes what its own list lacks.
 	grant := func(rights string) string {
 		return fmt.Sprintf("add %[2]s:%[3]s to the chart's grants, or if it has none, run kvctl grant %[1]s %[2]s:%[3]s",
@@ -94,8 +101,11 @@ func explain(v volume, audience string, err error) error {
 		code, remedy = codes.NotFound, `set the attribute "namespace" to a name from kvctl namespace ls`
 	case errors.Is(err, client.ErrUnknownRevision):
 		code, remedy = codes.NotFound, `set the attribute "revision" to a tag or an ID from kvctl revisions -n `+namespace
+	case v.URL != "" && (errors.Is(err, errEmptyPrefix) || errors.Is(err, client.ErrInvalid) ||
+		errors.Is(err, client.ErrOrigin)):
+		code, remedy = codes.InvalidArgument, `check the attribute "url"`
 	case errors.Is(err, errEmptyPrefix), errors.Is(err, client.ErrNotListed):
 		code, remedy = codes.NotFound, `set the attribute "prefix" to a directory from kvctl ls -n `+namespace
 	}
-	return status.Errorf(code, "mount namespace %s as service account %s: %v; %s", namespace, v.Account, err, remedy)
+	return status.Errorf(code, "mount %s as service account %s: %v; %s", namespace, v.Account, err, remedy)
 }

@@ -60,8 +60,8 @@ containers:
       {{- if $.Values.rdma.resource }}
       - --require-rdma
       {{- end }}
-      {{- range $name, $url := $.Values.stores }}
-      - {{ printf "--store=%s=%s" $name $url | quote }}
+      {{- range $.Values.stores }}
+      - {{ print "--store=" . | quote }}
       {{- end }}
       {{- with $.Values.state }}
       - {{ print "--state=" . | quote }}

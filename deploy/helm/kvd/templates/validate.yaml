@@ -34,14 +34,16 @@
   {{- $_ := set $locations (printf "namespaces.%s.origin" $name) $namespace.origin }}
 {{- end }}
 {{- range $setting, $location := $locations }}
-  {{- if and $location (not (hasKey $.Values.stores (splitList "/" $location | first))) }}
-    {{- fail (printf "%s is %q, which does not begin with the name of one of the stores" $setting $location) }}
+  {{- $inStore := false }}
+  {{- range $.Values.stores }}
+    {{- $root := splitList "?" . | first | trimSuffix "/" | printf "%s/" }}
+    {{- $inStore = or $inStore (hasPrefix $root (printf "%v/" $location)) }}
+  {{- end }}
+  {{- if and $location (not $inStore) }}
+    {{- fail (printf "%s is %q, which is not a URL under one of the stores" $setting $location) }}
   {{- end }}
 {{- end }}
-{{- range $name, $url := .stores }}
-  {{- if not (regexMatch "^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$" $name) }}
-    {{- fail (printf "stores.%s has an invalid name; use lowercase letters, digits and hyphens" $name) }}
-  {{- end }}
+{{- range $url := .stores }}
   {{- $mounted := false }}
   {{- range $.Values.extraVolumeMounts }}
     {{- $mount := printf "file://%s/" (trimSuffix "/" .mountPath) }}
@@ -49,7 +51,7 @@
     {{- $mounted = or $mounted (hasPrefix $mount $dir) (hasPrefix $dir $mount) }}
   {{- end }}
   {{- if and (hasPrefix "file:" $url) (not $mounted) }}
-    {{- fail (printf "stores.%s is a directory that is not mounted; add it to extraVolumes and extraVolumeMounts" $name) }}
+    {{- fail (printf "stores has the directory %s, which is not mounted; add it to extraVolumes and extraVolumeMounts" $url) }}
   {{- end }}
 {{- end }}
 {{- range .extraArgs }}

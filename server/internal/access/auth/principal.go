@@ -69,26 +69,29 @@ func (p Principal) Account() admission.Account {
 }
 
 // Allows reports whether p has at least one of the given rights in the namespace.
-func (p Principal) Allows(want meta.Right, namespace string) bool {
-	return p.Peer || p.Unrestricted || (p.Token != nil && p.Token.Allows(want, namespace))
+func (p Principal) Allows(want meta.Right, ns *kvdv1.NamespaceInfo) bool {
+	return p.Peer || p.Unrestricted || (p.Token != nil && p.Token.AllowsIn(want, ns))
+}
+
+// allowsOn is like Allows for a name or meta.AnyNamespace.
+func (p Principal) allowsOn(want meta.Right, scope string) bool {
+	return p.Peer || p.Unrestricted || (p.Token != nil && p.Token.Allows(want, scope))
 }
 
 // IsOperator reports whether p has admin rights in all namespaces.
-func (p Principal) IsOperator() bool { return p.Allows(meta.RightAdmin, meta.AnyNamespace) }
-
-// Require is like Allows, but fails with REASON_DENIED.
-func (p Principal) Require(want meta.Right, namespace string) error {
-	switch {
-	case p.Allows(want, namespace):
-		return nil
-	case namespace == meta.AnyNamespace:
-		return denied("%v needs %v permission on all namespaces", p, want)
-	}
-	return denied("%v lacks %v permission on namespace %s", p, want, namespace)
-}
+func (p Principal) IsOperator() bool { return p.allowsOn(meta.RightAdmin, meta.AnyNamespace) }
 
 // RequireOperator is like IsOperator, but fails with REASON_DENIED.
-func (p Principal) RequireOperator() error { return p.Require(meta.RightAdmin, meta.AnyNamespace) }
+func (p Principal) RequireOperator() error {
+	if p.IsOperator() {
+		return nil
+	}
+	return denied("%v needs %v permission on all namespaces", p, meta.RightAdmin)
+}
+
+func (p Principal) errLacks(want meta.Right, name string) error {
+	return denied("%v lacks %v permission on namespace %s", p, want, name)
+}
 
 // RequireAnywhere fails with REASON_DENIED unless p has the wanted access right in at least one
 // namespace.
@@ -112,19 +115,19 @@ func (p Principal) AuthorizeID(
 ) (*kvdv1.NamespaceInfo, error) {
 	ns, err := all.NamespaceByID(ctx, id)
 	if err != nil {
-		if rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE || p.Allows(want, meta.AnyNamespace) {
+		if rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE || p.allowsOn(want, meta.AnyNamespace) {
 			return nil, err
 		}
-	} else if p.Allows(want, ns.GetName()) {
+	} else if p.Allows(want, ns) {
 		return ns, p.CheckTLS(ns)
-	} else if p.Allows(meta.RightRead|meta.RightWrite, ns.GetName()) {
-		return nil, p.Require(want, ns.GetName())
+	} else if p.Allows(meta.RightRead|meta.RightWrite, ns) {
+		return nil, p.errLacks(want, meta.PreferredName(ns))
 	}
 	return nil, denied("%v lacks %v permission on the namespace with ID %d", p, want, id)
 }
 
 // AuthorizeName returns the named namespace if p may access it. An empty name selects the default
-// namespace.
+// namespace. A denial does not reveal whether the namespace exists.
 func (p Principal) AuthorizeName(
 	ctx context.Context, all Namespaces, want meta.Right, name string,
 ) (*kvdv1.NamespaceInfo, error) {
@@ -132,14 +135,16 @@ func (p Principal) AuthorizeName(
 	if len(name) > meta.MaxNamespaceName {
 		return nil, rpcerr.Invalid("namespace name is %d bytes long; the limit is %d", len(name), meta.MaxNamespaceName)
 	}
-	if err := p.Require(want, name); err != nil {
-		return nil, err
-	}
 	ns, err := all.NamespaceByName(ctx, name)
-	if err != nil {
-		return nil, err
+	switch {
+	case err == nil && p.Allows(want, ns):
+		return ns, p.CheckTLS(ns)
+	case err == nil:
+		return nil, p.errLacks(want, name)
+	case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE && !p.allowsOn(want, name):
+		return nil, p.errLacks(want, name)
 	}
-	return ns, p.CheckTLS(ns)
+	return nil, err
 }
 
 // CheckTLS fails with REASON_DENIED if ns requires TLS and p is not using it.

@@ -20,13 +20,13 @@ type racedCluster struct {
 func (c *racedCluster) LatestList(context.Context) []*kvdv1.NamespaceInfo { return c.namespaces }
 
 func (c *racedCluster) CreateNamespace(_ context.Context, req *kvdv1.CreateNamespaceRequest) error {
-	c.namespaces = []*kvdv1.NamespaceInfo{{Name: "runs", Origin: "s3/b/runs", Writable: true}}
-	return c.CheckApart(c.namespaces, &kvdv1.NamespaceInfo{Name: req.GetName(), Origin: req.GetOrigin(), Writable: true})
+	c.namespaces = []*kvdv1.NamespaceInfo{{Name: "runs", Origin: "s3://b/runs/", Writable: true}}
+	return c.CheckApart(c.namespaces, &kvdv1.NamespaceInfo{Origin: req.GetOrigin(), Writable: true})
 }
 
 func TestFindUsesTheNamespaceThatWonTheRace(t *testing.T) {
-	stores := []origin.Store{{Name: "s3", URL: "s3://"}}
-	c := &racedCluster{Overlaps: Overlaps{Stores: stores}}
+	stores := []origin.Store{{URL: "s3://"}}
+	c := &racedCluster{}
 	f := &Finder{Stores: stores, Namespaces: c, Creator: c}
 	operator := auth.NewContext(t.Context(), auth.Principal{Unrestricted: true})
 	location, err := f.Find(operator, "s3://b/runs/1", true)

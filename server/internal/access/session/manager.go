@@ -136,11 +136,8 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 }
 
 func (m *Manager) locationOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Location, error) {
-	if size := len(req.GetUrlPrefix()); size > locate.MaxURLBytes {
-		return locate.Location{}, rpcerr.Invalid("the prefix is %d bytes long; the limit is %d", size, locate.MaxURLBytes)
-	}
 	if req.GetUrl() == "" {
-		return locate.Location{Namespace: req.GetNamespace(), Prefix: req.GetUrlPrefix()}, nil
+		return locate.Location{Namespace: req.GetNamespace()}, nil
 	}
 	return m.cfg.URLs.Find(ctx, req.GetUrl(), req.GetWritable())
 }
@@ -186,11 +183,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return err
 	}
 	defer m.sessions.close(s)
-	s.writer.Store(ns.GetWritable() && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns.GetName()))
+	s.writer.Store(ns.GetWritable() && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns))
 	s.timeline.Store(timeline)
-	if req.GetUrl() != "" || req.UrlPrefix != nil {
-		s.urlPrefix = &location.Prefix
-	}
 	// If another process is running with this node's identity, no session may stay open. Detecting
 	// such a process ends the sessions in m.sessions (see EvictAll), so this check must come after
 	// the session is added. In the opposite order, a detection between the two steps would leave
@@ -210,7 +204,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		NodeId:         m.cfg.Members.NodeID(),
 		BootId:         m.cfg.BootID,
 		NamespaceId:    ns.GetId(),
-		Namespace:      ns.GetName(),
+		Namespace:      meta.PreferredName(ns),
 		Prefix:         location.Prefix,
 		Origin:         ns.GetOrigin(),
 		Writable:       ns.GetWritable(),
@@ -229,6 +223,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		MembersVersion: version,
 	}
 	opened.Timeline = timeline
+	parts, namespaceCreated := m.writableParts(ns)
+	opened.WritableParts = &kvdv1.WritableParts{Prefixes: append(parts, location.WritableParts...)}
 	opened.Unconfined = origin.IsUnconfined(m.cfg.Stores, ns.GetOrigin())
 	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()
@@ -241,7 +237,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Opened{Opened: opened}}); err != nil {
 		return err
 	}
-	reason := m.serve(s, req.GetTopology(), sent, stream)
+	reason := m.serve(s, req.GetTopology(), sent, namespaceCreated, stream)
 	if reason == "" {
 		return nil
 	}
@@ -416,29 +412,19 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	return resp, nil
 }
 
-// warnOfBypass warns a client that opened a URL through a read-only namespace if a writable
-// namespace that overlaps the URL has since been created, because the client will not see that
-// namespace's writes. The session stays open, because the dataset version that it reads is still
-// valid. If a warning may become necessary later, warnOfBypass returns a channel that is closed
-// when the check should be repeated.
-func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer) <-chan struct{} {
-	if s.urlPrefix == nil || s.namespace.GetWritable() {
-		return nil
-	}
-	all, changed := m.cfg.Watcher.Watch()
-	warning := m.cfg.URLs.Bypassed(all, s.namespace, *s.urlPrefix)
-	if warning == "" {
-		return changed
-	}
-	// The error can be ignored, because a failed Send ends the stream and with it the session.
-	_ = stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Warning{Warning: warning}})
-	return nil
+// writableParts returns the prefixes of ns that writable namespaces cover, and a channel that is closed
+// when there may be more.
+func (m *Manager) writableParts(ns *kvdv1.NamespaceInfo) ([]string, <-chan struct{}) {
+	all, created := m.cfg.Watcher.Watch()
+	return locate.WritableParts(all, ns), created
 }
 
 // serve blocks until the session ends. If the client has subscribed to topology changes, it streams
 // those after the given sequence number. It returns the node's reason for ending the session, or ""
 // if the stream ended first.
-func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.Access_OpenSessionServer) string {
+func (m *Manager) serve(
+	s *session, subscribed bool, sent uint64, namespaceCreated <-chan struct{}, stream kvdv1.Access_OpenSessionServer,
+) string {
 	ended := stream.Context().Done()
 	if subscribed {
 		// Sending an event blocks if the client stops reading the stream, and this function then
@@ -456,7 +442,6 @@ func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.A
 			}
 		})
 	}
-	namespacesChanged := m.warnOfBypass(s, stream)
 	for {
 		var more <-chan struct{}
 		if subscribed {
@@ -475,8 +460,13 @@ func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.A
 			return s.evictReason
 		case <-m.cfg.Life.Stopping():
 			return "the node is shutting down"
-		case <-namespacesChanged:
-			namespacesChanged = m.warnOfBypass(s, stream)
+		case <-namespaceCreated:
+			var parts []string
+			parts, namespaceCreated = m.writableParts(s.namespace)
+			event := &kvdv1.SessionEvent_WritableParts{WritableParts: &kvdv1.WritableParts{Prefixes: parts}}
+			if len(parts) > 0 && stream.Send(&kvdv1.SessionEvent{Event: event}) != nil {
+				return ""
+			}
 		case <-more:
 		}
 	}

@@ -27,9 +27,6 @@ type session struct {
 	canRead   bool // whether the session's token has read permission, which memory access requires
 	// writer is set if a client, not a node, may write to a writable namespace through the session.
 	writer atomic.Bool
-	// urlPrefix is the prefix of the keys under the URL that the client has opened, or nil if the
-	// client opened the namespace by name. Only the stream's handler uses it.
-	urlPrefix *string
 	// timeline is that of the client, if the namespace is writable and has an origin.
 	timeline atomic.Pointer[kvdv1.Timeline]
 
@@ -179,7 +176,7 @@ func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.Namespace
 		client:    client,
 		owner:     p.ID(),
 		namespace: ns,
-		canRead:   p.Allows(meta.RightRead, ns.GetName()),
+		canRead:   p.Allows(meta.RightRead, ns),
 		evicted:   make(chan struct{}),
 	}
 	s.mu.usage.windowStart = time.Now()

@@ -34,8 +34,8 @@ func (*hungDriver) Close() error { return nil }
 func TestFirstChunksCountTowardOriginMemory(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		d := &hungDriver{}
-		stores := []origin.Store{{Name: "s", Open: func(string) (origin.Driver, error) { return d, nil }}}
-		o, err := origin.Open(stores, "s", origin.NewMemory(8*layout.ChunkSize))
+		stores := []origin.Store{{URL: "s3://b/", Open: func(string) (origin.Driver, error) { return d, nil }}}
+		o, err := origin.Open(stores, "s3://b/", origin.NewMemory(8*layout.ChunkSize))
 		require.NoError(t, err)
 		defer o.Close()
 		st := &store{origin: &meteredOrigin{raw: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")}}

@@ -68,7 +68,7 @@ type loadFixture struct {
 func newLoadFixture(t *testing.T) *loadFixture {
 	dir := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "key"), make([]byte, 8*layout.ChunkSize), 0o600))
-	o, err := origin.Open([]origin.Store{origin.DirStore("files", dir)}, "files", origin.NewMemory(4*layout.ChunkSize))
+	o, err := origin.Open([]origin.Store{origin.DirStore(dir)}, "file://"+dir+"/", origin.NewMemory(4*layout.ChunkSize))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, o.Close()) })
 	object, err := o.Stat(t.Context(), "key")

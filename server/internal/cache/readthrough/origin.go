@@ -211,7 +211,7 @@ func (s *Service) OriginFaults() []*kvdv1.OriginFault {
 	for _, st := range s.mu.stores {
 		if f := st.origin.raw.Fault(); f != nil {
 			faults = append(faults, &kvdv1.OriginFault{
-				Namespace: st.origin.counts.name, Origin: st.origin.raw.Name(),
+				Namespace: st.origin.counts.name, Origin: st.origin.raw.URL(),
 				Cause: ItemError(f.Err).GetMessage(), DurationMs: uint64(f.Duration.Milliseconds()),
 			})
 		}

@@ -27,7 +27,7 @@ func (s *Service) FindAlias(
 		// A bucket has no symbolic links, so two origins in the same bucket overlap only if their
 		// names show it.
 		sameBucket := bucket != "" && bucket == origin.Locate(s.cfg.Stores, other.GetOrigin()).Bucket
-		if other.GetWritable() && other.GetName() != ns.GetName() && !sameBucket {
+		if other.GetWritable() && other.GetOrigin() != ns.GetOrigin() && !sameBucket {
 			candidates = append(candidates, other)
 		}
 	}
@@ -96,5 +96,5 @@ func (s *Service) overlaps(
 
 func (s *Service) warnUncompared(o *origin.Origin, other *kvdv1.NamespaceInfo, err error) {
 	s.cfg.Logger.Warn("cannot check that a new writable origin does not overlap that of another namespace",
-		"origin", o.Name(), "namespace", other.GetName(), "err", err)
+		"origin", o.URL(), "namespace", other.GetName(), "err", err)
 }

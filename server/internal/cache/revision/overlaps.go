@@ -4,18 +4,16 @@ import (
 	"context"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // FindOverlaps implements kvdv1.RevisionsServer. It returns the other, read-only namespaces that
 // cache objects under the requested prefix of a namespace's origin, so that a client can refresh
 // them too.
 //
-// The result includes namespaces that the caller may not access. The client's refresh then fails,
-// instead of silently leaving them stale. The caller could also learn their names by opening their
-// URLs.
+// The result omits the namespaces that the caller may not access, which belong to other tenants.
 func (s *Service) FindOverlaps(
 	ctx context.Context, req *kvdv1.FindOverlapsRequest,
 ) (*kvdv1.FindOverlapsResponse, error) {
@@ -27,19 +25,20 @@ func (s *Service) FindOverlaps(
 	if err != nil {
 		return nil, err
 	}
+	caller := auth.FromContext(ctx)
 	resp := &kvdv1.FindOverlapsResponse{}
 	for _, other := range all {
 		if other.GetId() == ns.GetId() || other.GetOrigin() == "" || other.GetWritable() {
 			continue
 		}
-		prefix, overlaps := origin.Intersect(s.cfg.Stores, ns.GetOrigin(), string(req.GetPrefix()), other.GetOrigin())
-		if !overlaps {
+		prefix, overlaps := objecturl.Intersect(ns.GetOrigin()+string(req.GetPrefix()), other.GetOrigin())
+		if !overlaps || !caller.Allows(meta.RightRead|meta.RightWrite, other) {
 			continue
 		}
 		resp.Overlaps = append(resp.Overlaps, &kvdv1.Overlap{
 			NamespaceId: other.GetId(),
-			Namespace:   other.GetName(),
-			Url:         origin.URL(s.cfg.Stores, other.GetOrigin()),
+			Namespace:   meta.PreferredName(other),
+			Url:         other.GetOrigin(),
 			Prefix:      []byte(prefix),
 			HasRevision: s.hasRevision(ctx, other, req.GetRevision()),
 		})
@@ -50,7 +49,7 @@ func (s *Service) FindOverlaps(
 // hasRevision reports whether the caller can read a revision with the given ID or tag in a
 // namespace.
 func (s *Service) hasRevision(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) bool {
-	if name == "" || !auth.FromContext(ctx).Allows(meta.RightRead, ns.GetName()) {
+	if name == "" || !auth.FromContext(ctx).Allows(meta.RightRead, ns) {
 		return false
 	}
 	c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId())

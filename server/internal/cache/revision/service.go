@@ -73,7 +73,6 @@ type Config struct {
 
 	Namespaces *meta.Namespaces
 	Directory  Directory
-	Stores     []origin.Store
 	Catalogs   *catalog.Store
 	Cache      Cache
 	State      State

@@ -202,7 +202,7 @@ func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 		return nil
 	}
 	return rpcerr.Item(rpcerr.New(kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS,
-		"namespace %s may have lost writes that origin %s did not have yet, in %s; check that the origin has the "+
+		"namespace %s may have lost writes that %s did not have yet, in %s; check that the origin has the "+
 			"files that you need, and then run kvctl namespace acknowledge-loss %[1]s",
 		ns.GetName(), ns.GetOrigin(), ns.GetPossibleLoss()))
 }

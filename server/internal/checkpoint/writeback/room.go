@@ -197,7 +197,7 @@ func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string
 	if uint64(limit) == ns.GetStorageQuotaBytes() {
 		limitName = "storage quota"
 	}
-	usage := fmt.Sprintf("%s that origin %s does not have yet and %s of unfinished writes",
+	usage := fmt.Sprintf("%s that %s does not have yet and %s of unfinished writes",
 		formatBytes(r.dirty), ns.GetOrigin(), formatBytes(r.open))
 	advice := fmt.Sprintf("kvctl -n %s flush shows the uploads' progress", ns.GetName())
 	switch {

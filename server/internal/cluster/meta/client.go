@@ -67,8 +67,7 @@ type Client struct {
 	Router     *router.Router
 	// TLSEnabled reports whether this node can serve namespaces that require TLS.
 	TLSEnabled bool
-	// Overlaps, if set, rejects a new writable namespace whose location in a bucket overlaps that of
-	// another writable namespace.
+	// Overlaps, if set, rejects a new namespace whose origin conflicts with that of another.
 	Overlaps Overlaps
 
 	Life   *lifecycle.State

@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
@@ -23,7 +25,8 @@ type Origins interface {
 	Mark(context.Context, *kvdv1.NamespaceInfo) error
 }
 
-// CreateNamespace creates a namespace and waits until this node has applied the change.
+// CreateNamespace creates a namespace, or names the unnamed one that has the same origin. It waits
+// until this node has applied the change.
 func (c *Client) CreateNamespace(
 	ctx context.Context, req *kvdv1.CreateNamespaceRequest, origins Origins,
 ) (*kvdv1.CreateNamespaceResponse, error) {
@@ -43,14 +46,22 @@ func (c *Client) CreateNamespace(
 		RequireTls:        req.GetRequireTls(),
 		PlaintextReads:    req.GetPlaintextReads(),
 	}
+	if ns.GetOrigin() != "" {
+		url, err := objecturl.ParseDir(ns.GetOrigin())
+		if err != nil {
+			return nil, rpcerr.Invalid("%v", err)
+		}
+		ns.Origin = url
+		ns.Name = cmp.Or(ns.GetName(), DerivedName(url, ns.GetWritable()))
+	}
 	if err := c.validateNamespace(ns); err != nil {
 		return nil, err
 	}
-	// Check that the origin, the bucket or directory to be cached, is usable. Skip the check if the
-	// name is taken, because "already exists" is the more useful error. The check is not part of
-	// validateNamespace, which also runs when a backup is restored and must then succeed even if
-	// the origin is unreachable.
-	if ns.GetOrigin() != "" && c.Namespaces.ByName(ns.GetName()) == nil {
+	// Check that the origin of a new namespace is usable. The check is not part of validateNamespace,
+	// which also runs when a backup is restored and must then succeed even if the origin is
+	// unreachable.
+	exists := c.Namespaces.ByName(ns.GetName()) != nil || c.Namespaces.withSameOrigin(ns) != nil
+	if ns.GetOrigin() != "" && !exists {
 		if err := origins.Check(ctx, ns); err != nil {
 			return nil, err
 		}
@@ -74,7 +85,8 @@ func (c *Client) CreateNamespace(
 	case err != nil:
 		return nil, err
 	}
-	if ns.GetWritable() && !IsForwarded(ctx) {
+	isNew := resp.GetNamespace().GetAlias() == ""
+	if isNew && ns.GetWritable() && !IsForwarded(ctx) {
 		if err := origins.Mark(ctx, resp.GetNamespace()); err != nil {
 			return nil, err
 		}
@@ -191,17 +203,31 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 		return nil, err
 	}
 	if r.Existed {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
-			"namespace %s already exists (ID %d, immutable %t)", ns.GetName(), r.Info.GetId(), r.Info.GetImmutable())
+		return nil, errExists(r.Info, ns)
 	}
 	return &kvdv1.CreateNamespaceResponse{Namespace: r.Info}, nil
 }
 
-// proposeCreation proposes the creation of ns. If ns is writable, it first checks that its origin
-// does not overlap that of another writable namespace. If such a namespace is committed between the
-// check and the proposal, the proposal has no effect and proposeCreation starts over.
+// errExists returns the error for a namespace that was not created because of the existing one, have.
+func errExists(have, want *kvdv1.NamespaceInfo) error {
+	const reason = kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
+	switch {
+	case IsUnnamed(want):
+		return rpcerr.New(reason, "%s already has namespace %s", want.GetOrigin(), PreferredName(have))
+	case have.GetName() == want.GetName() || have.GetAlias() == want.GetName():
+		return rpcerr.New(reason, "namespace %s already exists (ID %d, immutable %t)",
+			want.GetName(), have.GetId(), have.GetImmutable())
+	}
+	return rpcerr.New(reason, "%s is already cached with other settings for TLS or one-sided reads, which cannot "+
+		"change; omit those, or first discard its cache and tags with kvctl namespace drop %s",
+		have.GetOrigin(), have.GetName())
+}
+
+// proposeCreation proposes the creation of ns. It first checks that the origin of ns does not
+// conflict with that of another namespace. If a writable namespace is committed between the check and
+// the proposal, the proposal has no effect and proposeCreation starts over.
 func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
-	if !ns.GetWritable() || c.Overlaps == nil {
+	if ns.GetOrigin() == "" || c.Overlaps == nil {
 		return c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	}
 	c.creating.Lock()
@@ -274,7 +300,7 @@ func (c *Client) NamespaceByName(ctx context.Context, name string) (*kvdv1.Names
 		return nil, err
 	}
 	for _, ns := range all {
-		if ns.GetName() == name {
+		if ns.GetName() == name || ns.GetAlias() == name {
 			return ns, c.awaitNamespace(ctx, name)
 		}
 	}

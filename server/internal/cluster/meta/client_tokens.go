@@ -4,10 +4,13 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
+	"fmt"
+	"strings"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
@@ -54,21 +57,37 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 	return checkGrants(req.GetGrants())
 }
 
+// checkGrants validates grants, and makes their URLs canonical.
 func checkGrants(grants []*kvdv1.Grant) error {
 	if len(grants) == 0 || len(grants) > maxGrants {
 		return rpcerr.Invalid("token has %d grants; it must have 1 to %d", len(grants), maxGrants)
 	}
 	seen := map[string]bool{}
 	for _, g := range grants {
-		switch {
-		case g.GetNamespace() != AnyNamespace && !namespaceName.MatchString(g.GetNamespace()):
-			return rpcerr.Invalid("invalid namespace %q in grant: use a namespace name, or * for all", g.GetNamespace())
-		case seen[g.GetNamespace()]:
-			return rpcerr.Invalid("duplicate grant for namespace %s; combine the rights in one grant", g.GetNamespace())
+		scope, err := parseScope(g.GetNamespace())
+		if err != nil {
+			return rpcerr.Invalid("invalid grant: %v", err)
 		}
-		seen[g.GetNamespace()] = true
+		g.Namespace = scope
+		if seen[scope] {
+			return rpcerr.Invalid("duplicate grant for %s; combine the rights in one grant", scope)
+		}
+		seen[scope] = true
 	}
 	return nil
+}
+
+// parseScope returns the canonical form of what a grant applies to.
+func parseScope(scope string) (string, error) {
+	switch {
+	case len(scope) > MaxURLBytes:
+		return "", fmt.Errorf("its URL is %d bytes long; the limit is %d", len(scope), MaxURLBytes)
+	case strings.Contains(scope, "/"):
+		return objecturl.ParseDir(scope)
+	case scope != AnyNamespace && !namespaceName.MatchString(scope):
+		return "", fmt.Errorf("invalid namespace %q; use a URL, a namespace's name, or * for all", scope)
+	}
+	return scope, nil
 }
 
 func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {

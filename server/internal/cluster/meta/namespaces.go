@@ -75,6 +75,9 @@ func withinQuota(ns *kvdv1.NamespaceInfo, bytes uint64) int64 {
 // MaxNamespaceName is the maximum length of a namespace name, in bytes.
 const MaxNamespaceName = 63
 
+// MaxURLBytes is the length of the longest URL.
+const MaxURLBytes = 2048
+
 // namespaceName matches valid namespace names.
 var namespaceName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
 
@@ -102,7 +105,7 @@ func NewNamespaces(a *arena.Arena) *Namespaces {
 // ByID returns the namespace with the given ID, or nil.
 func (n *Namespaces) ByID(id uint32) *kvdv1.NamespaceInfo { return n.known.Load().byID[id] }
 
-// ByName returns the namespace with the given name, or nil.
+// ByName returns the namespace with the given name or alias, or nil.
 func (n *Namespaces) ByName(name string) *kvdv1.NamespaceInfo {
 	return n.known.Load().byName[name]
 }
@@ -146,6 +149,9 @@ func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
 	for _, ns := range all {
 		next.byID[ns.GetId()] = ns
 		next.byName[ns.GetName()] = ns
+		if ns.GetAlias() != "" {
+			next.byName[ns.GetAlias()] = ns
+		}
 		n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
 	}
 	next.lastID = max(lastID, highestID(all))
@@ -186,6 +192,13 @@ func (n *Namespaces) create(b *engine.Batch, op *kvdv1.NamespaceOp) (NamespaceRe
 	want := op.GetCreate()
 	if have := n.ByName(want.GetName()); have != nil {
 		return NamespaceResult{Info: have, Existed: true}, nil
+	}
+	if have := n.withSameOrigin(want); have != nil && (IsUnnamed(have) || IsUnnamed(want)) {
+		if !canName(have, want) {
+			return NamespaceResult{Info: have, Existed: true}, nil
+		}
+		info := withName(have, want)
+		return NamespaceResult{Info: info}, n.store(b, info)
 	}
 	checkedThrough := op.GetCheckedThrough()
 	unchecked := func(ns *kvdv1.NamespaceInfo) bool { return ns.GetWritable() && ns.GetId() > checkedThrough }

@@ -113,7 +113,7 @@ func TestNamespaces(t *testing.T) {
 func TestCreationRequiresItsCheckToBeCurrent(t *testing.T) {
 	f := newFixture(t)
 	create := func(name string, writable bool, checkedThrough uint32) NamespaceResult {
-		ns := &kvdv1.NamespaceInfo{Name: name, Origin: "s3/b", Writable: writable}
+		ns := &kvdv1.NamespaceInfo{Name: name, Origin: "s3://b/", Writable: writable}
 		op := &kvdv1.NamespaceOp{Create: ns, CheckedThrough: checkedThrough}
 		return f.apply(&kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: op}})[0].(NamespaceResult)
 	}

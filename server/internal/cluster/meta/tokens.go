@@ -116,14 +116,40 @@ func rightsOf(g *kvdv1.Grant) Right {
 	return r
 }
 
-// Allows reports whether the token grants any of the given rights in the namespace.
-func (t *Token) Allows(want Right, namespace string) bool {
+// Allows reports whether the token grants any of the given rights on a scope, which is the name of a
+// namespace, a canonical URL or AnyNamespace.
+func (t *Token) Allows(want Right, scope string) bool {
 	for _, g := range t.Record.GetInfo().GetGrants() {
-		if (g.GetNamespace() == AnyNamespace || g.GetNamespace() == namespace) && rightsOf(g)&want != 0 {
+		granted := g.GetNamespace()
+		if (granted == AnyNamespace || granted == scope || containsURL(granted, scope)) && rightsOf(g)&want != 0 {
 			return true
 		}
 	}
 	return false
+}
+
+// containsURL reports whether a granted scope is a URL that contains url. Only URLs end in a slash.
+func containsURL(granted, url string) bool {
+	return strings.HasSuffix(granted, "/") && strings.HasPrefix(url, granted)
+}
+
+// AllowsIn reports whether the token grants any of the given rights in a namespace, by one of its names
+// or by its origin.
+func (t *Token) AllowsIn(want Right, ns *kvdv1.NamespaceInfo) bool {
+	return t.Allows(want, ns.GetName()) || t.Allows(want, ns.GetAlias()) || t.Allows(want, ns.GetOrigin())
+}
+
+// GrantedURL returns the narrowest URL that contains url and on which the token has a grant with any of
+// the given rights, or "".
+func (t *Token) GrantedURL(want Right, url string) string {
+	narrowest := ""
+	for _, g := range t.Record.GetInfo().GetGrants() {
+		granted := g.GetNamespace()
+		if containsURL(granted, url) && rightsOf(g)&want != 0 && len(granted) > len(narrowest) {
+			narrowest = granted
+		}
+	}
+	return narrowest
 }
 
 // AllowsAnywhere reports whether the token grants any of the given rights in some namespace.

@@ -77,7 +77,7 @@ func (s *Service) HoldValue(
 	if remaining > ttl*7/8 {
 		return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, TtlMs: uint64(remaining)}, nil
 	}
-	if !p.Allows(meta.RightWrite, ns.GetName()) && !s.holds.add(p.ID(), layout.ValueID(req.GetId()), now, now+ttl) {
+	if !p.Allows(meta.RightWrite, ns) && !s.holds.add(p.ID(), layout.ValueID(req.GetId()), now, now+ttl) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
 			"a read-only token can keep at most %d replaced values open per node; close some readers", maxReadOnlyHolds)
 	}

@@ -40,7 +40,7 @@ func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
 		return err
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
-		"origin %s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
+		"%s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
 		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
 }
 

@@ -196,11 +196,11 @@ func (s *Service) checkKey(
 // Either the namespace is read-only, or the key lacks the form of a layout.WriteBackKey.
 func errReadOnlyCache(ns *kvdv1.NamespaceInfo) error {
 	if ns.GetWritable() {
-		return rpcerr.Invalid("namespace %s writes to origin %s, which needs the keys that the SDK derives; use the SDK",
+		return rpcerr.Invalid("namespace %s writes to %s, which needs the keys that the SDK derives; use the SDK",
 			ns.GetName(), ns.GetOrigin())
 	}
 	return rpcerr.Invalid(
-		"namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
+		"namespace %s is a read-only cache of %s; change the object in the origin, then run kvctl refresh",
 		ns.GetName(), ns.GetOrigin())
 }
 

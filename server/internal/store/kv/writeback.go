@@ -44,7 +44,7 @@ func (s *Service) acknowledge(
 	}
 	if err := s.awaitWritable(ctx, ns); err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
-			"the write may never reach origin %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
+			"the write may never reach %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
 	}
 	if resp != nil {
 		resp.UploadsBlocked = s.cfg.WriteBack.BlockedReason(ns.GetId())
@@ -104,7 +104,7 @@ func (s *Service) checkLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, key [
 	}
 	if err := s.cfg.WriteBack.CheckLinks(ctx, ns, name, kind); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
-			"origin %s cannot change %.256q: %v", ns.GetOrigin(), name, err)
+			"%s cannot change %.256q: %v", ns.GetOrigin(), name, err)
 	}
 	return nil
 }
@@ -115,7 +115,7 @@ func objectName(key []byte) string { return strings.TrimSuffix(string(layout.Wri
 
 func errInvalidName(ns *kvdv1.NamespaceInfo, key []byte, cause error) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
-		"origin %s cannot store %.256q: %v", ns.GetOrigin(), layout.WriteBackName(key), cause)
+		"%s cannot store %.256q: %v", ns.GetOrigin(), layout.WriteBackName(key), cause)
 }
 
 // checkNewObject returns an error if the origin would reject the name in key or the encoded
@@ -131,7 +131,7 @@ func (s *Service) checkNewObject(ns *kvdv1.NamespaceInfo, key, encoded []byte) e
 		err = attributes.CheckWritten()
 	}
 	if err != nil {
-		return rpcerr.Invalid("origin %s cannot store the attributes: %v", ns.GetOrigin(), err)
+		return rpcerr.Invalid("%s cannot store the attributes: %v", ns.GetOrigin(), err)
 	}
 	return nil
 }
@@ -139,7 +139,7 @@ func (s *Service) checkNewObject(ns *kvdv1.NamespaceInfo, key, encoded []byte) e
 func checkWriteBackSize(ns *kvdv1.NamespaceInfo, size int64) error {
 	if size > layout.MaxWriteBackSize {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
-			"origin %s cannot store an object of more than %s; split it",
+			"%s cannot store an object of more than %s; split it",
 			ns.GetOrigin(), humanize.IBytes(layout.MaxWriteBackSize))
 	}
 	return nil
@@ -156,13 +156,13 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 	}
 	switch {
 	case op.GetExpiresUnixMs() != 0:
-		return rpcerr.Invalid("values in namespace %s cannot expire, because origin %s keeps them; omit the TTL",
+		return rpcerr.Invalid("values in namespace %s cannot expire, because %s keeps them; omit the TTL",
 			ns.GetName(), ns.GetOrigin())
 	case len(op.GetSourceKey()) > layout.MaxKeySize:
 		return rpcerr.Invalid("the source of a copy has a key of %d bytes", len(op.GetSourceKey()))
 	case bytes.HasSuffix(op.GetKey(), []byte("/")) && len(op.GetValue()) > 0:
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
-			"origin %s cannot store %.256q: a key that ends in a slash marks a directory, and must be empty",
+			"%s cannot store %.256q: a key that ends in a slash marks a directory, and must be empty",
 			ns.GetOrigin(), layout.WriteBackName(op.GetKey()))
 	case op.GetSource() != nil:
 		// The put copies an object that is already in the origin, so it adds nothing to the bytes
