@@ -67,7 +67,7 @@ func TestExplainReadSeparatesDataFromLookup(t *testing.T) {
 	st.ChunkRPCBytes = 1 << 20
 	explainRead(&large, st)
 	require.Regexp(t, `^data: 2.0 MiB by one-sided READs, 1.0 MiB over gRPC
-chunks: 0 from memory, 0 from disk, 0 from other nodes, 3 from the origin
+chunks: 0 from memory, 0 from disk, 0 from other nodes, 3 from the bucket
 lookup served via grpc .*
 lookup fell back to gRPC 1 time: no_table
 $`, large.String())

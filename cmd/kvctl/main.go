@@ -213,7 +213,8 @@ Exit codes:
 	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(),
 		"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	fs.StringVar(&s.mount, "mount", "", "use the node inside the mount of a URL on this directory, instead of a cluster")
-	fs.StringVarP(&s.namespace, "namespace", "n", defaultNamespace, "namespace to use, or a URL to which keys are relative")
+	fs.StringVarP(&s.namespace, "namespace", "n", defaultNamespace,
+		"namespace to use, or a URL to which keys are relative")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")

@@ -70,7 +70,8 @@ token with *:admin is an operator token and has full access.`,
 			return s.createToken(cmd, spec, file)
 		},
 	}
-	cmd.Flags().StringArrayVar(&grants, "grant", nil, "permissions to grant, as URL:PERMISSION,... or NAMESPACE:PERMISSION,... (repeatable)")
+	cmd.Flags().StringArrayVar(&grants, "grant", nil,
+		"permissions to grant, as URL:PERMISSION,... or NAMESPACE:PERMISSION,... (repeatable)")
 	cmd.Flags().StringVar(&expires, "expires", "", "token lifetime, such as 12h or 30d (default: unlimited)")
 	cmd.Flags().StringVar(&file, "file", "", "write the token to this new file (mode 0600) instead of standard output")
 	return cmd

@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -18,9 +19,15 @@ func TestRevokeUnknownTokenWhileElecting(t *testing.T) {
 	})
 }
 
-func TestGrantRefusesURL(t *testing.T) {
-	for _, grant := range []string{"s3://bucket/ds:read", "s3://bucket/ds:none"} {
-		_, err := parseAccountGrant(grant)
-		require.ErrorContains(t, err, "kvctl namespace ls", grant)
+func TestGrantOnURL(t *testing.T) {
+	for text, want := range map[string]admin.Grant{
+		"s3://b/t=0:0:read,write": {Namespace: "s3://b/t=0:0/", Read: true, Write: true},
+		"s3://b/ds:none":          {Namespace: "s3://b/ds/"},
+	} {
+		grant, err := parseAccountGrant(text)
+		require.NoError(t, err, text)
+		require.Equal(t, want, grant)
 	}
+	_, err := parseAccountGrant("s3://b/ds")
+	require.ErrorContains(t, err, "missing namespace or permission")
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
-var storeUsage = "`URL` of the data that the cluster may cache and write, such as s3://bucket/prefix, or s3:// for all " +
-	"buckets; it starts with " + cloud.Schemes() + " (repeatable)"
+var storeUsage = "`URL` of the data that the cluster may cache and write, such as s3://bucket/prefix, or s3:// for " +
+	"all buckets; it starts with " + cloud.Schemes() + " (repeatable)"
 
 // parseStores returns the stores defined by --store. Its errors omit the flag's value, because a URL
 // could contain a secret.

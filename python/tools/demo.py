@@ -83,7 +83,9 @@ def new_cluster(directory):
     stores = f"--store=file://{directory}/data", f"--store=file://{directory}/runs"
     with dev_cluster(*stores) as cluster:
         cluster.kvctl("namespace", "create", "fashion", f"--origin=file://{directory}/data")
-        cluster.kvctl("namespace", "create", "runs", f"--origin=file://{directory}/runs", "--writable")
+        cluster.kvctl(
+            "namespace", "create", "runs", f"--origin=file://{directory}/runs", "--writable"
+        )
         yield cluster
 
 

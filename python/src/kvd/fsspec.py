@@ -93,7 +93,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> None:
         super().__init__(**options)
         if writable and not (isinstance(writable, str) and is_url(self._strip_protocol(writable))):
-            raise InvalidError('writable must be the URL of a directory, such as "s3://bucket/runs"')
+            raise InvalidError(
+                'writable must be the URL of a directory, such as "s3://bucket/runs"'
+            )
         self._writable = self._strip_protocol(writable) if writable else None
         self.batch_size = batch_size if batch_size and batch_size > 0 else 32
         self.default_block_size = default_block_size
@@ -187,7 +189,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             if not _is_listed_as_absent(client, key):
                 with contextlib.suppress(NotFoundError):
                     return _details(path, key, client.stat(key))
-            if path in self._empty_directories or any(client.list(key + "/", delimiter="/", limit=1)):
+            if path in self._empty_directories or any(
+                client.list(key + "/", delimiter="/", limit=1)
+            ):
                 return _directory(path)
             raise NotFoundError(key)
 

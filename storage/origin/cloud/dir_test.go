@@ -19,7 +19,7 @@ func TestDirectory(t *testing.T) {
 			dir := t.TempDir()
 			var clock atomic.Int64 // the file system's own is too coarse to tell quick writes apart
 			conform(t, subject{
-				url: dir + parameters,
+				url: "file://" + dir + parameters,
 				put: func(key string, data []byte, _ layout.Attributes) error {
 					name := filepath.Join(dir, key)
 					if err := os.MkdirAll(filepath.Dir(name), 0o700); err != nil {
@@ -31,7 +31,7 @@ func TestDirectory(t *testing.T) {
 					return os.Chtimes(name, time.Time{}, time.Unix(clock.Add(1), 0))
 				},
 				remove:     func(key string) error { return os.Remove(filepath.Join(dir, key)) },
-				missingURL: filepath.Join(dir, "none"),
+				missingURL: "file://" + filepath.Join(dir, "none"),
 				variant:    parameters != "",
 			})
 			left, err := filepath.Glob(filepath.Join(dir, "*", origin.UploadDir, "*"))

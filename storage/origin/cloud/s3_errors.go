@@ -76,7 +76,7 @@ func (o s3Options) statusError(status int, code, message string) error {
 	case fromKMS:
 		return explain(origin.ErrMisconfigured, "the KMS key is missing or disabled; check it, and sse_kms_key_id in the URL")
 	case status == http.StatusNotImplemented && mentions("encryption"):
-		return explain(origin.ErrMisconfigured, "the service cannot encrypt this way; configure its KMS, or do not ask for it")
+		return explain(origin.ErrMisconfigured, "it cannot encrypt this way; configure its KMS, or do not ask for it")
 	case code == "InvalidRequest" && mentions("stored using a form of"):
 		return explain(origin.ErrMisconfigured, "the object is encrypted with a customer-provided key (SSE-C), "+
 			"which kvd does not support; copy it with SSE-KMS")

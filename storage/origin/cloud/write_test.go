@@ -173,7 +173,7 @@ func TestDirectoryWrites(t *testing.T) {
 	ctx := t.Context()
 	dir := t.TempDir()
 	runs := filepath.Join(dir, "runs")
-	o := openWritable(t, dir)
+	o := openWritable(t, "file://"+dir)
 	require.NoError(t, os.Mkdir(runs, 0o777))
 	_, err := o.Put(ctx, origin.Write{Key: "a/b", ID: "1"}, nil)
 	require.ErrorIs(t, err, origin.ErrMisconfigured, "an empty directory may be a mount point")
@@ -200,10 +200,10 @@ func TestProbeObjectIsFoundUnderAnotherNameOfItsBucket(t *testing.T) {
 	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket, "alias": bucket, "other": &s3test.Memory{}})
 	t.Cleanup(server.Close)
 	at := func(name, path string) *origin.Origin { return openWritableAt(t, server.BucketURL(name), path) }
-	err := at("bucket", "/team/runs").WithProbeObject(t.Context(), func(probe origin.ProbeObject) error {
+	err := at("bucket", "team/runs").WithProbeObject(t.Context(), func(probe origin.ProbeObject) error {
 		for o, want := range map[*origin.Origin]bool{
-			at("alias", ""): true, at("alias", "/team"): true, at("alias", "/team/runs"): true,
-			at("alias", "/team/runs/1"): false, at("alias", "/runs"): false, at("other", "/team/runs"): false,
+			at("alias", ""): true, at("alias", "team"): true, at("alias", "team/runs"): true,
+			at("alias", "team/runs/1"): false, at("alias", "runs"): false, at("other", "team/runs"): false,
 		} {
 			found, err := o.Contains(t.Context(), probe)
 			require.NoError(t, err)
