@@ -8,7 +8,7 @@ import (
 )
 
 // LoaderUsage describes how the data loader workers of one rank of a training job spent an interval.
-// Durations are summed over the workers, except for Blocked.
+// Durations are summed over the workers, except for Blocked and those of the loop.
 type LoaderUsage struct {
 	Job     string // a name that all ranks share; nodes keep its first 64 bytes
 	Rank    uint32
@@ -20,6 +20,11 @@ type LoaderUsage struct {
 
 	// Blocked is the age of the oldest read that is unfinished at the end of the interval.
 	Blocked time.Duration
+
+	// LoopElapsed is the time for which the rank's training loop was observed, and LoopWait the part
+	// of it in which the loop waited for a batch. Leave both zero if the loop cannot be observed; the
+	// status page then gives no verdict on the job.
+	LoopElapsed, LoopWait time.Duration
 }
 
 // ReportLoaders adds to the cluster's metrics, from which the status page determines what limits a
@@ -34,6 +39,9 @@ func (c *Client) ReportLoaders(ctx context.Context, loaders []LoaderUsage) error
 			WaitNs:      uint64(max(0, l.Wait)),
 			TransformNs: uint64(max(0, l.Transform)),
 			BlockedNs:   uint64(max(0, l.Blocked)),
+
+			LoopElapsedNs: uint64(max(0, l.LoopElapsed)),
+			LoopWaitNs:    uint64(max(0, l.LoopWait)),
 		}
 	}
 	return c.cluster.ReportLoaders(ctx, reports)

@@ -58,6 +58,9 @@ type rankID struct {
 type threadID struct {
 	rankID
 	Thread int
+	// Loop means that the thread runs the training loop, and that the meter's wait is that for the next
+	// batch. If the loader has no workers, the thread has a worker's meter too.
+	Loop bool
 }
 
 // meter is the agent's view of a meterWords. Times are those of monotonic.
@@ -111,6 +114,9 @@ func (r usageByRank) add(id rankID, u client.LoaderUsage) {
 		Wait:      sum.Wait + u.Wait,
 		Transform: sum.Transform + u.Transform,
 		Blocked:   max(sum.Blocked, u.Blocked),
+
+		LoopElapsed: sum.LoopElapsed + u.LoopElapsed,
+		LoopWait:    sum.LoopWait + u.LoopWait,
 	}
 }
 
@@ -160,6 +166,9 @@ func (s *meterSet) sampleLocked() {
 		if !charged[m.id] {
 			charged[m.id] = true
 			u.Elapsed = now - s.sampled
+		}
+		if m.id.Loop {
+			u = client.LoaderUsage{LoopElapsed: u.Elapsed, LoopWait: u.Wait}
 		}
 		s.total.add(m.id.rankID, u)
 		s.unreported.add(m.id.rankID, u)
@@ -226,6 +235,7 @@ func loaderStats(totals []client.LoaderUsage) []map[string]any {
 		stats = append(stats, map[string]any{
 			"job": u.Job, "rank": u.Rank, "samples": u.Samples, "elapsed_seconds": u.Elapsed.Seconds(),
 			"wait_seconds": u.Wait.Seconds(), "transform_seconds": u.Transform.Seconds(),
+			"loop_elapsed_seconds": u.LoopElapsed.Seconds(), "loop_wait_seconds": u.LoopWait.Seconds(),
 		})
 	}
 	return stats

@@ -15,7 +15,7 @@ func TestMeterSet(t *testing.T) {
 	const s = time.Second
 	now := time.Hour
 	set := newMeterSet(func() time.Duration { return now })
-	thread := func(id int) threadID { return threadID{rankID{"job", 1}, id} }
+	thread := func(id int) threadID { return threadID{rankID: rankID{"job", 1}, Thread: id} }
 	var reading, decoding, sameThread meterWords
 	stopReading := set.add(thread(1), &reading)
 	set.add(thread(2), &decoding)
@@ -43,4 +43,18 @@ func TestMeterSet(t *testing.T) {
 	now += 2 * s
 	require.Empty(t, set.drain())
 	require.Equal(t, 24*s, set.totals()[0].Wait, "totals include threads that have exited")
+}
+
+func TestMeterSetKeepsLoopApartFromWorkers(t *testing.T) {
+	const s = time.Second
+	now := time.Hour
+	set := newMeterSet(func() time.Duration { return now })
+	var worker, loop meterWords
+	set.add(threadID{Thread: 1}, &worker)
+	set.add(threadID{Thread: 1, Loop: true}, &loop)
+
+	worker.wait.Add(int64(s))
+	loop.wait.Add(int64(2 * s))
+	now += 4 * s
+	require.Equal(t, []client.LoaderUsage{{Elapsed: 4 * s, Wait: s, LoopElapsed: 4 * s, LoopWait: 2 * s}}, set.drain())
 }

@@ -19,15 +19,14 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 		usage := c.TakeUsage(time.Since(last))
 		last = time.Now()
 		// The cluster's status page shows every mount that reports usage as a job that loads data.
-		// Skip the report if, in this interval, no program began to read a file and programs waited
+		// Skip the report if, in this interval, no program has read a file and programs waited
 		// for the mount at most a tenth of the time. Otherwise a mount that is used only for
 		// writing, or for an occasional directory listing, would appear as such a job.
-		if usage.Files == 0 && usage.Wait <= usage.Elapsed/10 {
+		if usage.Reads == 0 && usage.Wait <= usage.Elapsed/10 {
 			continue
 		}
 		loader := client.LoaderUsage{
 			Job:     job,
-			Samples: usage.Files,
 			Wait:    usage.Wait,
 			Elapsed: usage.Elapsed,
 			Blocked: usage.Blocked,

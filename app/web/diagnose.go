@@ -26,11 +26,6 @@ func newFinding(level health.Verdict, code, title string, details ...string) fin
 	return finding{level, code, title, details}
 }
 
-// busyShare is the share of its time from which a rank's loader counts as the limit of its job. It
-// is well below 1 because collating is not measured, and because a loader without workers delays
-// the job by all the time that it takes.
-const busyShare = 0.5
-
 // The ages, in seconds, from which a job's read and a node's origin request count as blocked.
 const (
 	blockedRead   = 3
@@ -51,25 +46,31 @@ const maxReasons = 4
 
 var displayOrder = []health.Verdict{health.Unavailable, health.Degraded, health.Healthy, health.Info}
 
-// diagnose returns at least one finding, the most urgent first.
+// diagnose returns at least one finding, the most urgent first. Among equally urgent ones, those about
+// jobs come first. An idle namespace has none.
 func diagnose(v *view) []finding {
-	all := diagnoseCluster(v.Health)
-	var writes []finding
+	var writes, jobs, traffic, fallbacks []finding
+	clients := 0
 	for _, ns := range v.Namespaces {
+		clients += ns.Clients
 		writes = append(writes, diagnoseWrites(ns)...)
-		all = append(all, diagnoseNamespace(ns)...)
-		if ns.Fallbacks > 0 {
-			all = append(all, diagnoseFallbacks(ns, v.Clients))
+		if found := diagnoseReads(ns); len(found) > 0 {
+			jobs = append(jobs, found...)
+		} else {
+			traffic = append(traffic, describeTraffic(ns)...)
+		}
+		if ns.Fallbacks > 0 && ns.isActive() {
+			fallbacks = append(fallbacks, diagnoseFallbacks(ns, v.Clients))
 		}
 	}
-	// While the cluster is unavailable, drop findings that report healthy traffic. They are based
-	// on recent read rates, and the training job may have stalled since those were measured.
-	if v.Health.Verdict == health.Unavailable {
-		all = slices.DeleteFunc(all, func(f finding) bool { return f.Level == health.Healthy })
+	if len(jobs)+len(traffic) == 0 {
+		traffic = []finding{describeIdle(clients)}
 	}
-	if len(all)+len(writes) == 0 {
-		return []finding{newFinding(health.Info, "no_clients", "No job is reading",
-			"The cluster is healthy and no clients are connected. If a job is running, check its endpoints.")}
+	all := slices.Concat(diagnoseCluster(v.Health), jobs, traffic, fallbacks)
+	// While the cluster is unavailable, keep only the problems. The other findings are based on
+	// recent read rates, and the training job may have stalled since those were measured.
+	if v.Health.Verdict == health.Unavailable {
+		all = slices.DeleteFunc(all, func(f finding) bool { return f.Level == health.Healthy || f.Level == health.Info })
 	}
 	slices.SortStableFunc(all, func(a, b finding) int {
 		return cmp.Compare(slices.Index(displayOrder, a.Level), slices.Index(displayOrder, b.Level))
@@ -131,9 +132,8 @@ func diagnoseCluster(r health.Report) []finding {
 	return []finding{f}
 }
 
-// diagnoseNamespace says what limits the clients of a namespace. Only a job's own measurements and
-// blocked requests can show that it is waiting; the sources of its bytes merely explain why.
-func diagnoseNamespace(ns *namespaceView) []finding {
+// diagnoseReads returns the problem of a namespace's origin or, if it has none, a finding for each job.
+func diagnoseReads(ns *namespaceView) (found []finding) {
 	name := "Namespace " + ns.Name
 	switch {
 	case ns.OriginErrors > 0:
@@ -143,61 +143,89 @@ func diagnoseNamespace(ns *namespaceView) []finding {
 		return []finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on origin "+ns.Origin,
 			fmt.Sprintf("A request has had no answer for %.0f s. Check the origin and the nodes' route to it.",
 				ns.originBlocked))}
-	case len(ns.jobs) > 0:
-		var all []finding
-		for _, job := range ns.jobs {
-			all = append(all, diagnoseJob(ns, job))
-		}
-		return all
-	case ns.Clients > 0 || ns.readRate() > 0:
-		return []finding{describeTraffic(ns)}
 	}
-	return nil
+	for _, job := range ns.jobs {
+		found = append(found, diagnoseJob(ns, job))
+	}
+	return found
 }
 
+// diagnoseJob says whether a job waits for data. Only its training loop can show that. The times of the
+// loader's workers and the sources of the bytes merely explain why.
 func diagnoseJob(ns *namespaceView, job *jobView) finding {
 	slowest := job.ranks[0]
+	if strings.HasPrefix(slowest.Job, "mount ") {
+		return diagnoseMount(ns, slowest)
+	}
 	name := "Job " + slowest.Job
-	times := fmt.Sprintf("The loader of rank %d spends %.0f%% of its time waiting for kvd and %.0f%% in the transform.",
+	loop := fmt.Sprintf("The training loop of rank %d waits for batches %.0f%% of the time.",
+		slowest.Rank, 100*slowest.LoopWait)
+	workers := fmt.Sprintf("The loader of rank %d spends %.0f%% of its time waiting for kvd and %.0f%% in the transform.",
 		slowest.Rank, 100*slowest.Wait, 100*slowest.Transform)
-	blocked := fmt.Sprintf("Rank %d has been waiting for one batch of namespace %s for at least %.0f s.",
-		slowest.Rank, ns.Name, slowest.Blocked)
-	fed := fmt.Sprintf(" is being fed at %s samples/s", humanize.Comma(int64(math.Ceil(job.samples))))
-	if strings.HasPrefix(slowest.Job, "mount ") { // it reports for programs whose ranks and samples it cannot see
-		name = "The job on " + slowest.Job
-		times = fmt.Sprintf("Its readers spend %.0f%% of their time waiting for the mount.", 100*slowest.Wait)
-		blocked = fmt.Sprintf("A call has been waiting for at least %.0f s.", slowest.Blocked)
-		fed = " is being fed"
-	}
+	rate := humanize.Comma(int64(math.Ceil(job.samples))) + " samples/s"
 	cause := findBottleneck(ns)
-	switch {
-	case slowest.Blocked >= blockedRead:
+	switch slowest.state() {
+	case rankFed:
+		return newFinding(health.Healthy, "fed", name+" is being fed at "+rate, loop, workers)
+	case rankUnmeasured:
+		return newFinding(health.Info, "unmeasured", name+" is reading "+rate, workers, loopUnknown,
+			"It sees a loop that iterates, in the main thread, over a DataLoader of a kvd dataset.")
+	case rankBlocked:
+		blocked := fmt.Sprintf("Rank %d has been waiting for one batch of namespace %s for at least %.0f s.",
+			slowest.Rank, ns.Name, slowest.Blocked)
 		return newFinding(health.Degraded, "blocked", name+" is blocked on "+cause.name, blocked, cause.advice)
-	case slowest.Wait+slowest.Transform < busyShare:
-		return newFinding(health.Healthy, "fed", name+fed,
-			times, "If the job is slow, the time goes to the model or to collating batches.")
-	case slowest.Transform > slowest.Wait:
-		return newFinding(health.Degraded, "transform_bound", name+" is limited by its own transform",
-			times, "Add loader workers or CPUs, or make the transform cheaper. A faster cache would not help.")
 	}
-	return newFinding(health.Degraded, cause.code, name+" is waiting for "+cause.name, times, cause.advice)
+	switch {
+	case slowest.Wait+slowest.Transform < slowest.LoopWait/2:
+		return newFinding(health.Degraded, "loader_bound", name+" is waiting for its data loader", loop, workers,
+			"That does not explain the wait. Look at the collate function, at wrappers around the dataset, at how "+
+				"long workers take to start, and for single batches that are slow.")
+	case slowest.Transform > slowest.Wait:
+		return newFinding(health.Degraded, "transform_bound", name+" is limited by its own transform", loop, workers,
+			"Add loader workers or CPUs, or make the transform cheaper.")
+	}
+	return newFinding(health.Degraded, cause.code, name+" is waiting for "+cause.name, loop, workers, cause.advice)
 }
 
-// describeTraffic describes a namespace whose clients do not report how long they wait.
-func describeTraffic(ns *namespaceView) finding {
+const loopUnknown = "kvd cannot see the training loop, so it does not know whether the job waits for data."
+
+// diagnoseMount gives the mount's share of its readers' time. A mount cannot see what they do otherwise.
+func diagnoseMount(ns *namespaceView, r *rankView) finding {
+	cause := findBottleneck(ns)
+	if r.state() == rankBlocked {
+		return newFinding(health.Degraded, "blocked", "The job on "+r.Job+" is blocked on "+cause.name,
+			fmt.Sprintf("A call has been waiting for at least %.0f s.", r.Blocked), cause.advice)
+	}
+	title := fmt.Sprintf("The readers of %s spend about %.0f%% of their time waiting for it", r.Job, 100*r.Wait)
+	f := newFinding(health.Info, "unmeasured", title, loopUnknown)
+	if r.Wait >= waitingShare {
+		f.Details = append(f.Details, cause.advice)
+	}
+	return f
+}
+
+// describeTraffic describes a namespace whose clients do not report how long they wait, unless it is idle.
+func describeTraffic(ns *namespaceView) []finding {
 	name := "Namespace " + ns.Name
 	total := ns.readRate()
 	switch {
 	case ns.Rates[flowWritten] > total:
-		return newFinding(health.Healthy, "writing", name+" is being written at "+formatRate(ns.Rates[flowWritten]))
+		return []finding{newFinding(health.Info, "writing", name+" is being written at "+formatRate(ns.Rates[flowWritten]))}
 	case total > 0:
-		return newFinding(health.Healthy, "reading", name+" is being read at "+formatRate(total), findBottleneck(ns).advice,
-			"Its clients do not report how long they wait. Mounts and the datasets of kvd.torch do.")
-	case ns.WarmDone < ns.WarmTotal:
-		return newFinding(health.Info, "warming", name+" is warming up")
+		return []finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total),
+			findBottleneck(ns).advice, "Its clients do not report how long they wait. Mounts and the datasets of kvd.torch do.")}
+	case ns.Clients > 0 && ns.WarmDone < ns.WarmTotal:
+		return []finding{newFinding(health.Info, "warming", name+" is warming up")}
 	}
-	return newFinding(health.Info, "idle", name+" is idle",
-		english.Plural(ns.Clients, "client is", "clients are")+" connected, but no reads have completed recently.")
+	return nil
+}
+
+func describeIdle(clients int) finding {
+	detail := "No clients are connected. If a job is running, check its endpoints."
+	if clients > 0 {
+		detail = english.Plural(clients, "client is", "clients are") + " connected, but no reads have completed recently."
+	}
+	return newFinding(health.Info, "idle", "No job is reading", detail)
 }
 
 // A bottleneck is what a job that waits for its reads is waiting for.

@@ -11,19 +11,49 @@ import (
 // maxRanksPerJob limits the ranks that the page lists for one job.
 const maxRanksPerJob = 8
 
-// rankView describes the data loader workers of one rank of a training job.
+// waitingShare is the share of its time from which a training loop counts as waiting for data.
+const waitingShare = 0.05
+
+// rankView describes one rank of a training job: its training loop and its data loader's workers.
 type rankView struct {
 	Job       string  `json:"job"`
 	Rank      int     `json:"rank"`
 	Namespace string  `json:"namespace"`
 	Samples   float64 `json:"samples"` // per second
+	// LoopWait is the share of the loop's time that is spent waiting for a batch, if LoopMeasured.
+	LoopWait     float64 `json:"loopWait"`
+	LoopMeasured bool    `json:"loopMeasured"`
 	// Wait and Transform are the shares of the workers' time that is spent waiting for kvd and in the
 	// dataset's transform. In the rest, the workers are ahead of the training loop or collate batches.
 	Wait      float64 `json:"wait"`
 	Transform float64 `json:"transform"`
 	Blocked   float64 `json:"blocked"` // age of the oldest unfinished read, in seconds
 
-	other float64
+	other, loopOther float64
+}
+
+// A rankState says whether a rank gets its data in time. A greater one is more urgent.
+type rankState int
+
+const (
+	rankFed rankState = iota
+	rankUnmeasured
+	rankWaiting
+	rankBlocked
+)
+
+// state lets only the loop's own wait decide. Workers run ahead of the loop, so they can be busy, or
+// even blocked, without delaying it.
+func (r *rankView) state() rankState {
+	switch {
+	case r.LoopMeasured && r.LoopWait < waitingShare:
+		return rankFed
+	case r.Blocked >= blockedRead:
+		return rankBlocked
+	case r.LoopMeasured:
+		return rankWaiting
+	}
+	return rankUnmeasured
 }
 
 func (r *rankView) add(s *kvdv1.Series) {
@@ -32,6 +62,12 @@ func (r *rankView) add(s *kvdv1.Series) {
 		r.Samples += current(s)
 	case "kvd_loader_blocked_seconds":
 		r.Blocked = max(r.Blocked, current(s))
+	case "kvd_loader_loop_seconds_total":
+		if s.GetLabels()["phase"] == "wait" {
+			r.LoopWait += current(s)
+		} else {
+			r.loopOther += current(s)
+		}
 	case "kvd_loader_seconds_total":
 		switch s.GetLabels()["phase"] {
 		case "wait":
@@ -46,8 +82,8 @@ func (r *rankView) add(s *kvdv1.Series) {
 
 // jobView describes one training job's use of a namespace.
 type jobView struct {
-	// ranks is not empty, and starts with the rank that has the least time to spare. Ranks wait for
-	// each other at every step, so that one sets the pace of the job.
+	// ranks is not empty, and starts with the rank that waits the most. Ranks wait for each
+	// other at every step, so that one sets the pace of the job.
 	ranks   []*rankView
 	samples float64 // per second, for all ranks
 }
@@ -56,8 +92,8 @@ type jobView struct {
 func newJobViews(namespace string, nodes []*kvdv1.ActivityResponse) (jobs []*jobView) {
 	ranks := newRankViews(namespace, nodes)
 	slices.SortFunc(ranks, func(a, b *rankView) int {
-		return cmp.Or(cmp.Compare(a.Job, b.Job), cmp.Compare(b.Blocked, a.Blocked),
-			cmp.Compare(b.Wait+b.Transform, a.Wait+a.Transform), cmp.Compare(a.Rank, b.Rank))
+		return cmp.Or(cmp.Compare(a.Job, b.Job), cmp.Compare(b.state(), a.state()),
+			cmp.Compare(b.LoopWait, a.LoopWait), cmp.Compare(b.Wait, a.Wait), cmp.Compare(a.Rank, b.Rank))
 	})
 	for i, r := range ranks {
 		if i == 0 || r.Job != ranks[i-1].Job {
@@ -90,6 +126,12 @@ func newRankViews(namespace string, nodes []*kvdv1.ActivityResponse) (active []*
 		if total := r.Wait + r.Transform + r.other; total > 0 {
 			r.Wait /= total
 			r.Transform /= total
+		}
+		if total := r.LoopWait + r.loopOther; total > 0 {
+			r.LoopWait /= total
+			r.LoopMeasured = true
+		}
+		if r.LoopMeasured || r.Wait+r.Transform+r.other > 0 {
 			active = append(active, r)
 		}
 	}

@@ -174,6 +174,11 @@ func (ns *namespaceView) readRate() (rate float64) {
 	return rate
 }
 
+// isActive reports whether the namespace has recently been read or written.
+func (ns *namespaceView) isActive() bool {
+	return len(ns.jobs) > 0 || ns.readRate()+ns.Rates[flowWritten] > 0
+}
+
 type nodeView struct {
 	ID          uint64         `json:"id"`
 	Address     string         `json:"address"`
@@ -292,6 +297,12 @@ func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *vie
 		v.Clients = append(v.Clients, newClientViews(info.GetName(), s.activity)...)
 	}
 	slices.SortFunc(v.Namespaces, func(a, b *namespaceView) int {
+		switch {
+		case a.isActive() && !b.isActive():
+			return -1
+		case b.isActive() && !a.isActive():
+			return 1
+		}
 		return cmp.Or(cmp.Compare(b.Clients, a.Clients), cmp.Compare(a.Name, b.Name))
 	})
 	for _, ns := range v.Namespaces {

@@ -76,42 +76,83 @@ func TestViewSaysWhyWritersWait(t *testing.T) {
 	require.Equal(t, "cluster", v.Findings[1].Code)
 }
 
-func TestViewJudgesJobBySlowestRank(t *testing.T) {
-	node := func(namespace, rank string, phases map[string]float32) *kvdv1.ActivityResponse {
-		activity := &kvdv1.ActivityResponse{}
+// rankActivity returns a node's series for one rank of the job resnet. The rates are in seconds per second.
+func rankActivity(namespace, rank string, workers, loop map[string]float32) *kvdv1.ActivityResponse {
+	activity := &kvdv1.ActivityResponse{}
+	add := func(name string, phases map[string]float32) {
 		for phase, rate := range phases {
 			activity.Series = append(activity.Series, &kvdv1.Series{
-				Name: "kvd_loader_seconds_total", Values: slices.Repeat([]float32{rate}, rateSamples),
+				Name: name, Values: slices.Repeat([]float32{rate}, rateSamples),
 				Labels: map[string]string{"namespace": namespace, "training_job": "resnet", "rank": rank, "phase": phase},
 			})
 		}
-		return activity
 	}
+	add("kvd_loader_seconds_total", workers)
+	add("kvd_loader_loop_seconds_total", loop)
+	return activity
+}
+
+func TestViewJudgesJobByRankThatWaitsMost(t *testing.T) {
+	type phases = map[string]float32
 	s := twoNodes()
 	s.health = health.Report{Verdict: health.Healthy}
 	s.activity = []*kvdv1.ActivityResponse{
-		node("train", "0", map[string]float32{"transform": 1, "other": 3}),
-		node("train", "1", map[string]float32{"transform": 3, "wait": 1}),
-		node("secret", "2", map[string]float32{"wait": 4}),
+		rankActivity("train", "0", phases{"wait": 4}, phases{"other": 1}),
+		rankActivity("train", "1", phases{"transform": 3, "wait": 1}, phases{"wait": 0.5, "other": 0.5}),
+		rankActivity("secret", "2", phases{"wait": 4}, phases{"wait": 1}),
 	}
-	v := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "train"}})
+	train := []*kvdv1.NamespaceInfo{{Name: "train"}}
+	v := newView(s, false, train)
 	require.Len(t, v.Ranks, 2)
-	require.Equal(t, &rankView{Job: "resnet", Rank: 1, Namespace: "train", Wait: 0.25, Transform: 0.75}, v.Ranks[0])
+	require.Equal(t, 1, v.Ranks[0].Rank)
 	require.Equal(t, "transform_bound", v.Findings[0].Code)
+	require.Equal(t, []string{
+		"The training loop of rank 1 waits for batches 50% of the time.",
+		"The loader of rank 1 spends 25% of its time waiting for kvd and 75% in the transform.",
+	}, v.Findings[0].Details[:2])
+
+	s.activity[1] = rankActivity("train", "1", phases{"transform": 1}, nil)
+	require.Equal(t, "unmeasured", newView(s, false, train).Findings[0].Code, "rank 1 may be delaying rank 0")
+}
+
+func TestIdleNamespacesDoNotCrowdOutJobs(t *testing.T) {
+	s := twoNodes()
+	s.health = health.Report{Verdict: health.Healthy}
+	s.activity = []*kvdv1.ActivityResponse{rankActivity("train", "0", map[string]float32{"wait": 1}, nil), {}, {}}
+	namespaces := []*kvdv1.NamespaceInfo{{Name: "train"}}
+	for _, name := range []string{"a", "b", "c"} {
+		namespaces = append(namespaces, &kvdv1.NamespaceInfo{Name: name})
+		s.activity[1].Series = append(s.activity[1].Series, &kvdv1.Series{
+			Name: "kvd_clients", Values: []float32{5}, Labels: map[string]string{"namespace": name, "fallback": "timeout"},
+		})
+	}
+	v := newView(s, false, namespaces)
+	require.Len(t, v.Findings, 1)
+	require.Contains(t, v.Findings[0].Title, "Job resnet")
+	require.Equal(t, "train", v.Namespaces[0].Name)
+
+	v = newView(s, false, namespaces[1:])
+	require.Equal(t, []finding{describeIdle(15)}, v.Findings)
 }
 
 func TestDiagnose(t *testing.T) {
 	type rates = map[flow]float64
 	job := func(r rankView) []*jobView { return []*jobView{{ranks: []*rankView{&r}}} }
-	waiting := job(rankView{Wait: 0.7, Transform: 0.2})
+	loop := func(wait float64, workers rankView) []*jobView {
+		workers.LoopMeasured = true
+		workers.LoopWait = wait
+		return job(workers)
+	}
+	waiting := loop(0.3, rankView{Wait: 0.7, Transform: 0.2})
 	for want, ns := range map[string]namespaceView{
-		"no_clients":      {},
 		"idle":            {Clients: 1},
 		"warming":         {Clients: 1, WarmDone: 1, WarmTotal: 2},
 		"writing":         {Clients: 1, Rates: rates{flowWritten: 1}},
 		"reading":         {Rates: rates{flowOrigin: 1}},
-		"fed":             {Rates: rates{flowOrigin: 1}, jobs: job(rankView{Wait: 0.2, Transform: 0.1})},
-		"transform_bound": {Rates: rates{flowOrigin: 1}, jobs: job(rankView{Wait: 0.01, Transform: 0.98})},
+		"unmeasured":      {Rates: rates{flowOrigin: 1}, jobs: job(rankView{Job: "mount h:/d", Wait: 0.01})},
+		"fed":             {Rates: rates{flowOrigin: 1}, jobs: loop(0.01, rankView{Transform: 0.9, Blocked: 4})},
+		"loader_bound":    {Rates: rates{flowOrigin: 1}, jobs: loop(0.9, rankView{Wait: 0.1, Transform: 0.1})},
+		"transform_bound": {Rates: rates{flowOrigin: 1}, jobs: loop(0.2, rankView{Wait: 0.01, Transform: 0.18})},
 		"origin_bound":    {Rates: rates{flowOneSided: 90, flowOrigin: 10}, jobs: waiting},
 		"disk_bound":      {Rates: rates{flowOneSided: 25, flowDisk: 75}, jobs: waiting},
 		"rpc_bound":       {Rates: rates{flowRPC: 1}, jobs: waiting},
@@ -133,6 +174,6 @@ func TestDiagnose(t *testing.T) {
 
 func TestDiagnoseRoundsRatesUp(t *testing.T) {
 	for _, f := range []flow{flowOneSided, flowWritten} {
-		require.Contains(t, describeTraffic(&namespaceView{Rates: map[flow]float64{f: 0.4}}).Title, "at 1 B/s")
+		require.Contains(t, describeTraffic(&namespaceView{Rates: map[flow]float64{f: 0.4}})[0].Title, "at 1 B/s")
 	}
 }

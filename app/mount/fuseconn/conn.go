@@ -230,8 +230,7 @@ func (c *Conn) addLocked(r *call) {
 	r.interruptErrno = interruptErrnoOf(r.slot.buffer())
 	c.active[r] = struct{}{}
 	if metered(r.header.Opcode) {
-		startsFile := r.header.Opcode == opRead && View[fuse.ReadIn](r.slot.buffer()).Offset == 0
-		c.meter.begin(Thread(r.header.Pid), r.arrived, startsFile)
+		c.meter.begin(Thread(r.header.Pid), r.arrived, r.header.Opcode == opRead)
 	}
 }
 

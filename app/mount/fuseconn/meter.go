@@ -26,7 +26,7 @@ func metered(opcode uint32) bool {
 
 // Usage describes how long programs have waited to read from the mount during an interval.
 type Usage struct {
-	Files   uint64        // the number of reads that started at the beginning of a file
+	Reads   uint64        // the number of read requests
 	Wait    time.Duration // the time spent waiting, summed over all threads
 	Elapsed time.Duration // the interval times the largest number of threads that waited at once
 	Blocked time.Duration // the age of the oldest read or lookup that is still unanswered
@@ -40,10 +40,10 @@ type meter struct {
 	waiting map[Thread]int
 	updated time.Time
 
-	// wait, peak and files cover the time since the last call to take.
+	// wait, peak and reads cover the time since the last call to take.
 	wait  time.Duration // the time spent waiting, summed over all threads
 	peak  int           // the most threads that waited at once
-	files uint64
+	reads uint64
 }
 
 func (m *meter) advance(now time.Time) {
@@ -51,15 +51,15 @@ func (m *meter) advance(now time.Time) {
 	m.updated = now
 }
 
-func (m *meter) begin(t Thread, now time.Time, startsFile bool) {
+func (m *meter) begin(t Thread, now time.Time, isRead bool) {
 	m.advance(now)
 	if m.waiting == nil {
 		m.waiting = map[Thread]int{}
 	}
 	m.waiting[t]++
 	m.peak = max(m.peak, len(m.waiting))
-	if startsFile {
-		m.files++
+	if isRead {
+		m.reads++
 	}
 }
 
@@ -77,10 +77,10 @@ func (m *meter) end(t Thread, now time.Time) {
 // thread for each file would have a huge Elapsed and would seem hardly to wait.
 func (m *meter) take(now time.Time, interval time.Duration) Usage {
 	m.advance(now)
-	usage := Usage{Files: m.files, Wait: m.wait, Elapsed: interval * time.Duration(m.peak)}
+	usage := Usage{Reads: m.reads, Wait: m.wait, Elapsed: interval * time.Duration(m.peak)}
 	m.wait = 0
 	m.peak = len(m.waiting)
-	m.files = 0
+	m.reads = 0
 	return usage
 }
 

@@ -17,7 +17,7 @@ func TestMeter(t *testing.T) {
 	m.begin(2, at(6), true)
 	m.begin(3, at(8), true)
 	m.end(2, at(9))
-	want := Usage{Files: 3, Wait: 8 * time.Second, Elapsed: 20 * time.Second}
+	want := Usage{Reads: 3, Wait: 8 * time.Second, Elapsed: 20 * time.Second}
 	require.Equal(t, want, m.take(at(10), 10*time.Second))
 	want = Usage{Wait: 10 * time.Second, Elapsed: 10 * time.Second}
 	require.Equal(t, want, m.take(at(20), 10*time.Second), "one thread is still waiting")

@@ -71,8 +71,9 @@ const RANK_COLUMNS = [
   ["Rank", "number", (r) => String(r.rank)],
   ["Namespace", "", (r) => r.namespace],
   ["Samples", "number", (r) => r.samples && `${count(r.samples)}/s`],
-  ["Waiting for kvd", "", (r) => [bar(1, [r.wait, "#f0a63a"]), percent(r.wait, 1)]],
-  ["In the transform", "", (r) => [bar(1, [r.transform, METER_COLOR]), percent(r.transform, 1)]],
+  ["Loop waits", "", (r) => (r.loopMeasured ? [bar(1, [r.loopWait, "#f0a63a"]), percent(r.loopWait, 1)] : muted("unknown"))],
+  ["Loader waits for kvd", "", (r) => [bar(1, [r.wait, "#f0a63a"]), percent(r.wait, 1)]],
+  ["Loader in the transform", "", (r) => r.transform && [bar(1, [r.transform, METER_COLOR]), percent(r.transform, 1)]],
   ["Blocked for", "number", (r) => r.blocked >= 1 && `${count(r.blocked)} s`],
 ];
 const NODE_COLUMNS = [

@@ -68,7 +68,7 @@ func TestStatusPage(t *testing.T) {
 	c := newDatasetCluster(t)
 	b.open(c.Node(1).StatusPage())
 	b.signIn(c.rootToken())
-	b.await("[data-code=no_clients]", "")
+	b.await("[data-code=idle]", "")
 
 	readDataset(t, c, "trainer", "shm", 2*time.Millisecond)
 	b.await("[data-code=reading]", "train")

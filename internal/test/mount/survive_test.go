@@ -654,27 +654,3 @@ func TestInterruptedSave(t *testing.T) {
 		require.Equal(t, want, ns.stored("model"), target)
 	}
 }
-
-func TestStatusPageShowsWaitingJob(t *testing.T) {
-	testutil.Slow(t)
-	origin := s3test.Start(map[string]s3test.Bucket{"b": s3test.Generated{Count: 5000, PerDir: 5000, Size: 10}})
-	defer origin.Close()
-	c := ownCluster(t, 1, "--store="+origin.BucketURL("b"))
-	m := c.namespace(t, admin.NamespaceSpec{Origin: "s3://b"}).mount("--snapshot")
-	awaitFinding := func(pattern string) {
-		testutil.Eventually(t, "the status page says "+pattern, func() bool {
-			resp, err := creds.HTTPClient().Get(c.Node(1).StatusPage() + "api/status")
-			require.NoError(t, err)
-			defer func() { _ = resp.Body.Close() }()
-			body, err := io.ReadAll(resp.Body)
-			require.NoError(t, err)
-			return regexp.MustCompile(pattern).Match(body)
-		})
-	}
-	origin.SetFaults(s3test.Faults{Latency: 100 * time.Millisecond})
-	reader := startJob(t, m.dir, "bash", "-c",
-		`for f in $(find . -type f); do read <$f; sleep ${PAUSE:-0}; read -t 0 && PAUSE=1; done`)
-	awaitFinding(`The job on mount [^"]* is waiting for`)
-	reader.resume()
-	awaitFinding(`The job on mount [^"]* is being fed`)
-}

@@ -21,12 +21,19 @@ class Meter:
     such as a read that is blocked. A stopped clock holds its total in nanoseconds. A running clock
     holds that total minus the time at which it was started, which is negative. Each change is thus
     a single store, and the agent needs no lock.
+
+    In a meter with `loop`, WAIT is the training loop's wait for a batch, whatever the cause.
     """
 
-    def __init__(self, connection: Connection, rank: int) -> None:
+    def __init__(self, connection: Connection, rank: int, loop: bool) -> None:
         slot, buffer = connection.buffer(_SIZE)
         buffer.memory[:_SIZE] = bytes(_SIZE)  # it may hold the values of an earlier read
-        names = {"job": _job_name(), "rank": rank, "thread": threading.get_native_id()}
+        names = {
+            "job": _job_name(),
+            "rank": rank,
+            "thread": threading.get_native_id(),
+            "loop": loop,
+        }
         connection.call(Op.METER, args=names, slot=slot)
         self._connection = connection  # the agent samples the meter until it is closed
         self._words = memoryview(buffer.memory).cast("q")
@@ -34,12 +41,13 @@ class Meter:
         self._rank = rank
 
     @staticmethod
-    def of_thread(pool: Pool, rank: int) -> Meter:
+    def of_thread(pool: Pool, rank: int, loop: bool = False) -> Meter:
         """Return the calling thread's meter, which is new after a fork or an agent restart."""
-        meter: Meter | None = getattr(pool.local, "meter", None)
+        name = "loop_meter" if loop else "meter"
+        meter: Meter | None = getattr(pool.local, name, None)
         if meter is None or meter._rank != rank or not pool.is_current(meter._connection):
-            _, meter = pool.begin(Meter, rank)
-            pool.local.meter = meter
+            _, meter = pool.begin(Meter, rank, loop)
+            setattr(pool.local, name, meter)
         return meter
 
     def enter(self, phase: int) -> int:

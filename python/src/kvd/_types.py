@@ -159,6 +159,10 @@ class LoaderStats:
     transform_seconds: float
     elapsed_seconds: float
     """The workers' whole time. A worker that has been idle for ten seconds stops counting."""
+    loop_wait_seconds: float
+    """Time that the training loop has spent waiting for its `DataLoader`'s next batch."""
+    loop_elapsed_seconds: float
+    """The loop's whole time, or zero if kvd cannot see the loop."""
 
 
 @dataclass(frozen=True)

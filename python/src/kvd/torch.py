@@ -27,6 +27,7 @@ from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
 from ._images import Images
 from ._job import Claim, common_revision
 from ._locality import Numbers, Owner
+from ._loop import time_training_loops
 from ._meter import TRANSFORM, WAIT, Meter
 from ._order import Index, Version
 from ._outage import OutagePolicy
@@ -44,6 +45,8 @@ R = TypeVar("R")
 # integers, and wait forever for a batch that a worker failed to pickle.
 default_collate_fn_map.setdefault(memoryview, lambda views, **_: list(map(bytes, views)))
 ForkingPickler.register(memoryview, lambda view: (bytes, (view.tobytes(),)))
+
+time_training_loops()
 
 
 @dataclass

@@ -1,20 +1,22 @@
-"""Checks that the status page names what a running job is waiting for."""
+"""Checks the status page against the time that a training loop really waits."""
 
-import contextlib
 import json
+import multiprocessing
 import os
-import threading
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from torch.utils.data import DataLoader
+from torch.utils.data import ConcatDataset, DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import kvd
 import kvd.torch
 from cluster import dev_cluster, eventually, s3_server
 
 SAMPLES = 100_000
+PERIOD = 10  # seconds over which the page averages
 
 
 @pytest.fixture
@@ -33,45 +35,105 @@ def watched(monkeypatch, bucket):
         yield cluster
 
 
-@contextlib.contextmanager
-def training(bucket, delays):
-    """Run a job whose every read is cold. `delays` can be changed while it runs."""
-    keys = [f"{i:010}" for i in range(SAMPLES)]
-    stop = threading.Event()
-    dataset = kvd.torch.Dataset(kvd.Client("train"), keys, lambda *_: time.sleep(delays["decode"]))
+class Job:
+    """A training loop that times its own wait. Every read is cold."""
 
-    def train():
-        for _ in DataLoader(dataset, 4, collate_fn=len):
-            if stop.wait(delays["step"]):
-                return
+    def __init__(self, cluster, workers, loader=DataLoader, wrap=lambda dataset: dataset):
+        # The delays of a batch, in seconds. Workers see changes.
+        self.transform = multiprocessing.Value("d", 0, lock=False)
+        self.collate = multiprocessing.Value("d", 0, lock=False)
+        self.step = 0
+        self._url = f"{cluster.status_page}/api/status"
+        self._waits = []  # the start and end of each
+        keys = [f"{i:010}" for i in range(SAMPLES)]
+        dataset = kvd.torch.Dataset(
+            kvd.Client("train"), keys, lambda *_: time.sleep(self.transform.value)
+        )
+        self._batches = iter(
+            loader(
+                wrap(dataset),
+                num_workers=workers,
+                collate_fn=lambda _: time.sleep(self.collate.value) or 0,
+            )
+        )
 
-    thread = threading.Thread(target=train)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        bucket.set_faults()
-        thread.join()
+    def own_wait(self):
+        """Return the share of the page's period that the loop has spent waiting."""
+        since = time.monotonic() - PERIOD
+        return sum(max(0, end - max(start, since)) for start, end in self._waits) / PERIOD
+
+    def page(self):
+        with urllib.request.urlopen(self._url) as response:
+            return json.load(response)
+
+    def train(self, seconds):
+        stop = time.monotonic() + seconds
+        while (start := time.monotonic()) < stop:
+            next(self._batches)
+            self._waits.append((start, time.monotonic()))
+            time.sleep(self.step)
+
+    def train_until(self, title):
+        """Train until the page has the title and agrees with the loop. Return the rank's row."""
+        self.train(PERIOD)
+        deadline = time.monotonic() + 6 * PERIOD
+        while True:
+            self.train(2)
+            page = self.page()
+            row = page.get("ranks", [None])[0]
+            if title in page["findings"][0]["title"] and (
+                not row["loopMeasured"] or abs(row["loopWait"] - self.own_wait()) < 0.03
+            ):
+                return row
+            assert time.monotonic() < deadline, (page["findings"], row, self.own_wait())
 
 
-def test_first_line_names_the_bottleneck(watched, bucket):
-    def await_title(text):
-        def first_line():
-            with urllib.request.urlopen(f"{watched.status_page}/api/status") as response:
-                title = json.load(response)["findings"][0]["title"]
-            assert text in title
-            return title
+@pytest.mark.timeout(600)
+def test_page_agrees_with_the_loop(watched, bucket):
+    job = Job(watched, workers=2)
+    job.transform.value, job.step = 0.6, 0.4
+    row = job.train_until("Job resnet is being fed")
+    assert row["transform"] > 0.6, "the workers are busy, but keep up"
 
-        eventually(first_line, ignore=AssertionError)
+    job.step = 0.1
+    job.train_until("Job resnet is limited by its own transform")
+    assert job.own_wait() > 0.5
 
-    delays = {"decode": 0.2, "step": 0}
-    with training(bucket, delays):
-        await_title("Job resnet is limited by its own transform")
-        delays.update(decode=0, step=1)
-        await_title("Job resnet is being fed")
-        delays.update(step=0)
-        bucket.set_faults(Latency=200_000_000)
-        await_title("Job resnet is waiting for origin bucket")
-        bucket.set_faults(Failure="stall")
-        await_title("is blocked on origin bucket")
+    job.transform.value, job.collate.value = 0, 0.6
+    job.train_until("Job resnet is waiting for its data loader")
+
+    job.collate.value = 0
+    bucket.set_faults(Latency=600_000_000)
+    job.train_until("Job resnet is waiting for origin bucket")
+
+    bucket.set_faults(Failure="stall")
+    with ThreadPoolExecutor() as pool:
+        try:
+            pool.submit(job.train, 5)
+            eventually(lambda: "is blocked on origin bucket" in job.page()["findings"][0]["title"])
+        finally:
+            bucket.set_faults()
+
+
+def test_loader_without_workers_delays_the_loop_by_all_its_time(watched):
+    job = Job(watched, workers=0, loader=StatefulDataLoader, wrap=lambda d: ConcatDataset([d]))
+    job.transform.value, job.step = 0.05, 0.2
+    assert job.train_until("Job resnet is limited by its own transform")["transform"] < 0.3
+
+
+def test_page_admits_that_it_cannot_see_a_loop(watched):
+    class Wrapper:
+        def __init__(self, dataset):
+            self.dataset = dataset
+
+        def __len__(self):
+            return len(self.dataset)
+
+        def __getitem__(self, index):
+            time.sleep(0.1)
+            return self.dataset[index]
+
+    job = Job(watched, workers=1, wrap=Wrapper)
+    job.train_until("Job resnet is reading")
+    assert job.own_wait() > 0.5
+    assert job.page()["findings"][0]["level"] == "info"

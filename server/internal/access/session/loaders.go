@@ -26,6 +26,9 @@ var (
 		"Time of a training job's data loader workers, by phase: wait (for kvd), transform or other. "+
 			"Each rank reports to one node.",
 		[]string{"namespace", "training_job", "rank", "phase"}, nil)
+	loaderLoopDesc = prometheus.NewDesc("kvd_loader_loop_seconds_total",
+		"Time of a training loop, by phase: wait (for its next batch) or other. Absent if kvd cannot see the loop.",
+		[]string{"namespace", "training_job", "rank", "phase"}, nil)
 	loaderSamplesDesc = prometheus.NewDesc("kvd_loader_samples_total",
 		"Samples loaded by a training job.",
 		[]string{"namespace", "training_job", "rank"}, nil)
@@ -45,6 +48,7 @@ type loader struct {
 	blocked  float64 // how long the rank had been waiting for data at its last report
 
 	samples, wait, transform, other float64
+	loopWait, loopOther             float64
 }
 
 // loaderTable exports the reports of data loaders as metrics. The zero value is an empty table.
@@ -71,6 +75,9 @@ func (t *loaderTable) record(namespace string, reports []*kvdv1.LoaderUsage) {
 		l.wait += wait
 		l.transform += transform
 		l.other += max(0, seconds(r.GetElapsedNs())-wait-transform)
+		loopWait := seconds(r.GetLoopWaitNs())
+		l.loopWait += loopWait
+		l.loopOther += max(0, seconds(r.GetLoopElapsedNs())-loopWait)
 	}
 }
 
@@ -97,6 +104,7 @@ func (t *loaderTable) findLocked(namespace string, id loaderID) *loader {
 // Describe implements prometheus.Collector.
 func (t *loaderTable) Describe(ch chan<- *prometheus.Desc) {
 	ch <- loaderSecondsDesc
+	ch <- loaderLoopDesc
 	ch <- loaderSamplesDesc
 	ch <- loaderBlockedDesc
 }
@@ -119,6 +127,11 @@ func (t *loaderTable) Collect(ch chan<- prometheus.Metric) {
 func (l *loader) collect(ch chan<- prometheus.Metric, namespace, job, rank string) {
 	for phase, total := range map[string]float64{"wait": l.wait, "transform": l.transform, "other": l.other} {
 		ch <- prometheus.MustNewConstMetric(loaderSecondsDesc, prometheus.CounterValue, total, namespace, job, rank, phase)
+	}
+	if l.loopWait+l.loopOther > 0 {
+		for phase, total := range map[string]float64{"wait": l.loopWait, "other": l.loopOther} {
+			ch <- prometheus.MustNewConstMetric(loaderLoopDesc, prometheus.CounterValue, total, namespace, job, rank, phase)
+		}
 	}
 	ch <- prometheus.MustNewConstMetric(loaderSamplesDesc, prometheus.CounterValue, l.samples, namespace, job, rank)
 	blocked := l.blocked

@@ -30,7 +30,13 @@ func TestLoaderTable(t *testing.T) {
 		require.Contains(t, exported(), `phase="transform",rank="3",training_job="j"} 4`)
 		require.Contains(t, exported(), `phase="other",rank="3",training_job="j"} 8`)
 		require.Contains(t, exported(), `{namespace="train",rank="3",training_job="j"} 1`)
+		require.NotContains(t, exported(), "kvd_loader_loop_seconds_total")
 
+		table.record("train", []*kvdv1.LoaderUsage{{Job: "j", Rank: 3, LoopElapsedNs: 12e9, LoopWaitNs: 5e9}})
+		require.Contains(t, exported(), `phase="wait",rank="3",training_job="j"} 5`)
+		require.Contains(t, exported(), `phase="other",rank="3",training_job="j"} 7`)
+
+		table.record("train", []*kvdv1.LoaderUsage{report})
 		<-time.After(2 * blockedLifetime)
 		require.Contains(t, exported(), `{namespace="train",rank="3",training_job="j"} 0`)
 		<-time.After(loaderLifetime)
