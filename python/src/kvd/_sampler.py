@@ -6,6 +6,7 @@ import abc
 import hashlib
 import os
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -97,7 +98,8 @@ class Sampler(DistributedSampler[int]):
     """Shuffles a dataset, shards it by rank, and resumes in mid-epoch with any number of ranks.
 
     It takes the arguments of `DistributedSampler` and yields the same indices. As with that class,
-    only `set_epoch` selects another order, so call it before each epoch. In addition:
+    only `set_epoch` selects another order, so call it before each epoch; the sampler warns if you
+    do not. In addition:
 
     - The rank is looked up when an epoch starts, so the sampler can be created before the process
       group. If accelerate has prepared the loader, sharding is left to accelerate.
@@ -156,6 +158,7 @@ class Sampler(DistributedSampler[int]):
         self._restored: dict[int, int] = {}  # position by epoch
         self._caller_sets_epoch = False
         self._needs_set_epoch = False
+        self._yielded = 0  # indices since set_epoch or resume
         self._latest: _Pass | None = None  # of this epoch
         self._size_at_len: int | None = None  # the dataset's, when __len__ was last called
         self._announce()
@@ -180,6 +183,7 @@ class Sampler(DistributedSampler[int]):
         """Select the order of an epoch. A restored position within that epoch is kept."""
         self._caller_sets_epoch = True
         self._needs_set_epoch = False
+        self._yielded = 0
         if epoch not in self._restored:
             self._restored = {}
         if epoch != self.epoch:
@@ -227,6 +231,7 @@ class Sampler(DistributedSampler[int]):
         self.epoch = state["epoch"]
         self._restored = {state["epoch"]: state["position"]}
         self._needs_set_epoch = False
+        self._yielded = 0
         self._latest = None
         if state["position"] >= len(self.dataset):
             self.epoch += 1
@@ -338,6 +343,13 @@ class Sampler(DistributedSampler[int]):
             )
         self._needs_set_epoch = start > 0
         self._latest = _Pass(self._initial_state(), self._shard(start), _called_by_accelerate())
+        # Looking at a few batches before training is no mistake, so only a whole epoch counts.
+        if self.shuffle and self._yielded >= len(self._latest.shard) > 0:
+            warnings.warn(
+                f"kvd.torch.Sampler is repeating the order of epoch {self.epoch}; call set_epoch "
+                "before each epoch, or pass shuffle=False if the order does not matter",
+                stacklevel=1,
+            )
         return self._latest
 
 
@@ -378,6 +390,7 @@ class _Iterator(Iterator[int]):
             self._pass = began
         index = next(self._indices)
         self._offset += 1
+        self._sampler._yielded += 1
         return index
 
     def state_dict(self) -> dict[str, Any]:

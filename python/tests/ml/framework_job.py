@@ -257,6 +257,7 @@ def train_lightning(case, dataset, directory, resume):
 
 def main(prefix, directory, *names):
     warnings.simplefilter("ignore")
+    warnings.filterwarnings("error", "kvd.torch.Sampler is repeating")
     client = kvd.Client()
     for case in CASES:
         if str(case) not in names:

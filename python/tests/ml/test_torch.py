@@ -130,6 +130,29 @@ def test_resumed_pass_is_not_repeated_without_set_epoch():
         list(sampler)
 
 
+@pytest.mark.parametrize("steps", [None, 7])
+def test_repeated_order_warns(steps):
+    loader = DataLoader(range(101), 8, sampler=Sampler(range(101)))
+    with pytest.warns(UserWarning, match="call set_epoch"):
+        for _ in range(3):
+            list(itertools.islice(loader, steps))
+
+
+@pytest.mark.filterwarnings("error")
+def test_intended_orders_do_not_warn():
+    unshuffled = Sampler(range(101), shuffle=False)
+    assert list(unshuffled) == list(unshuffled)
+
+    sampler = Sampler(range(101))
+    next(iter(sampler))  # a look at the first sample
+    list(sampler)
+    for epoch in 1, 1:
+        sampler.set_epoch(epoch)
+        list(sampler)
+    sampler.resume(sampler.state_after(32))
+    list(sampler)
+
+
 def test_extra_pass_on_one_rank():
     first, second = (Sampler(range(101), 2, rank) for rank in range(2))
     list(first)
@@ -358,6 +381,7 @@ def test_stats(key, data, monkeypatch, workers):
     assert (stats.rank, stats.samples) == (3, len(data))
     assert stats.wait_seconds > 0
     assert stats.elapsed_seconds > stats.transform_seconds >= 0.005 * len(data)
+    assert stats.loop_elapsed_seconds > stats.loop_wait_seconds > 0
 
 
 @pytest.fixture
