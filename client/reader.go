@@ -19,6 +19,10 @@ import (
 // for that comes from Config.ReadAheadBytes and is returned when the Reader is idle, so an open
 // Reader costs almost nothing.
 //
+// In a cache namespace, a miss loads the whole chunk of about 1 MiB, so that it can be cached. The
+// exception is a small, isolated read of an object of 64 MiB or more, if it is the first to miss the
+// chunk. It gets only its own bytes from the origin.
+//
 // ReadAt and ReadAtContext may be called concurrently with any method. The other methods share a
 // position and must not be called concurrently with each other.
 type Reader struct {

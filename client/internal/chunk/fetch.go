@@ -29,6 +29,7 @@ func (r *Reader) fetch(
 		Mode:        mode,
 		OneSided:    s != nil,
 		ReadAhead:   parts[0].ahead,
+		Random:      parts[0].random,
 	}
 	req.Revision = r.revision
 	req.Chunks = make([]*kvdv1.FetchRequest_Chunk, len(parts))

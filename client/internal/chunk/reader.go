@@ -37,6 +37,9 @@ type Range struct {
 	ReadAhead bool
 	// Scan means that the range is part of a long sequential read.
 	Scan bool
+	// Random means that the rest of the range's chunks is unlikely to be read soon, so a miss need not
+	// load it.
+	Random bool
 	// Lazy allows the read to end once the node on this host has the bytes in shared memory; see Left.
 	Lazy bool
 	// Again means that a Lazy read of the range has been counted in the statistics.
@@ -98,6 +101,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 				manifest:  rg.Manifest,
 				dst:       dst[:span.Length],
 				ahead:     rg.ReadAhead,
+				random:    rg.Random,
 				shareable: rg.shareable(),
 				lazy:      rg.Lazy,
 				again:     rg.Again,
@@ -183,6 +187,7 @@ type part struct {
 	manifest  *layout.Manifest
 	dst       []byte // nil if the request moves no data
 	ahead     bool   // see Range.ReadAhead
+	random    bool   // see Range.Random
 	shareable bool   // see Range.shareable
 	lazy      bool   // see Range.Lazy
 	again     bool   // see Range.Again

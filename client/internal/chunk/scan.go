@@ -1,6 +1,7 @@
 package chunk
 
 import (
+	"slices"
 	"sync"
 
 	"github.com/kvd-io/kvd/storage/layout"
@@ -13,18 +14,37 @@ const (
 	maxDisorder = 4
 	// scanReach is how far away it may be in any case, once a scan has begun.
 	scanReach = layout.RunChunks * layout.ChunkSize
+	// recentReads is the number of reads that are remembered, to recognize scans that take turns.
+	recentReads = 32
+)
+
+// An access says how a read relates to the earlier ones.
+type access int
+
+const (
+	// accessScan is a read at the start of the value, or one of a run of neighboring reads that began
+	// there or has reached minScan.
+	accessScan access = iota
+	// accessSample is one of a shorter run of reads. The kernel divides a large sample into several.
+	accessSample
+	// accessRandom is a read that continues no recent one.
+	accessRandom
 )
 
 // A scanDetector tells a scan from reads of samples. The kernel sends a mount several reads of a scan at
 // once, so they arrive only roughly in order. It is safe for concurrent use.
 type scanDetector struct {
-	mu    sync.Mutex
-	end   int64 // of the latest read
-	bytes int64 // read since the latest seek, not counting the first read
+	mu     sync.Mutex
+	end    int64 // of the latest read
+	bytes  int64 // read since the latest seek, not counting the first read
+	sought bool  // the current run of reads began with a seek
+
+	ends  [recentReads]int64 // of the latest reads, as a ring
+	reads uint
 }
 
-// observe records a read of size bytes at off.
-func (d *scanDetector) observe(off, size int64) {
+// observe records a read of size bytes at off, and classifies it.
+func (d *scanDetector) observe(off, size int64) access {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	reach := maxDisorder * size
@@ -32,12 +52,24 @@ func (d *scanDetector) observe(off, size int64) {
 		reach = max(reach, scanReach)
 	}
 	distance := max(off-d.end, d.end-off)
-	if d.end > 0 && distance <= reach {
+	near := d.end > 0 && distance <= reach
+	if near {
 		d.bytes += size
 	} else {
 		d.bytes = 0
 	}
+	d.sought = off > 0 && (d.sought || !near)
+	continues := near || slices.Contains(d.ends[:], off)
 	d.end = off + size
+	d.ends[d.reads%recentReads] = d.end
+	d.reads++
+	switch {
+	case !d.sought || d.bytes >= minScan:
+		return accessScan
+	case continues:
+		return accessSample
+	}
+	return accessRandom
 }
 
 // announce records that all bytes from off up to end will be read.

@@ -26,6 +26,9 @@ const (
 	// warmShare is the inverse of the part of the budget that streams use for cached data. More
 	// would not be faster.
 	warmShare = 4
+	// minRandomSize is the size from which a value is not expected to be read completely; see
+	// Range.Random. In a smaller one, a seek usually leads to a footer or an index.
+	minRandomSize = 64 << 20
 )
 
 // RangeReader reads ranges of values. *Reader implements it.
@@ -38,9 +41,11 @@ type RangeReader interface {
 // use.
 //
 // Bytes that have not been read ahead go straight into the caller's buffer, so a stream works
-// without any memory of its own. The first read after a seek fetches only what it asks for. From
-// the second on, the window, which is how far the stream reads ahead, is twice the number of bytes
-// read since. It is limited by the stream's share of the Budget and by RangeReader.Parallelism prefetches.
+// without any memory of its own. After a seek, reads fetch only what they ask for until they
+// have become a scan, because they may be the parts of one sample. From then on, or from the second
+// read at the start of the value, the window, which is how far the stream reads ahead, is twice the
+// number of bytes read since. It is limited by the stream's share of the Budget and by
+// RangeReader.Parallelism prefetches.
 // Each is at most a chunk or, for an origin object, a run of chunks, so the window reaches all nodes.
 //
 // While the data comes from the origin, the window opens faster, and the number of prefetches grows
@@ -96,9 +101,9 @@ func NewStream(ctx context.Context, reader RangeReader, budget *Budget, key []by
 // the number of leading bytes that are valid. Only one of several concurrent calls takes part in
 // read-ahead.
 func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
-	s.scan.observe(off, int64(len(p)))
+	kind := s.scan.observe(off, int64(len(p)))
 	if !s.mu.TryLock() {
-		rg := s.readDirect(ctx, p, off)
+		rg := s.readDirect(ctx, p, off, kind)
 		if rg.Err != nil {
 			return 0, rg.Err
 		}
@@ -106,12 +111,14 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	}
 	defer s.mu.Unlock()
 	end := off + int64(len(p))
-	if s.seekLocked(off) {
+	continues := s.seekLocked(off)
+	if continues && kind == accessScan {
 		s.sequential += int64(len(p))
 	}
 	s.next = end
 	s.stop = s.manifest.Size
-	readAhead := s.sequential > 0 && !(s.resident && len(p) >= largeRead)
+	useful := s.sequential > 0 || (continues && len(p) < layout.BlockSize)
+	readAhead := useful && !(s.resident && len(p) >= largeRead)
 	n := 0
 	for n < len(p) && ctx.Err() == nil { // if ctx is done, the direct read reports that
 		pos := off + int64(n)
@@ -135,7 +142,7 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	if readAhead {
 		s.extendLocked(end)
 	}
-	rg := s.readDirect(ctx, p[n:], off+int64(n))
+	rg := s.readDirect(ctx, p[n:], off+int64(n), kind)
 	if rg.Err != nil {
 		s.resetLocked()
 		return n, rg.Err
@@ -164,8 +171,15 @@ func (s *Stream) observeLocked(rg *Range, waited bool) {
 	}
 }
 
-func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
-	request := []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p, Scan: s.scan.active()}}
+func (s *Stream) readDirect(ctx context.Context, p []byte, off int64, kind access) Range {
+	request := []Range{{
+		Key:      s.key,
+		Manifest: s.manifest,
+		Offset:   off,
+		Dst:      p,
+		Scan:     s.scan.active(),
+		Random:   kind == accessRandom && s.manifest.Size >= minRandomSize && len(p) < minScan,
+	}}
 	s.reader.Read(ctx, request)
 	return request[0]
 }

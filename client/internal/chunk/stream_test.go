@@ -149,6 +149,32 @@ func TestRandomReadsAreExact(t *testing.T) {
 	})
 }
 
+func TestSamplesOfSeveralReadsAreExact(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		const read, sample = 128 << 10, 512 << 10
+		src.cold = true
+		s := src.open()
+		for _, off := range []int{9 * mib, 2 * mib, 15 * mib} {
+			src.scan(s, off, off+sample, read)
+		}
+		require.Equal(t, 3*sample, src.fetched())
+
+		src.scan(s, 5*mib, 6*mib, read)
+		require.Greater(t, src.fetched(), 3*sample+2*mib, "a scan can begin with a seek")
+	})
+}
+
+func TestScansThatTakeTurnsAreNotRandom(t *testing.T) {
+	const size, scans = 128 << 10, 8
+	var d scanDetector
+	for step := range int64(20) {
+		for scan := range int64(scans) {
+			kind := d.observe((1+scan)<<30+step*size, size)
+			require.Equal(t, step == 0, kind == accessRandom)
+		}
+	}
+}
+
 func TestScanSurvivesDisorder(t *testing.T) {
 	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		const size = 128 << 10

@@ -45,6 +45,7 @@
 //   - peers.go explains how a node fills misses from other nodes.
 //   - describe.go explains how clients learn the size and version of an object that no listing
 //     covers, and how those answers are invalidated.
+//   - random.go explains why the first random read of a chunk does not load it.
 //   - history.go explains how a tagged revision stays readable after the origin has changed.
 //
 // Fetch also serves two kinds of chunks that do not come from an origin, because they need the same

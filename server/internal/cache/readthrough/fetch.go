@@ -37,6 +37,8 @@ type chunk struct {
 	skip, length int
 	// readAhead means that no caller is waiting for the chunk yet.
 	readAhead bool
+	// random means that the client is unlikely to need the rest of the chunk; see random.go.
+	random bool
 	// copyTried means that the node has already looked for the chunk on its own drives. It applies
 	// only to chunks of values that clients wrote.
 	copyTried bool
@@ -207,6 +209,7 @@ func parseChunks(
 		c.result.Position = uint32(i)
 		c.revision = req.GetRevision()
 		c.readAhead = req.GetReadAhead()
+		c.random = req.GetRandom()
 		if !identify(c, wanted) {
 			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index",
 				wanted.GetKey())

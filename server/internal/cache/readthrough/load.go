@@ -26,6 +26,8 @@ type destination interface {
 	// deliver hands a loaded chunk to whoever asked for it. It takes over a reference to b's
 	// buffer.
 	deliver(c *chunk, b blocks)
+	// deliverRange hands over a copy of data, which is only the requested range of a chunk.
+	deliverRange(c *chunk, data []byte)
 }
 
 // A readDestination sends loaded chunks to a client, and does not wait for the disk to cache them.
@@ -72,6 +74,8 @@ func (d warmDestination) keep(ctx context.Context, c *chunk, data []byte) {
 
 func (warmDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
 
+func (warmDestination) deliverRange(*chunk, []byte) {}
+
 // warm makes sure that chunks are in the disk tier. Their results must already say whether they are
 // in memory, on disk or not cached. A chunk that is in memory may be missing from the disk, because
 // reads drop their disk writes if the drive cannot keep up.
@@ -105,9 +109,14 @@ func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDestina
 // for it, possibly concurrently. Neighboring chunks share one request to the origin, and so do
 // concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done func(*chunk)) {
+	partial := make(chan []*chunk, len(chunks))
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
 		missing := st.askPreviousOwners(ctx, chunks, finish)
 		for _, neighbors := range splitRuns(missing) {
+			if st.recentMisses.isFirst(neighbors) {
+				partial <- neighbors
+				continue
+			}
 			err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) { finish(c, b, nil) })
 			if err == nil {
 				continue
@@ -120,6 +129,12 @@ func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done 
 	keep := func(ctx context.Context, c *chunk, b blocks) { d.keep(ctx, c, b.bytes()) }
 	l := loader{flights: &st.ownerFlights, fill: fill, keep: keep}
 	l.load(ctx, st, chunks, d, done)
+
+	// Other requests cannot share a range, so it is read after its flight has ended.
+	close(partial)
+	for neighbors := range partial {
+		st.serveRanges(ctx, neighbors, d, done)
+	}
 }
 
 // A finishFunc receives the data of a chunk that has been read, or the error. The caller keeps its

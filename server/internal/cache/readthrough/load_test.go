@@ -45,6 +45,8 @@ func (d *hookedDestination) keep(context.Context, *chunk, []byte) { d.hook("keep
 
 func (*hookedDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
 
+func (*hookedDestination) deliverRange(*chunk, []byte) {}
+
 // buffersInUse returns the number of buffers that have not been freed.
 func (d *hookedDestination) buffersInUse() (n int) {
 	d.mu.Lock()

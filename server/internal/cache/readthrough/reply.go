@@ -210,6 +210,15 @@ func (r *reply) deliver(c *chunk, b blocks) {
 	})
 }
 
+// deliverRange answers over gRPC with a copy of data, the requested range. Unlike an address, that
+// needs no checksums of the rest of the chunk.
+func (r *reply) deliverRange(c *chunk, data []byte) {
+	r.deliverInline(c, func(dst []byte) bool {
+		copy(dst, data)
+		return true
+	})
+}
+
 // send sends the results of some chunks, followed by the data of those that travel over gRPC.
 func send(stream kvdv1.Cache_FetchServer, resp *kvdv1.FetchResponse, chunks []*chunk) error {
 	var data mem.BufferSlice

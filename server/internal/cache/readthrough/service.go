@@ -72,6 +72,7 @@ type Service struct {
 	slotQuotas   *slotQuotas
 	backfill     backfill
 	overflow     overflowCache
+	recentMisses recentMisses
 
 	mu struct {
 		sync.Mutex
@@ -138,6 +139,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		info:              ns,
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,
+		recentMisses:      &s.recentMisses,
 		tagged:            taggedRevisions{catalogs: s.cfg.Catalogs},
 	}
 	s.applyQuota(ns)

@@ -36,6 +36,7 @@ type store struct {
 	hasPreviousOwners bool
 	previousOwners    circuitBreaker
 	overflow          *overflowCache // shared by all namespaces
+	recentMisses      *recentMisses  // shared by all namespaces
 
 	// These fields track the reads in progress, so that concurrent requests can share them. Each
 	// role in which a node loads chunks (see roles.go) has its own set. With a single set, two
