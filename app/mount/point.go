@@ -38,14 +38,14 @@ func Prepare(path string) (Point, error) {
 	if err != nil {
 		return Point{}, fmt.Errorf("use the mount point: %w; create the directory first", err)
 	}
-	if entry, mounted := p.entry(); mounted {
+	if source, mounted := p.mountedSource(); mounted {
 		// Use statfs to test whether a process still serves the mount. The kernel could answer stat
 		// from its cache.
 		err := unix.Statfs(p.path, new(unix.Statfs_t))
 		if !errors.Is(err, unix.ENOTCONN) && !errors.Is(err, unix.ECONNABORTED) {
 			return Point{}, fmt.Errorf("kvd is already mounted on %s; stop that process or unmount it first", p)
 		}
-		p.stopped = entry.source
+		p.stopped = source
 		return p, nil
 	}
 	dir, err := p.open()
@@ -133,7 +133,6 @@ func (p Point) mount(cfg Config) (int, error) {
 		_ = unix.Close(fd)
 		return -1, errors.Join(err, p.detach())
 	}
-	p.raiseReadAhead()
 	return fd, nil
 }
 
@@ -224,15 +223,9 @@ func fusermount() (string, error) {
 	return exec.LookPath("fusermount")
 }
 
-// A tableEntry is a line of the mount table.
-type tableEntry struct {
-	device string // the device number as MAJOR:MINOR
-	source string
-}
-
-// entry returns the mount table's entry for the topmost mount on p. ok is false unless that is a
-// kvd mount.
-func (p Point) entry() (e tableEntry, ok bool) {
+// mountedSource returns the source that the mount table has for the topmost mount on p. ok is false
+// unless that is a kvd mount.
+func (p Point) mountedSource() (source string, ok bool) {
 	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`).Replace
 	// proc_pid_mountinfo(5) describes the format. An unreadable table is treated as empty.
 	table, _ := os.ReadFile("/proc/self/mountinfo")
@@ -240,19 +233,10 @@ func (p Point) entry() (e tableEntry, ok bool) {
 		if fields := strings.Split(line, " "); len(fields) > 4 && unescape(fields[4]) == p.path {
 			var rest string
 			_, rest, ok = strings.Cut(line, " - "+fsType+" ")
-			source, _, _ := strings.Cut(rest, " ")
-			e = tableEntry{device: fields[2], source: unescape(source)}
+			source, _, _ = strings.Cut(rest, " ")
 		}
 	}
-	return e, ok
-}
-
-// raiseReadAhead lets the kernel read ahead by the size of the largest FUSE request, which doubles
-// the speed of reading a mapped file. Only root may change the setting, so errors are ignored.
-func (p Point) raiseReadAhead() {
-	if entry, ok := p.entry(); ok {
-		_ = os.WriteFile("/sys/class/bdi/"+entry.device+"/read_ahead_kb", fmt.Append(nil, fuseconn.MaxRequest>>10), 0)
-	}
+	return unescape(source), ok
 }
 
 // detach unmounts without waiting for the processes and mount namespaces that still use the mount.
