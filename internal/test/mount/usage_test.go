@@ -25,8 +25,8 @@ func TestStatusPageShowsShareOfMount(t *testing.T) {
 	files := s3test.Generated{Count: 5000, Size: 10}
 	origin := s3test.Start(map[string]s3test.Bucket{"b": files})
 	defer origin.Close()
-	c := ownCluster(t, 1, "--store=s3="+origin.BucketURL("b"))
-	m := c.namespace(t, admin.NamespaceSpec{Origin: "s3"}).mount("--snapshot")
+	c := ownCluster(t, 1, "--store="+origin.BucketURL("b"))
+	m := c.namespace(t, admin.NamespaceSpec{Origin: "s3://b"}).mount("--snapshot")
 
 	next := 0
 	for _, latency := range []time.Duration{100 * time.Millisecond, 0} {
@@ -85,8 +85,8 @@ func TestRandomReadsMoveLittleMore(t *testing.T) {
 	files := s3test.Generated{Count: len(cases), Size: 64 << 30}
 	origin := s3test.Start(map[string]s3test.Bucket{"b": files})
 	defer origin.Close()
-	c := ownCluster(t, 1, "--store=s3="+origin.BucketURL("b"), "--arena-size=1GiB")
-	ns := c.namespace(t, admin.NamespaceSpec{Origin: "s3"})
+	c := ownCluster(t, 1, "--store="+origin.BucketURL("b"), "--arena-size=1GiB")
+	ns := c.namespace(t, admin.NamespaceSpec{Origin: "s3://b"})
 
 	for i, tc := range cases {
 		type result struct {

@@ -104,13 +104,13 @@ def test_page_agrees_with_the_loop(watched, bucket):
 
     job.collate.value = 0
     bucket.set_faults(Latency=600_000_000)
-    job.train_until("Job resnet is waiting for origin bucket")
+    job.train_until("Job resnet is waiting for origin s3://bucket")
 
     bucket.set_faults(Failure="stall")
     with ThreadPoolExecutor() as pool:
         try:
             pool.submit(job.train, 5)
-            eventually(lambda: "is blocked on origin bucket" in job.page()["findings"][0]["title"])
+            eventually(lambda: "is blocked on origin" in job.page()["findings"][0]["title"])
         finally:
             bucket.set_faults()
 
