@@ -173,6 +173,7 @@ func (s *kvdHosts) addNodes(ctx context.Context, hosts []*host, extra ...string)
 			"start", "--data-dir", filepath.Join(h.dir, "data"), "--listen", nodeAddress(h), "--shm-dir", h.temp,
 			"--join", strings.Join(s.endpoints, ","), "--store", s.store,
 			"--memory=1GiB", "--log-level", s.flags.logLevel,
+			"--insecure", // the hosts and the bucket are on a simulated network
 		}
 		if err := h.startCache("kvd", s.flags.binary, slices.Concat(args, extra, s.flags.args)...); err != nil {
 			return err

@@ -99,6 +99,8 @@ func run(ctx context.Context, s settings) (err error) {
 		Hosts:  s.hosts,
 		Args: []string{
 			"--shm-dir", filepath.Join(dir, "shm"),
+			// Other addresses than loopback need it. The stores are the demo's own fake buckets.
+			fmt.Sprint("--insecure=", len(s.hosts) > 0),
 			"--store", s3.BucketURL(datasetName),
 			"--store", s3.BucketURL(checkpointsName),
 		},

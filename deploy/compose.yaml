@@ -13,7 +13,10 @@ x-node: &node
     KVD_BOOTSTRAP_EXPECT: "3"
     # Containers that run as one of these users and mount shm:/run/kvd read over shared memory.
     KVD_SHM_UIDS: 7400,1000
+    # To cache a bucket, set both. Every container on this network and every user of this host can then
+    # use it with the nodes' credentials. To prevent that, set KVD_CREDENTIALS instead of KVD_INSECURE.
     # KVD_STORE: s3://my-bucket
+    # KVD_INSECURE: "true"
   healthcheck:
     test: [CMD, kvctl, cluster, health]
     interval: 10s

@@ -42,6 +42,7 @@ type devSettings struct {
 	memory    uint64
 	hosts     []string
 	stores    []string
+	insecure  bool
 	nodeArgs  []string
 }
 
@@ -54,8 +55,8 @@ func newDev() *cobra.Command {
 on port 7400, where clients look for it by default. The data is kept in --dir, so the same command
 starts the same cluster again.
 
-By default the cluster reaches every bucket and directory that you can, and so accepts only your own
-programs. With --store or --hosts, it reaches only the given stores, and anyone can use it.
+The cluster reaches every bucket and directory that you can, and so accepts only your own programs.
+With --store, --hosts or --insecure, it reaches only the given stores.
 
 Before it stops, it waits for writable namespaces to reach their origins.`,
 		Example: `  kvd dev
@@ -78,6 +79,7 @@ Before it stops, it waits for writable namespaces to reach their origins.`,
 	fs := cmd.Flags()
 	fs.SortFlags = false
 	fs.StringSliceVar(&s.stores, "store", nil, storeUsage)
+	fs.BoolVar(&s.insecure, "insecure", false, "let anyone who can reach the cluster use each --store with your credentials")
 	fs.StringVar(&s.dir, "dir", "", "directory that keeps the data (default: ~/.local/share/kvd/dev)")
 	fs.IntVar(&s.port, "port", defaultDevPort,
 		"port of the first node, or 0 for free ports; each further node's is 10 higher")
@@ -214,9 +216,11 @@ func defaultDevStores() []string {
 
 // passStores validates the stores and adds them to the nodes' arguments.
 func (s *devSettings) passStores() error {
-	if len(s.stores) == 0 && len(s.hosts) == 0 {
+	switch {
+	case s.insecure:
+		s.nodeArgs = append(s.nodeArgs, "--insecure")
+	case len(s.stores) == 0 && len(s.hosts) == 0:
 		s.stores = defaultDevStores()
-		s.nodeArgs = append(s.nodeArgs, "--own-user-only")
 	}
 	for _, store := range s.stores {
 		s.nodeArgs = append(s.nodeArgs, "--store", store)

@@ -32,7 +32,11 @@ func (s *startSettings) serveHTTP(node server.Config) (*web.Server, error) {
 		ownNames := []string{node.AdvertiseAddr, node.ListenAddr, s.httpListen}
 		cfg.Hosts = hostcheck.New(append(ownNames, s.allowedHosts...)...)
 	}
-	l, err := net.Listen("tcp", s.httpListen)
+	listen := net.Listen
+	if s.isPrivate() {
+		listen = listenForOwnUser
+	}
+	l, err := listen("tcp", s.httpListen)
 	if err != nil {
 		return nil, usageError{fmt.Errorf("--http-listen %s: %w; use a free port on an address of this host",
 			s.httpListen, err)}

@@ -317,7 +317,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	defer func() { _ = c.Close() }()
 	if cfg.AllowOther && c.Unconfined() {
 		return usageError{fmt.Errorf("--allow-other: the cluster follows symbolic links that leave %s, so other users "+
-			"could read any file that its user can; start kvd dev with --store, or mount the URL with --cache-dir",
+			"could read any file that its user can; start the cluster with --credentials, or mount the URL with --cache-dir",
 			cfg.Source)}
 	}
 	if kept := p.keptRevision(point, cfg); kept != "" {

@@ -40,7 +40,7 @@ var defaultTransports = []string{"shm", "verbs", "tcp"}
 // startSettings holds the settings of "kvd start".
 type startSettings struct {
 	server.Config
-	ownUserOnly bool
+	insecure bool
 
 	stores       []string
 	file         string
@@ -138,6 +138,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.String("credentials", "",
 			"directory created by kvctl cert node; "+
 				"enables TLS and token authentication by setting defaults for the --tls-* and --auth* flags")
+		fs.BoolVar(&s.insecure, "insecure", false,
+			"without authentication, let anyone who can reach the node use its stores with its credentials")
 		fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
 		fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
 		fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
@@ -182,7 +184,6 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"how long a node without data waits to join or create a cluster (default: no limit)")
 		fs.DurationVar(&s.BootstrapDelay, "bootstrap-delay", 4*time.Second,
 			"how long to listen for the servers of an earlier cluster before creating one")
-		fs.BoolVar(&s.ownUserOnly, "own-user-only", false, "accept requests only from this user and root, on this host")
 		fs.BoolVar(&s.DisableBalancing, "no-auto-balance", false,
 			"balance replicas and leaders only on kvctl rebalance; repairs and drains still run")
 		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
@@ -216,16 +217,21 @@ or the origins have all writes. Then it transfers leadership, finishes in-flight
 with status 5 if it had to give up. A second signal ends the wait. A node with a --store that is
 stopped before it serves cannot tell what its data is needed for, and exits with status 5 if it has any.
 
+A node with a --store lends its credentials to its clients. Without --credentials or --insecure, it
+therefore listens only on loopback, and admits only the user who runs it and root.
+
 Every flag can also be set in the environment (KVD_DATA_DIR for --data-dir) or in the --config
 file (shards: 64). Flags override the environment, which overrides the file.`,
 		Example: `  # Run a single node.
   kvd start --data-dir /var/lib/kvd
 
-  # Run a cluster. Use the same command on every host, for every start.
-  kvd start --data-dir /var/lib/kvd --listen :7400 --join kvd-1,kvd-2,kvd-3 --bootstrap-expect 3
+  # Run a cluster, with credentials from kvctl cert node. Use the same command for every start.
+  kvd start --data-dir /var/lib/kvd --listen :7400 --advertise $(hostname) --join kvd-1,kvd-2,kvd-3 \
+    --credentials certs/node --store s3:// --bootstrap-expect 3
 
   # Add the memory and drives of any other host to it.
-  kvd start --data-dir /var/lib/kvd --listen :7400 --join kvd-1,kvd-2,kvd-3 --role cache`,
+  kvd start --data-dir /var/lib/kvd --listen :7400 --advertise $(hostname) --join kvd-1,kvd-2,kvd-3 \
+    --credentials certs/node --store s3:// --role cache`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return s.run(cmd.Context(), cmd.Flags()) },
 	}
@@ -452,12 +458,13 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	}
 	cfg.Providers = providers
 	cfg.HostID = shm.HostID()
-	if s.ownUserOnly {
-		cfg.Listen = listenForOwnUser
-		unconfine(cfg.Stores)
-	}
 	if err := cfg.Validate(); err != nil {
 		return cfg, usageError{err}
+	}
+	if s.isPrivate() {
+		cfg.Listen = listenForOwnUser
+		unconfine(cfg.Stores)
+		return cfg, s.checkLoopback()
 	}
 	return cfg, nil
 }

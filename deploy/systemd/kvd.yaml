@@ -12,6 +12,7 @@ shm-dir: /run/kvd
 #role: cache
 
 # A directory from `kvctl cert node`, owned by the user kvd. It enables TLS and tokens.
+# Without it, a node that has a store stays on loopback, and admits only root and the user kvd.
 #credentials: /etc/kvd/credentials
 
 #memory: 64GiB

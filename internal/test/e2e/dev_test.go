@@ -104,9 +104,11 @@ func TestDevReachesWhatItsUserCan(t *testing.T) {
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "sample"), []byte("private"), 0o600))
 	require.Contains(t, kvctl(t, nil, endpoints, "warm", "file://"+dir).text(), "warmed 1 object")
 
-	get := command{bin: kvctlBin, args: []string{endpoints, "--timeout=300ms", "-n", "file://" + dir, "get", "sample"}}
+	get := command{bin: kvctlBin, args: []string{endpoints, "-n", "file://" + dir, "get", "sample"}}
 	if get.user = unprivilegedUser(); get.user != nil {
-		require.Equal(t, 5, get.run(t).code, "another user must be refused")
+		refused := get.run(t)
+		require.Equal(t, 6, refused.code, refused.text())
+		require.Contains(t, refused.text(), "belongs to another user")
 	}
 	require.Equal(t, "private", kvctl(t, nil, endpoints, "-n", "file://"+dir, "get", "sample").stdout)
 }

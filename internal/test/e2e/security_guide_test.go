@@ -3,15 +3,20 @@
 package e2e
 
 import (
+	"context"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
@@ -53,4 +58,47 @@ func TestPortInUseNamesFlag(t *testing.T) {
 			"--gossip-listen=off", "--http-listen=off", flag, l.Addr().String(),
 		}}.run(t).startFailed(t, 2, flag, l.Addr().String())
 	}
+}
+
+// A node that has a store and no authentication serves only its own user, unless it has --insecure.
+func TestNodeDoesNotLendCredentials(t *testing.T) {
+	store := "--store=file://" + tempDir(t)
+	for _, flag := range []string{"--listen", "--tcp-listen", "--gossip-listen", "--http-listen"} {
+		args := []string{"start", "--data-dir", tempDir(t), store, "--listen=127.0.0.1:0", flag + "=:0"}
+		command{bin: kvdBin, args: args}.run(t).startFailed(t, 2, flag+" :0", "--credentials", "--insecure")
+	}
+	stranger := unprivilegedUser()
+	if stranger == nil {
+		t.Skip("acting as another user needs root")
+	}
+	visit := func(args ...string) (call result, pageStatus int) {
+		node := newOpenCluster(t, devcluster.Config{Nodes: 1, Args: args}).Node(1)
+		call = command{bin: kvctlBin, args: []string{"--endpoints", node.Address, "put", "k", "v"}, user: stranger}.run(t)
+		return call, fetchAs(t, stranger.Uid, node.StatusPage())
+	}
+	call, pageStatus := visit(store)
+	require.Equal(t, 6, call.code, call.text())
+	require.Contains(t, call.text(), "belongs to another user")
+	require.Equal(t, http.StatusForbidden, pageStatus)
+
+	call, pageStatus = visit(store, "--insecure")
+	require.Zero(t, call.code, call.text())
+	require.Equal(t, http.StatusOK, pageStatus)
+}
+
+// fetchAs returns the status of a GET request on a connection that belongs to the given user.
+func fetchAs(t *testing.T, user uint32, url string) int {
+	dial := func(_ context.Context, network, address string) (net.Conn, error) {
+		// A socket gets the file system user ID of its thread, which ends with this goroutine.
+		runtime.LockOSThread()
+		if err := syscall.Setfsuid(int(user)); err != nil {
+			return nil, err
+		}
+		return net.Dial(network, address)
+	}
+	browser := http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}
+	resp, err := browser.Get(url)
+	require.NoError(t, err)
+	require.NoError(t, resp.Body.Close())
+	return resp.StatusCode
 }

@@ -150,7 +150,7 @@ func TestLinksThatLeaveTheURL(t *testing.T) {
 		require.Regexp(t, "warning: .*hiding names.* count=2 ", string(out))
 	})
 	t.Run("private cluster", func(t *testing.T) {
-		c := ownCluster(t, 1, "--own-user-only")
+		c := ownCluster(t, 1, "--auth=off")
 		linkedTree(t, c.origin)
 		ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/snapshot", Writable: true})
 		m := ns.mount()

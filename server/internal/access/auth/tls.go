@@ -36,6 +36,11 @@ type TLSConfig struct {
 // Enabled reports whether TLS is configured.
 func (c TLSConfig) Enabled() bool { return c.CertFile != "" }
 
+// RequiresClientCerts reports whether a client needs a certificate.
+func (c TLSConfig) RequiresClientCerts() bool {
+	return c.ClientCAFile != "" && c.ClientCerts != clientCertsOptional
+}
+
 const (
 	clientCertsRequired = "required"
 	clientCertsOptional = "optional"
