@@ -68,7 +68,7 @@ func (n *embeddedNode) refreshOnce(ctx context.Context, c *client.Client, prefix
 			return nil
 		}
 	}
-	if _, err := c.Refresh(ctx, prefix, client.RefreshOptions{Force: true}); err != nil {
+	if err := c.CatchUp(ctx, prefix); err != nil {
 		return err
 	}
 	n.refreshed = append(n.refreshed, bytes.Clone(prefix))

@@ -423,10 +423,9 @@ func (s *mountSettings) view(ctx context.Context, c *client.Client, source, pref
 		}
 	case s.revision != "":
 		return openRevision(ctx, c, s.revision)
-	case s.embeds:
-		if _, err := c.Refresh(ctx, []byte(prefix), client.RefreshOptions{Force: true}); err != nil {
-			return nil, err
-		}
+	}
+	if err := c.CatchUp(ctx, []byte(prefix)); err != nil {
+		return nil, err
 	}
 	listing, err := c.Listing(ctx, []byte(prefix))
 	if err != nil {

@@ -104,7 +104,7 @@ func NewNamespace(l Layers) *Namespace {
 		return ns
 	}
 	ns.origin = &originFinder{cluster: l.Cluster, chunks: l.Chunks, revisions: revision.NewStore(l.Cluster, l.Records)}
-	if info.OriginTTL > 0 {
+	if info.FollowsOrigin() {
 		ns.origin.follower = newFollower(l.Cluster.Nanos, info.OriginTTL)
 	}
 	ns.finder = ns.origin

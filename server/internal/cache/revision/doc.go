@@ -31,7 +31,8 @@
 //
 // The leader of the catalog's shard supervises the jobs (supervisor.go). If it sees no new
 // heartbeat of a job for ten seconds, it assigns the job to itself under a new attempt ID, and
-// starts again from the beginning. It also starts periodic refreshes and collects old revisions.
+// starts again from the beginning. It also starts periodic refreshes and the first listing of a
+// commit, and collects old revisions.
 //
 // Suppose that node A is paused for a minute in the middle of a refresh. The leader takes the job
 // over and finishes it. A then wakes up and tries to publish its own listing, but step 5 finds that

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 )
@@ -93,9 +94,9 @@ func (s *Service) superviseAll(
 	return seen
 }
 
-// supervise takes over a namespace's jobs whose heartbeats have stopped, starts its periodic
-// refresh if that is due, and removes its expired revisions. peeked is a possibly outdated copy of
-// the namespace's catalog, which supervise modifies.
+// supervise takes over a namespace's jobs whose heartbeats have stopped, starts its first listing
+// or periodic refresh if that is due, and removes its expired revisions. peeked is a possibly
+// outdated copy of the namespace's catalog, which supervise modifies.
 func (s *Service) supervise(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen heartbeatTimes,
 ) error {
@@ -114,6 +115,9 @@ func (s *Service) supervise(
 				j.Node = s.cfg.NodeID
 				j.Attempt = newAttempt()
 			}
+		}
+		if isFirstListingDue(ns, c) {
+			s.add(c, &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST}, newAttempt(), watermark)
 		}
 		if due && s.isRefreshDue(ns, c) {
 			for _, want := range s.beginPeriodicRefresh(c) {
@@ -152,6 +156,13 @@ func (s *Service) supervise(
 		}
 	}
 	return nil
+}
+
+// isFirstListingDue reports whether a namespace is new and has an origin that cannot change, such as a
+// commit. Such an origin is listed although nobody has asked, because without a listing, readers would
+// need the origin to look up even the objects that are cached.
+func isFirstListingDue(ns *kvdv1.NamespaceInfo, c catalog.Catalog) bool {
+	return len(c.Jobs) == 0 && len(c.Listings) == 0 && objecturl.IsImmutable(ns.GetOrigin())
 }
 
 func (s *Service) isRefreshDue(ns *kvdv1.NamespaceInfo, c catalog.Catalog) bool {

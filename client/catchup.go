@@ -1,0 +1,80 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+// catchUpPatience is how long [Client.CatchUp] bears with an origin that does not answer. It is about as long
+// as the origins' own SDKs retry.
+const catchUpPatience = 5 * time.Second
+
+// CatchUp makes the current revision of a prefix as recent as what reads see. Call it before taking a
+// snapshot with [Client.Listing].
+//
+// In a cluster, reads see the current revision, so CatchUp does nothing. Without a cluster, reads follow
+// the origin and nobody else refreshes, so CatchUp is a forced [Client.Refresh]. The exception is a commit of
+// the Hugging Face Hub, which cannot change.
+//
+// Unlike Refresh, it does not wait out an outage of the origin, but returns [ErrOriginUnavailable] after a few
+// seconds. The error names the last revision that has the prefix, which [Client.At] opens without the origin.
+// If the origin neither answers nor fails, CatchUp logs the same and waits.
+func (c *Client) CatchUp(ctx context.Context, prefix []byte) error {
+	if !c.cluster.Namespace().FollowsOrigin() {
+		return nil
+	}
+	remedy, err := c.offlineRemedy(ctx, prefix)
+	if err != nil {
+		return err
+	}
+	ctx, giveUp := context.WithCancelCause(ctx)
+	defer giveUp(nil)
+	warn := sync.OnceFunc(func() {
+		c.cluster.Config().Logger.Warn("waiting for a listing of " + c.Origin() + remedy)
+	})
+	start := time.Now()
+	watch := func(j Job) {
+		switch {
+		case time.Since(start) < catchUpPatience:
+		case errors.Is(j.Err, ErrOriginUnavailable):
+			giveUp(j.Err)
+		case j.Objects == 0 && j.Finished.IsZero():
+			warn()
+		}
+	}
+	_, err = c.Refresh(ctx, prefix, RefreshOptions{Force: true, Progress: watch})
+	if err == nil {
+		return nil
+	}
+	if cause := context.Cause(ctx); errors.Is(cause, ErrOriginUnavailable) {
+		err = cause
+	}
+	if errors.Is(err, ErrOriginUnavailable) {
+		return fmt.Errorf("take a snapshot: %w%s", err, remedy)
+	}
+	return err
+}
+
+// offlineRemedy returns the end of a message that names the last revision that lists a prefix, or "" if there
+// is none.
+func (c *Client) offlineRemedy(ctx context.Context, prefix []byte) (string, error) {
+	revisions, err := c.Revisions(ctx)
+	if err != nil {
+		return "", err
+	}
+	full := string(c.fullPrefix(prefix))
+	covers := func(listed string) bool { return strings.HasPrefix(full, listed) }
+	for _, r := range revisions {
+		if slices.ContainsFunc(r.Prefixes, covers) {
+			return fmt.Sprintf("; to read what is cached of revision %[1]s, from %[2]s, "+
+				"use --revision %[1]s with kvd mount, or revision='%[1]s' in Python",
+				r.ID, r.Created.Local().Format(time.DateTime)), nil
+		}
+	}
+	return "", nil
+}
