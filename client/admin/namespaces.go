@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -67,8 +66,8 @@ type Namespace struct {
 	// PossibleLoss names the event that may have lost writes before they reached the origin. It is
 	// empty if there was none, or after [Client.AcknowledgeLoss].
 	PossibleLoss string
-	// OriginalName is the name with which the namespace was created, and which its metrics have. It
-	// differs from Name if the namespace was created for a URL, and named later.
+	// OriginalName is set if the namespace was created for a URL, and named later. It is the name that
+	// was derived from the URL, which still works, and which the namespace's metrics have.
 	OriginalName string
 }
 
@@ -280,10 +279,9 @@ func (a *Client) dropNamespace(ctx context.Context, name string, force bool) err
 }
 
 func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
-	return Namespace{
+	ns := Namespace{
 		ID:             n.GetId(),
-		Name:           cmp.Or(n.GetAlias(), n.GetName()),
-		OriginalName:   n.GetName(),
+		Name:           n.GetName(),
 		Immutable:      n.GetImmutable(),
 		OneSided:       n.GetOneSided(),
 		DefaultTTL:     time.Duration(n.GetDefaultTtlMs()) * time.Millisecond,
@@ -299,6 +297,10 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		RequireTLS:     n.GetRequireTls(),
 		PlaintextReads: n.GetPlaintextReads(),
 	}
+	if n.GetAlias() != "" {
+		ns.Name, ns.OriginalName = n.GetAlias(), n.GetName()
+	}
+	return ns
 }
 
 // RotateResult is the outcome of RotateKeys on one node.

@@ -21,7 +21,7 @@ func (c *racedCluster) LatestList(context.Context) []*kvdv1.NamespaceInfo { retu
 
 func (c *racedCluster) CreateNamespace(_ context.Context, req *kvdv1.CreateNamespaceRequest) error {
 	c.namespaces = []*kvdv1.NamespaceInfo{{Name: "runs", Origin: "s3://b/runs/", Writable: true}}
-	return c.CheckApart(c.namespaces, &kvdv1.NamespaceInfo{Origin: req.GetOrigin(), Writable: true})
+	return c.CheckApart(c.namespaces, &kvdv1.NamespaceInfo{Name: "new", Origin: req.GetOrigin(), Writable: true})
 }
 
 func TestFindUsesTheNamespaceThatWonTheRace(t *testing.T) {

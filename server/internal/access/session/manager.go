@@ -415,6 +415,9 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 // writableParts returns the prefixes of ns that writable namespaces cover, and a channel that is closed
 // when there may be more.
 func (m *Manager) writableParts(ns *kvdv1.NamespaceInfo) ([]string, <-chan struct{}) {
+	if ns.GetOrigin() == "" || ns.GetWritable() {
+		return nil, nil
+	}
 	all, created := m.cfg.Watcher.Watch()
 	return locate.WritableParts(all, ns), created
 }
