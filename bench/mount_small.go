@@ -155,5 +155,5 @@ func extract(ctx context.Context, archive, dir string) error {
 func (b *mountTestbed) mountBucket(ctx context.Context, prefix string) (mountedSystem, error) {
 	url := fmt.Sprintf("s3://%s/%s?anonymous=true&endpoint=%s", smallFileStore, prefix, b.bucket.URL)
 	return b.mount(ctx, "without a cluster",
-		"env", "-u", "KVD_ENDPOINTS", b.kvd, "mount", url, "DIR", "--writable", "--memory=512MiB", "--cache-dir", "CACHE")
+		"env", "-u", "KVD_ENDPOINTS", "KVD_CACHE_DIR="+b.dir, b.kvd, "mount", url, "DIR", "--writable")
 }

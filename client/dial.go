@@ -58,6 +58,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		Writes:    c.writes,
 		Uploads:   c.uploads,
 		Locks:     c.locks,
+		OriginTTL: params.OriginTTL,
 	})
 	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	if err := c.checkNotObject(ctx); err != nil {

@@ -160,8 +160,8 @@ type Config struct {
 	OriginRequestLifetime time.Duration
 	// OriginTTL, if set, makes clients read an origin's current objects instead of those in a
 	// stored listing. A read sees every change to the origin that is older than OriginTTL, unless
-	// the key has a write that is not yet uploaded. It is meant for the node that a mount runs for
-	// itself when there is no cluster. All nodes of a cluster must agree on it.
+	// the key has a write that is not yet uploaded. It is meant for the nodes that serve a host
+	// that has no cluster. All nodes of a cluster must agree on it.
 	OriginTTL time.Duration
 	// WriteThroughNamespace, if set, names a namespace whose client waits until each of its writes
 	// is uploaded to the origin. If the origin refuses a write, that client discards the write and
@@ -189,6 +189,9 @@ type Config struct {
 	// DiskCacheBytes limits the cached data in each directory. The default is 80% of the
 	// directory's volume, or half of it inside DataDir.
 	DiskCacheBytes uint64
+	// DiskCacheLimit, if set, returns a further limit on the bytes in each directory, which may change
+	// while the node runs. It must be safe for concurrent use.
+	DiskCacheLimit func() uint64
 	// WriteDirs hold the large values of writable cache namespaces, one directory per drive. They
 	// are locked while the node runs. The default is DataDir.
 	WriteDirs []string

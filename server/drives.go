@@ -17,6 +17,13 @@ const maxDriveBytes = math.MaxInt64 >> 13
 
 // driveCapacity returns the limit on the bytes cached in a directory on a volume of the given size.
 func (c *Config) driveCapacity(volume int64) int64 {
+	if c.DiskCacheLimit != nil {
+		return int64(min(c.DiskCacheLimit(), uint64(c.maxDriveCapacity(volume))))
+	}
+	return c.maxDriveCapacity(volume)
+}
+
+func (c *Config) maxDriveCapacity(volume int64) int64 {
 	switch {
 	case c.DiskCacheBytes != 0:
 		return int64(min(c.DiskCacheBytes, uint64(volume), maxDriveBytes))

@@ -20,11 +20,10 @@ const (
 	startTimeout = 10 * time.Second
 )
 
-// Serve handles connections until none has been open for a short time. It closes l. If embed is
-// nil, every client needs a cluster.
-func Serve(l *net.UnixListener, embed Embed) {
+// Serve handles connections until none has been open for a short time. It closes l.
+func Serve(l *net.UnixListener) {
 	var (
-		backends = backendSet{embed: embed}
+		backends backendSet
 		wg       sync.WaitGroup
 		mu       sync.Mutex
 		open     int // number of open connections; guarded by mu

@@ -15,13 +15,14 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// settings configures an SDK client, including its credentials. The agent reads no credentials from
-// its own environment, so one connection can never use another's.
+// settings configures an SDK client, including its credentials. The agent reads no credentials for a
+// cluster from its own environment, so one connection can never use another's. Those for an origin do
+// come from there, so Python starts an agent for each environment that uses the local cache.
 type settings struct {
 	Endpoints           string          `json:"endpoints"`
 	Namespace           string          `json:"namespace"`
 	Writable            bool            `json:"writable"`
-	Embedded            bool            `json:"embedded"` // Namespace is a URL, and there is no cluster
+	Local               bool            `json:"local"` // use the local cache unless Endpoints is this user's cluster
 	ClusterID           string          `json:"cluster_id"`
 	Timeline            client.Timeline `json:"timeline"` // empty for a new Python client
 	Transport           string          `json:"transport"`
@@ -68,11 +69,13 @@ type backend struct {
 	readers  readerTables
 	meters   *meterSet
 
+	lostPrefixes [][]byte // see openRevision
+
 	cancel context.CancelFunc // cancels the dial and ends the reports
 	done   chan struct{}      // closed once the reports have ended
 	ready  chan struct{}      // closed once client or err is set
 	client *client.Client
-	node   *embeddedNode // nil if the client has a cluster
+	node   *localNode // nil if the client has a cluster
 	err    error
 
 	// Guarded by backendSet.mu.
@@ -82,8 +85,6 @@ type backend struct {
 
 // backendSet holds the backends in use. The zero value is an empty set.
 type backendSet struct {
-	embed Embed
-
 	mu       sync.Mutex
 	backends []*backend
 }
@@ -91,17 +92,20 @@ type backendSet struct {
 // acquire returns a connected backend, which the caller must release. Callers with equal settings
 // share a backend. A new backend identifies itself to the nodes by the given name.
 func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*backend, error) {
+	s, err := s.resolve()
+	if err != nil {
+		return nil, err
+	}
 	set.mu.Lock()
-	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.key == s })
+	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.key == s && !b.lost() })
 	if i < 0 {
 		i = len(set.backends)
-		set.backends = append(set.backends, startBackend(s, name, set.embed))
+		set.backends = append(set.backends, startBackend(s, name, set.lostPrefixes(s)))
 	}
 	b := set.backends[i]
 	b.refs++
 	set.mu.Unlock()
 
-	var err error
 	select {
 	case <-b.ready:
 		err = b.err
@@ -126,7 +130,18 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 	return set.acquire(ctx, s, name)
 }
 
-// timeline returns the timeline that a Python client must present when it reconnects. An embedded node
+// lostPrefixes returns the prefixes that were listed by the backends with the given settings, all of
+// which are lost. The caller must hold mu.
+func (set *backendSet) lostPrefixes(s settings) (prefixes [][]byte) {
+	for _, b := range set.backends {
+		if b.key == s {
+			prefixes = slices.Concat(prefixes, b.lostPrefixes, b.node.prefixes())
+		}
+	}
+	return prefixes
+}
+
+// timeline returns the timeline that a Python client must present when it reconnects. A local writer
 // needs none, because it acknowledges only what the origin has.
 func (b *backend) timeline() client.Timeline {
 	if b.node != nil {
@@ -137,7 +152,7 @@ func (b *backend) timeline() client.Timeline {
 
 // startBackend connects to the cluster in the background, so that the attempt can continue if the
 // Python client that requested it disconnects.
-func startBackend(s settings, name string, embed Embed) *backend {
+func startBackend(s settings, name string, lostPrefixes [][]byte) *backend {
 	ctx, cancel := context.WithCancel(context.Background())
 	b := &backend{
 		id:       rand.Text(),
@@ -149,11 +164,12 @@ func startBackend(s settings, name string, embed Embed) *backend {
 		ready:    make(chan struct{}),
 		done:     make(chan struct{}),
 	}
+	b.lostPrefixes = lostPrefixes
 	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
 	go func() {
 		defer close(b.done)
-		if s.Embedded {
-			b.client, b.node, b.err = s.dialEmbedded(ctx, embed, name, b.log)
+		if s.Local {
+			b.client, b.node, b.err = s.dialLocal(ctx, name, b.log)
 		} else {
 			b.client, b.err = s.dial(ctx, name, b.log)
 		}
@@ -180,7 +196,7 @@ func (set *backendSet) release(b *backend) {
 		_ = b.client.Close() // there is no caller left to report an error to
 	}
 	if b.node != nil {
-		b.node.stop()
+		b.node.handle.Close()
 	}
 }
 

@@ -36,6 +36,9 @@ type conn struct {
 	writerKey []byte
 
 	closeMeter func() // set by the opMeter request
+
+	cancel  context.CancelFunc // ends the request in progress, and all later ones
+	unwatch func() bool        // set while the loss of a local node would call cancel
 }
 
 // A handler executes the connection's request. Its context ends when the client disconnects.
@@ -94,6 +97,7 @@ func serveConn(sock *socket, backends *backendSet) {
 	defer watcher.Wait()
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
+	c.cancel = cancel
 	watcher.Go(func() {
 		for syncutil.Sleep(ctx, disconnectInterval) {
 			if sock.disconnected() {
@@ -118,6 +122,9 @@ func (c *conn) handle(ctx context.Context) error {
 	if err == nil {
 		err = handlers[c.req.op](c, ctx)
 	}
+	if c.backend != nil && c.backend.lost() {
+		return context.Canceled // the response may hold failures that a new backend would not have
+	}
 	c.resp.Error = newFailure(err)
 	return c.respond()
 }
@@ -133,7 +140,7 @@ func (c *conn) selectRevision(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
 	defer cancel()
-	view, err := c.backend.client.At(ctx, string(c.req.revision))
+	view, err := c.backend.openRevision(ctx, string(c.req.revision))
 	if err != nil {
 		return err
 	}
@@ -163,6 +170,9 @@ func (c *conn) sendPart() error {
 func (c *conn) close() {
 	c.sock.close()
 	c.closeFile()
+	if c.unwatch != nil {
+		c.unwatch()
+	}
 	if c.closeMeter != nil {
 		c.closeMeter()
 	}
@@ -191,13 +201,15 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
 	cluster := c.client.ClusterID()
-	if args.Settings.Embedded {
+	if c.backend.node != nil {
+		c.unwatch = context.AfterFunc(c.backend.node.handle.Lost(), c.cancel)
 		cluster = "" // each host has its own, but their ranks must still compare their listings
 	}
 	c.resp.Result = map[string]any{
 		"writable_urls": c.client.WritableURLs(),
 		"backend":       c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"writes_back": c.client.WritesBack(), "timeline": c.backend.timeline(),
+		"local": c.backend.node != nil,
 	}
 	return nil
 }

@@ -11,27 +11,26 @@ import (
 	"os/signal"
 	"path/filepath"
 	"runtime"
-	"slices"
 	"syscall"
 )
 
-// Main runs a program whose last arguments are "start SOCKET", and returns its exit code. The program
+// Main runs a program whose arguments are "start SOCKET", and returns its exit code. The program
 // succeeds once an agent is listening on SOCKET, and starts one in the background if necessary. It reports
 // errors on standard output, because the background process keeps standard error open.
-func Main(embed Embed) int {
+func Main() int {
 	// A scheduler preempts a job by signaling all of its processes, and the job then needs the agent
 	// to save a checkpoint. The agent exits by itself once its last client is gone. Go programs
 	// already ignore SIGUSR1, SIGUSR2 and SIGXCPU.
 	signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM)
 	signal.Ignore(syscall.SIGPIPE) // the same signal may end the reader of standard error
 
-	err := errors.New("the last arguments must be start SOCKET")
-	if last := len(os.Args) - 1; last >= 2 {
-		switch socket := os.Args[last]; os.Args[last-1] {
+	err := errors.New("the arguments must be start SOCKET")
+	if len(os.Args) == 3 {
+		switch socket := os.Args[2]; os.Args[1] {
 		case "start":
-			err = start(os.Args[1:last-1], socket)
+			err = start(socket)
 		case "serve":
-			err = serveInherited(socket, embed)
+			err = serveInherited(socket)
 		}
 	}
 	if err != nil {
@@ -43,7 +42,7 @@ func Main(embed Embed) int {
 
 // start binds the socket and passes it to a background process, unless an agent is already
 // listening on it.
-func start(command []string, socket string) error {
+func start(socket string) error {
 	self, err := os.Executable()
 	if err != nil {
 		return err
@@ -75,14 +74,14 @@ func start(command []string, socket string) error {
 	if err != nil {
 		return err
 	}
-	cmd := exec.Command(self, slices.Concat(command, []string{"serve", name})...)
+	cmd := exec.Command(self, "serve", name)
 	cmd.Stderr, cmd.ExtraFiles = os.Stderr, []*os.File{file}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // so that it is not stopped or killed with the job's group
 	return cmd.Start()
 }
 
 // serveInherited runs the agent in the background process, on the listener that it inherits from start.
-func serveInherited(name string, embed Embed) error {
+func serveInherited(name string) error {
 	file := os.NewFile(3, name)
 	l, err := net.FileListener(file)
 	if err = errors.Join(err, file.Close()); err != nil {
@@ -94,6 +93,6 @@ func serveInherited(name string, embed Embed) error {
 	// runtime notices. Raise the number of slots, so that this does not stall other connections on
 	// a machine with few cores.
 	runtime.GOMAXPROCS(max(8, runtime.GOMAXPROCS(0)))
-	Serve(listener, embed)
+	Serve(listener)
 	return nil
 }

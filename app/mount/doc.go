@@ -2,16 +2,12 @@
 // while the process that serves it is replaced. docs/guides/semantics.md states the behavior that
 // programs see.
 //
-// The mount consists of four packages, each of which imports only those after it:
+// The mount consists of three packages, each of which imports only those after it:
 //
 //   - This package mounts the file system on a [Point], supervises the serving process, and
 //     restarts and stops it. The overview in supervisor.go describes the restart.
 //   - Package [filesystem] implements files, directories and locks with the client's public API.
 //   - Package [fuseconn] exchanges FUSE requests and replies with the kernel.
-//   - Package control, which kvctl imports too, locates a mount's embedded node.
-//
-// An embedded node is a kvd node that runs inside the serving process. A mount that has no cluster
-// to connect to uses one to cache the bucket on its own host.
 //
 // A [Supervisor] runs in the process that the user starts. Each serving process that it starts
 // calls [InheritSession], connects to the cluster, and calls [Start]. The resulting [Mount] serves

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"slices"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -216,6 +218,16 @@ func (p Point) Covers(path string) bool {
 	return err == nil && strings.HasPrefix(resolved.path+"/", strings.TrimSuffix(p.path, "/")+"/")
 }
 
+// CoversParentOf is like Covers for a path that has yet to be created: it tests the nearest directory
+// above it that exists.
+func (p Point) CoversParentOf(path string) bool {
+	parent := filepath.Dir(path)
+	if _, err := resolve(parent); err != nil && parent != path {
+		return p.CoversParentOf(parent)
+	}
+	return p.Covers(parent)
+}
+
 func fusermount() (string, error) {
 	if path, err := exec.LookPath("fusermount3"); err == nil {
 		return path, nil
@@ -223,34 +235,92 @@ func fusermount() (string, error) {
 	return exec.LookPath("fusermount")
 }
 
+// Unmount removes the mount on p. It fails while programs use the mount.
+func (p Point) Unmount() error {
+	if err := p.unmount(0); err != nil {
+		return fmt.Errorf("%w; fuser -vm %s shows the programs that use it", err, p)
+	}
+	return nil
+}
+
+// Find returns the point of the kvd mount on the directory path, which may have stopped.
+func Find(path string) (Point, error) {
+	p, err := resolve(filepath.Clean(path)) // a trailing slash would send a request to the mount
+	if err != nil {
+		return Point{}, err
+	}
+	if _, mounted := p.mountedSource(); !mounted {
+		return Point{}, fmt.Errorf("kvd is not mounted on %s; kvd status lists the mounts", p)
+	}
+	return p, nil
+}
+
+// An Entry describes a kvd mount in the mount table.
+type Entry struct {
+	Path, Source string
+	// User is the ID of the user who has mounted it.
+	User int
+}
+
+// List returns the kvd mounts that this process can see, except those that another mount on the same
+// directory hides. An unreadable table is treated as empty.
+func List() []Entry {
+	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`).Replace
+	table, _ := os.ReadFile("/proc/self/mountinfo") // proc_pid_mountinfo(5) describes the format
+	var entries []Entry
+	for line := range strings.Lines(string(table)) {
+		fields := strings.Split(line, " ")
+		if len(fields) <= 4 {
+			continue
+		}
+		path := unescape(fields[4])
+		entries = slices.DeleteFunc(entries, func(e Entry) bool { return e.Path == path })
+		if _, rest, isKvd := strings.Cut(line, " - "+fsType+" "); isKvd {
+			source, options, _ := strings.Cut(rest, " ")
+			_, user, _ := strings.Cut(options, "user_id=")
+			e := Entry{Path: path, Source: unescape(source)}
+			_, _ = fmt.Sscanf(user, "%d", &e.User) // every FUSE mount has this option
+			entries = append(entries, e)
+		}
+	}
+	return entries
+}
+
 // mountedSource returns the source that the mount table has for the topmost mount on p. ok is false
 // unless that is a kvd mount.
 func (p Point) mountedSource() (source string, ok bool) {
-	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`).Replace
-	// proc_pid_mountinfo(5) describes the format. An unreadable table is treated as empty.
-	table, _ := os.ReadFile("/proc/self/mountinfo")
-	for line := range strings.Lines(string(table)) {
-		if fields := strings.Split(line, " "); len(fields) > 4 && unescape(fields[4]) == p.path {
-			var rest string
-			_, rest, ok = strings.Cut(line, " - "+fsType+" ")
-			source, _, _ = strings.Cut(rest, " ")
+	for _, e := range List() {
+		if e.Path == p.path {
+			return e.Source, true
 		}
 	}
-	return unescape(source), ok
+	return "", false
 }
 
 // detach unmounts without waiting for the processes and mount namespaces that still use the mount.
 func (p Point) detach() error {
-	err := unix.Unmount(p.path, unix.MNT_DETACH)
+	if err := p.unmount(unix.MNT_DETACH); err != nil {
+		return fmt.Errorf("%w; run umount -l as root", err)
+	}
+	return nil
+}
+
+// unmount takes the flags 0 or MNT_DETACH.
+func (p Point) unmount(flags int) error {
+	err := unix.Unmount(p.path, flags)
 	if helper, missing := fusermount(); errors.Is(err, unix.EPERM) && missing == nil {
+		options := "-u"
+		if flags == unix.MNT_DETACH {
+			options = "-uz"
+		}
 		var output []byte
-		output, err = exec.Command(helper, "-u", "-z", p.path).CombinedOutput()
+		output, err = exec.Command(helper, options, p.path).CombinedOutput()
 		if err != nil {
 			err = fmt.Errorf("%w: %s", err, bytes.TrimSpace(output))
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("unmount %s: %w; run umount -l as root", p, err)
+		return fmt.Errorf("unmount %s: %w", p, err)
 	}
 	return nil
 }

@@ -129,7 +129,7 @@ func (s *Session) Point(path string) (Point, error) {
 func (s *Session) Done() <-chan struct{} { return s.conn.Done() }
 
 // Unblock helps the killed process that previously served the mount to exit, and thus to release
-// the lock on its cache directory. If that process was invalidating the kernel's cache, it may be
+// the lock on its directory of uploads. If that process was invalidating the kernel's cache, it may be
 // stuck waiting for a kernel lock that an unanswered FUSE request holds. Unblock fails the queued
 // requests with ESTALE, which makes the kernel release their locks and retry most of them. Only the
 // first call has an effect.

@@ -1,5 +1,5 @@
-// Package writethrough makes the changes to an embedded node's namespace wait for the origin. Hosts that each
-// have such a node share only the origin. See docs/design/clients.md.
+// Package writethrough makes the changes to a local writer's namespace wait for the origin. Hosts that have
+// no cluster share only the origin. See docs/design/clients.md.
 package writethrough
 
 import (

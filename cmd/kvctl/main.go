@@ -19,7 +19,6 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -55,11 +54,7 @@ func main() {
 	}
 	stop()
 	if err != nil {
-		message := err.Error()
-		if dir := root.Flag("mount").Value.String(); dir != "" {
-			message = control.Readdress(message, dir)
-		}
-		fmt.Fprintln(os.Stderr, "kvctl:", message)
+		fmt.Fprintln(os.Stderr, "kvctl:", err)
 		os.Exit(exitCode(err))
 	}
 }
@@ -126,8 +121,6 @@ var transports = []string{client.TransportAuto, "shm", "verbs", "tcp", client.Tr
 // settings holds the global flags.
 type settings struct {
 	endpoints      []string
-	mount          string
-	mountNode      *control.Address // set by findMount
 	namespace      string
 	writable       bool
 	clusterID      string
@@ -139,7 +132,8 @@ type settings struct {
 	verbose        bool
 	waits          waitReporter
 	credentials    cliflags.Credentials
-	warnings       *slog.Logger // set by check
+	warnings       *slog.Logger   // set by check
+	command        *cobra.Command // the one that runs
 
 	// dialer, if set, replaces the network. Tests use it to run in virtual time.
 	dialer func(ctx context.Context, addr string) (net.Conn, error)
@@ -153,7 +147,7 @@ func newRootWith(s *settings) *cobra.Command {
 		Use:   "kvctl",
 		Short: "Read, write and inspect a kvd cluster",
 		Long: `kvctl caches datasets, reads and writes keys, and administers a kvd cluster. It discovers all nodes
-from any one endpoint.
+from any one endpoint. Without a cluster, the commands that are given a URL use the local cache; see kvd status.
 
 Name data by its URL, such as s3://bucket/prefix, in which % and # stand for themselves. With -n URL or
 -n NAME, arguments are instead keys, relative to that URL or namespace.
@@ -189,9 +183,7 @@ Exit codes:
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			s.waits.out = cmd.ErrOrStderr()
 			s.waits.command = strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
-			if err := s.findMount(cmd); err != nil {
-				return err
-			}
+			s.command = cmd
 			if err := s.check(cmd.ErrOrStderr()); err != nil {
 				return err
 			}
@@ -212,7 +204,6 @@ Exit codes:
 	root.Flags().SortFlags = false
 	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(),
 		"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
-	fs.StringVar(&s.mount, "mount", "", "use the node inside the mount of a URL on this directory, instead of a cluster")
 	fs.StringVarP(&s.namespace, "namespace", "n", defaultNamespace,
 		"namespace to use, or a URL to which keys are relative")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
@@ -306,34 +297,7 @@ func (s *settings) loadCredentials(cmd *cobra.Command) error {
 	if slices.Contains(offlineCommands, cmd.Name()) {
 		return nil // the files may not exist yet
 	}
-	if s.mountNode != nil {
-		return nil // it needs no credentials, and must not get those of a cluster
-	}
 	return s.credentials.Load(s.warnings)
-}
-
-// findMount applies --mount.
-func (s *settings) findMount(cmd *cobra.Command) error {
-	flags := cmd.Flags()
-	if !flags.Changed("mount") {
-		return nil
-	}
-	if flags.Changed("endpoints") {
-		return usagef("--mount and --endpoints are mutually exclusive")
-	}
-	address, err := control.Find(s.mount)
-	if errors.Is(err, os.ErrPermission) {
-		return fmt.Errorf("--mount %s: %w: %w", s.mount, client.ErrDenied, err)
-	}
-	if err != nil {
-		return usagef("--mount %s: %w", s.mount, err)
-	}
-	s.mountNode = &address
-	s.endpoints = []string{"mount:0"} // only a name
-	if !flags.Changed("namespace") {
-		s.namespace = address.Namespace
-	}
-	return nil
 }
 
 func (s *settings) config() client.Config {
@@ -350,11 +314,7 @@ func (s *settings) config() client.Config {
 		Dialer:         s.dialer,
 		Logger:         s.warnings,
 	}
-	if s.mountNode != nil {
-		cfg.Dialer = s.mountNode.Dial
-	} else {
-		s.credentials.Apply(&cfg)
-	}
+	s.credentials.Apply(&cfg)
 	if s.verbose {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	}
@@ -384,6 +344,13 @@ func (s *settings) withClient(ctx context.Context, f func(context.Context, *clie
 
 // withStreamingClient is like withClient, but --timeout bounds each request instead of all of f.
 func (s *settings) withStreamingClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
+	isLocal, err := s.isLocal()
+	if err != nil {
+		return err
+	}
+	if isLocal {
+		return s.withLocalClient(ctx, f)
+	}
 	c, err := client.Dial(ctx, s.config())
 	if err != nil {
 		return err
@@ -396,7 +363,12 @@ func (s *settings) withStreamingClient(ctx context.Context, f func(context.Conte
 func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *admin.Client) error) error {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
-	a, err := admin.Dial(s.config())
+	cfg, release, err := s.adminConfig(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	a, err := admin.Dial(cfg)
 	if err != nil {
 		return err
 	}

@@ -1,7 +1,6 @@
 //go:build linux
 
-// Command kvd-agent runs the Go SDK on behalf of the Python package, which ships and starts it. Clients
-// that have no cluster use "kvd agent" instead, which can also run nodes.
+// Command kvd-agent runs the Go SDK on behalf of the Python package, which ships and starts it.
 package main
 
 import (
@@ -10,4 +9,4 @@ import (
 	"github.com/kvd-io/kvd/app/agent"
 )
 
-func main() { os.Exit(agent.Main(nil)) }
+func main() { os.Exit(agent.Main()) }

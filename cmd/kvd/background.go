@@ -12,6 +12,8 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
+
+	"github.com/kvd-io/kvd/app/local"
 )
 
 const (
@@ -31,7 +33,7 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 	}
 	log, err := openLog(logFile, dir)
 	if err != nil {
-		return fmt.Errorf("open the log: %w; choose another file with --log-file", err)
+		return err
 	}
 	defer func() { _ = log.Close() }()
 	logStart, _ := log.Seek(0, io.SeekEnd) // fails only if the log is not a regular file
@@ -61,6 +63,9 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 	if len(report) == 0 {
 		return fmt.Errorf("the background process ended (%v); see %s", err, log.Name())
 	}
+	if logFile == "" && logStart == 0 {
+		_ = os.Remove(log.Name()) // the report says what the log would
+	}
 	return errors.New(string(report))
 }
 
@@ -86,7 +91,7 @@ func copyWarnings(out io.Writer, logFile string, offset int64) {
 // openLog opens the named file, or by default one that is named after the mount point.
 func openLog(name, dir string) (*os.File, error) {
 	if name == "" {
-		home, err := logHome()
+		root, err := local.Root()
 		if err != nil {
 			return nil, err
 		}
@@ -94,19 +99,23 @@ func openLog(name, dir string) (*os.File, error) {
 		if err != nil {
 			return nil, err
 		}
-		name = filepath.Join(home, url.PathEscape(abs[1:])+".log")
+		name = defaultLog(root, abs)
+		if err := os.MkdirAll(filepath.Dir(name), 0o700); err != nil {
+			return nil, fmt.Errorf("open the log: %w; %s", err, local.DirRemedy)
+		}
 	}
-	return os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+	log, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+	if err != nil {
+		return nil, fmt.Errorf("open the log: %w; choose another file with --log-file", err)
+	}
+	return log, nil
 }
 
-// logHome creates and returns the directory for the logs of the current user's mounts.
-func logHome() (string, error) {
-	cache, err := os.UserCacheDir()
-	if err != nil {
-		return "", err
-	}
-	dir := filepath.Join(cache, "kvd", "mount")
-	return dir, os.MkdirAll(dir, 0o700)
+// defaultLog returns the log of a background mount on an absolute path. The name of a long path keeps its end.
+func defaultLog(root, point string) string {
+	const maxName = 200
+	name := url.PathEscape(point[1:])
+	return filepath.Join(local.LogDir(root), name[max(0, len(name)-maxName):]+".log")
 }
 
 // A starter is the connection to a process that waits in startInBackground.

@@ -18,7 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/app/devcluster"
-	"github.com/kvd-io/kvd/app/mount/control"
+	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -193,7 +193,7 @@ func (s *devSettings) dataKept(dir string, err error) error {
 }
 
 func (s *devSettings) restartRemedy(dir string) string {
-	return fmt.Sprintf("run kvd dev --dir %s --nodes %d with the same --store flags", control.Quote(dir), s.nodes)
+	return fmt.Sprintf("run kvd dev --dir %s --nodes %d with the same --store flags", local.Quote(dir), s.nodes)
 }
 
 // servesURLsByDefault reports whether clients that are given no endpoints would write to origins through this
@@ -277,7 +277,7 @@ func (s *devSettings) openDir() (string, error) {
 	}
 	dir := s.dir
 	if dir == "" {
-		home, err := dataHome()
+		home, err := local.DataHome()
 		if err != nil {
 			return "", usageError{fmt.Errorf("choose the data directory: %w; name one with --dir", err)}
 		}
@@ -292,16 +292,6 @@ func (s *devSettings) openDir() (string, error) {
 		}
 	}
 	return filepath.Abs(dir)
-}
-
-// dataHome returns the user's directory for application data. Unlike the cache directory, it is not
-// emptied by tools that free disk space.
-func dataHome() (string, error) {
-	if dir := os.Getenv("XDG_DATA_HOME"); dir != "" {
-		return dir, nil
-	}
-	home, err := os.UserHomeDir()
-	return filepath.Join(home, ".local", "share"), err
 }
 
 func (s *devSettings) printHints(out io.Writer, c *devcluster.Cluster, self, dir string) {

@@ -73,12 +73,15 @@ func flushCluster(running context.Context, cfg client.Config, out io.Writer) err
 			continue
 		}
 		cfg.Namespace = name
-		errs = append(errs, flushNamespace(ctx, cfg, backlogs[name], out))
+		errs = append(errs, flushNamespace(ctx, cfg, backlogs[name], "a second Ctrl-C or SIGTERM", out))
 	}
 	return errors.Join(errs...)
 }
 
-func flushNamespace(ctx context.Context, cfg client.Config, left client.Backlog, out io.Writer) error {
+// flushNamespace waits for one origin. interrupt tells the user how to end ctx.
+func flushNamespace(
+	ctx context.Context, cfg client.Config, left client.Backlog, interrupt string, out io.Writer,
+) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	stalled := time.AfterFunc(flushStallTimeout, func() { cancel(fmt.Errorf("no progress for %v", flushStallTimeout)) })
@@ -91,8 +94,8 @@ func flushNamespace(ctx context.Context, cfg client.Config, left client.Backlog,
 		left = b
 		if b.Changes > 0 && time.Since(reported) >= flushReportInterval {
 			reported = time.Now()
-			fmt.Fprintf(out, "uploading to the origin: %s left; a second Ctrl-C or SIGTERM stops and keeps the data\n",
-				backlogText(b))
+			fmt.Fprintf(out, "uploading to the origin: %s left; %s stops waiting and keeps the data\n",
+				backlogText(b), interrupt)
 			if b.Err != nil {
 				fmt.Fprintf(out, "the upload is failing: %v\n", b.Err)
 			}

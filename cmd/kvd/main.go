@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/raft"
@@ -34,9 +35,7 @@ const (
 )
 
 func main() {
-	if len(os.Args) > 1 && os.Args[1] == "agent" { // only the Python package runs this
-		os.Exit(runAgent())
-	}
+	local.IsProgram = true
 	signals := stopSignals()
 	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
 		signals = append(signals, syscall.SIGHUP) // lets "kvd dev" stop its nodes when the terminal closes
@@ -116,6 +115,7 @@ Exit codes:
 	}
 	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
-	root.AddCommand(newStart(), newDev(), newMount(), newStandIn(), newRecover(), newVersion())
+	root.AddCommand(newStart(), newDev(), newMount(), newUnmount(), newStatus(), newClean(), newRecover(), newVersion())
+	root.AddCommand(newStandIn(), newCache(), newWriter())
 	return root
 }

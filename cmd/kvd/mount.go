@@ -7,16 +7,15 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
-	"net"
 	"net/url"
 	"os"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -29,6 +28,8 @@ type mountSettings struct {
 	fs          mount.Config
 	revision    string
 	snapshot    bool
+	writable    bool
+	writeBack   bool
 	spoolBytes  uint64
 	background  bool
 	logFile     string
@@ -37,8 +38,7 @@ type mountSettings struct {
 
 	cluster     client.Config
 	credentials cliflags.Credentials
-	embedded    embeddedSettings
-	embeds      bool // the source is a URL, and there is no cluster
+	local       bool // the source is a URL, and there is no cluster
 }
 
 func newMount() *cobra.Command {
@@ -52,20 +52,19 @@ func newMount() *cobra.Command {
                       ` + cloud.Schemes() + `
   NAMESPACE[/PREFIX]  a namespace of the cluster
 
-The cluster is the one in --endpoints or KVD_ENDPOINTS, or else a running kvd dev. It serves a URL through the
-namespace that covers it, and creates one if you may do that. If there is no cluster, an embedded node caches
-the URL on this host.
+The cluster is the one in --endpoints or KVD_ENDPOINTS, or else your own kvd dev. It serves a URL through the
+namespace that covers it, and creates one if you may do that. If there is no cluster, the mount uses the local
+cache; see kvd status.
 
 A written file becomes visible and durable when it is closed or synced. Calls wait through an
 outage, and while kvd replaces the process that serves them: after a crash, or on SIGHUP for an upgrade.
 
 On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
-until you mount again or run umount, so that a job cannot write to the local disk by mistake.
+until you mount again or run kvd unmount, so that a job cannot write to the local disk by mistake.
 
-An embedded node shows changes in the origin once --ttl has passed. With --writable, opening a file
+Without a cluster, the mount shows changes in the origin once --ttl has passed. With --writable, opening a file
 always asks the origin, and closing one waits until the origin has it. With --write-back, files are uploaded
-in the background, and kvd exits only once all are. umount does not wait for that, so
-run kvctl --mount DIRECTORY flush first.`,
+in the background, and kvd exits only once all are. kvd unmount waits for that; umount does not.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
   kvd mount hf://org/model /mnt/model
@@ -88,16 +87,14 @@ run kvctl --mount DIRECTORY flush first.`,
 			if mount.IsServing() {
 				return s.serve(cmd.Context(), args[0], args[1])
 			}
-			if s.embeds {
-				for _, warning := range s.embedded.leftovers(args[0]) {
-					fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
-				}
+			if s.local {
+				s.warnOfUploads(args[0], cmd.ErrOrStderr())
 			}
 			parent := inheritedStarter()
 			if s.background && parent == nil {
 				err := startInBackground(cmd.Context(), s.logFile, args[1], cmd.ErrOrStderr())
-				if err == nil && s.embeds {
-					fmt.Fprintln(cmd.ErrOrStderr(), embeddedNotice)
+				if err == nil && s.local {
+					fmt.Fprintln(cmd.ErrOrStderr(), local.Notice)
 				}
 				return err
 			}
@@ -117,6 +114,9 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 			"show this revision of a cache namespace, by ID or tag; the mount then never changes")
 		fs.BoolVar(&s.snapshot, "snapshot", false,
 			"like --revision with the current revision, listing the origin first if necessary")
+		fs.BoolVar(&s.writable, "writable", false,
+			"accept writes to a URL; without a cluster, closing a file waits until the origin has it")
+		fs.BoolVar(&s.writeBack, "write-back", false, "like --writable, but upload in the background; for jobs on one host")
 		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
 		fs.DurationVar(&s.fs.TTL, "ttl", 0,
 			"how long stat may miss a change made elsewhere (default: 1s, or 1m for a read-only cache or URL)")
@@ -135,7 +135,7 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Process", func() {
 		fs.BoolVar(&s.background, "background", false, "return once the mount is ready, and serve it from a new process")
 		fs.StringVar(&s.logFile, "log-file", "",
-			"file to which --background appends the log (default: a file in ~/.cache/kvd/mount)")
+			"file to which --background appends the log (default: a file beside the local cache)")
 		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second,
 			"how long to wait for programs that use the mount when stopping")
 		s.ignoreTerm.define(fs)
@@ -148,7 +148,6 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.BoolVar(&s.cluster.RequireRDMA, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	})
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
-	cliflags.Group(fs, "URL mount", func() { s.embedded.define(fs) })
 	cliflags.Hidden(fs, func() {
 		fs.IntVar(&s.fs.MaxInodes, "max-inodes", 1_000_000, "number of files and directories to keep in memory")
 	})
@@ -196,7 +195,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 		problem = "--snapshot and --revision are mutually exclusive"
 	case fs.Changed("revision") && s.revision == "":
 		problem = "--revision is empty; use --snapshot for the current revision"
-	case s.embedded.acceptsWrites() && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
+	case s.acceptsWrites() && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
 		problem = "--writable and --write-back cannot be combined with --read-only, --snapshot or --revision"
 	case s.fs.TTL < 0 || s.fs.Timeout < 0 || s.fs.MaxInodes < 0:
 		problem = "--ttl, --timeout and --max-inodes must be positive"
@@ -207,60 +206,36 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 			source)
 	case objecturl.CheckScheme(source) != nil:
 		problem = objecturl.CheckScheme(source).Error()
-	case !client.IsURL(source) && changed(fs, "cache-", "memory", "http-listen", "writable", "write-back"):
-		problem = "--writable, --write-back, --cache-dir, --cache-size, " +
-			"--memory and --http-listen apply only if the source is a URL"
+	case !client.IsURL(source) && s.acceptsWrites():
+		problem = "--writable and --write-back apply only if the source is a URL"
 	default:
 		return errors.Join(rejectZeros(fs), validateDurations(fs))
 	}
 	return usageError{errors.New(problem)}
 }
 
-// chooseNode decides whether a URL is served by an embedded node. It leaves a local cluster that it finds in
-// the environment, so that the mount's later processes wait for that instead of going around it.
+func (s *mountSettings) acceptsWrites() bool { return s.writable || s.writeBack }
+
+// chooseNode decides whether a URL is served without a cluster. It leaves a cluster that it finds in the
+// environment, so that the mount's later processes wait for that instead of going around it.
 func (s *mountSettings) chooseNode(fs *pflag.FlagSet, source string) error {
-	if !client.IsURL(source) {
+	// Credentials without endpoints are for the node on this host, even while that is down.
+	configured := fs.Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != "" ||
+		s.cluster.ClusterID != "" || s.cluster.RequireRDMA || s.credentials.Given()
+	s.local = client.IsURL(source) && !configured
+	if !s.local || mount.IsServing() {
 		return nil
 	}
-	needsCluster := fs.Changed("endpoints") || s.cluster.ClusterID != "" || s.cluster.RequireRDMA
-	if s.embedded.dir != "" && needsCluster {
-		return usageError{errors.New(
-			"--cache-dir selects an embedded node, so it cannot be used with --endpoints, --cluster-id or --require-rdma")}
+	found, err := local.FindCluster(s.cluster.Endpoints[0])
+	if !found {
+		return err
 	}
-	// Credentials without endpoints are for the node on this host, even while that is down.
-	configured := needsCluster || os.Getenv("KVD_ENDPOINTS") != "" || s.credentials.Given()
-	if !configured && s.embedded.dir == "" && !mount.IsServing() {
-		configured = mayBeListening(s.cluster.Endpoints[0])
-		var err error
-		if configured {
-			err = os.Setenv("KVD_ENDPOINTS", s.cluster.Endpoints[0])
-		} else {
-			err = checkDevNotes()
-		}
-		if err != nil {
-			return err
-		}
-	}
-	s.embeds = !configured || s.embedded.dir != ""
-	if !s.embeds && changed(fs, "cache-size", "memory", "http-listen") {
-		return usageError{fmt.Errorf("--cache-size, --memory and --http-listen apply only to an embedded node, but "+
-			"there is a cluster at %s; omit them, or add --cache-dir to go around it", s.cluster.Endpoints[0])}
-	}
-	return nil
-}
-
-// mayBeListening reports whether a local address does anything but refuse a connection.
-func mayBeListening(address string) bool {
-	c, err := net.DialTimeout("tcp", address, time.Second)
-	if err == nil {
-		_ = c.Close()
-	}
-	return !errors.Is(err, syscall.ECONNREFUSED) && !errors.Is(err, syscall.ENETUNREACH)
+	s.local = false
+	return os.Setenv("KVD_ENDPOINTS", s.cluster.Endpoints[0])
 }
 
 // run connects to the source and serves it, until the mount ends or is left to another process.
 func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir string) (err error) {
-	log := p.log
 	point, err := p.session.Point(dir)
 	if err != nil {
 		return err
@@ -271,57 +246,46 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		}
 	}
 	cfg := s.fs
-	cfg.Logger = log
+	cfg.Logger = p.log
 	cfg.SpoolDir = cmp.Or(cfg.SpoolDir, os.Getenv("TMPDIR"), "/var/tmp")
 	cfg.SpoolBytes = int64(min(s.spoolBytes, math.MaxInt64))
 	cfg.Source, _, _ = strings.Cut(source, "?")
 	cfg.Snapshot = s.snapshot
 
-	var dial client.Config
-	var nodeFailed <-chan error
-	if s.embeds {
-		node, startErr := s.embedded.startForMount(ctx, source, point, &cfg)
-		if startErr != nil {
-			return startErr
-		}
-		defer func() {
-			if !p.left { // otherwise, the next process continues the uploads
-				err = errors.Join(err, node.flush(ctx))
-			}
-			err = errors.Join(err, node.stop(s.stopTimeout))
-		}()
-		log = cfg.Logger // which addresses remedies to the mount
-		dial = node.client
-		nodeFailed = node.Fatal()
-	} else {
-		if err := s.credentials.Load(log); err != nil {
-			return usageError{err}
-		}
-		dial = s.cluster
-		s.credentials.Apply(&dial)
-		dial.Namespace, cfg.Prefix = splitSource(source)
-		dial.Writable = s.embedded.acceptsWrites()
-	}
 	host, _ := os.Hostname() // the name is only a label
-	dial.ClientName = fmt.Sprintf("mount %s:%s", host, point)
-	cfg.Name = dial.ClientName
+	cfg.Name = fmt.Sprintf("mount %s:%s", host, point)
+
+	open := s.openCluster
+	switch {
+	case s.local && s.acceptsWrites():
+		open = s.openWriter
+	case s.local:
+		open = s.openCache
+	}
+	b, err := open(ctx, source, point, &cfg)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, b.close(p.left)) }()
+	dial := b.config
+	dial.ClientName = cfg.Name
 	dial.CallTimeout = cfg.Timeout
-	dial.Logger = log
+	dial.Logger = cfg.Logger
 	if !cfg.WriteThrough { // otherwise the origin has every acknowledged write
 		dial.Timeline = p.session.Timeline()
 	}
-	c, err := client.Dial(ctx, dial)
+	c, err := b.dial(ctx, dial)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = c.Close() }()
 	if cfg.AllowOther && c.Unconfined() {
 		return usageError{fmt.Errorf("--allow-other: the cluster follows symbolic links that leave %s, so other users "+
-			"could read any file that its user can; start the cluster with --credentials, or mount the URL with --cache-dir",
+			"could read any file that its user can; start the cluster with --credentials, or stop it to use the local cache",
 			cfg.Source)}
 	}
 	if kept := p.keptRevision(point, cfg); kept != "" {
-		cfg.Client, err = p.reopenRevision(ctx, c, kept, point)
+		cfg.Client, err = p.reopenRevision(ctx, c, kept, point, s.local)
 	} else {
 		cfg.Client, err = s.view(ctx, c, cfg.Source, cfg.Prefix)
 		err = explainRevision(err, source, s.revision)
@@ -336,9 +300,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		return s.errEmpty(cfg.Source)
 	}
 	if isNew && cfg.Client.Revision() != "" {
-		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, log)
+		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
 	}
-	return p.serve(ctx, point, cfg, nodeFailed)
+	return p.serve(ctx, point, cfg, b.failed)
 }
 
 // warnOfSkipped reports the names that c's revision lacks under prefix, before a job can miss them.
@@ -376,7 +340,7 @@ func (s *mountSettings) errEmpty(source string) error {
 	switch {
 	case s.revision != "":
 		return fmt.Errorf("%s has no objects in revision %s; check the spelling", source, s.revision)
-	case s.embeds:
+	case s.local:
 		return fmt.Errorf("%s has no objects; check the spelling", source)
 	}
 	return fmt.Errorf("%s has no objects; check the spelling, or run kvctl refresh if they were added "+
@@ -411,7 +375,7 @@ func splitSource(source string) (namespace, prefix string) {
 	return namespace, prefix
 }
 
-// view returns the client that the mount reads. On an embedded node, a snapshot lists the origin even if it
+// view returns the client that the mount reads. Without a cluster, a snapshot lists the origin even if it
 // has been listed before.
 func (s *mountSettings) view(ctx context.Context, c *client.Client, source, prefix string) (*client.Client, error) {
 	switch {

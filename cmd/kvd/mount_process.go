@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 	"os/signal"
@@ -15,10 +16,10 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/server"
 )
 
 // "kvd mount" is two processes. The one that the user starts holds the mount, and runs the same
@@ -31,8 +32,10 @@ const (
 	revisionTimeout = time.Minute
 )
 
-func mountLogger() *slog.Logger {
-	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{ReplaceAttr: plainErrors}))
+func mountLogger() *slog.Logger { return mountLoggerTo(os.Stderr) }
+
+func mountLoggerTo(out io.Writer) *slog.Logger {
+	return slog.New(slog.NewTextHandler(out, &slog.HandlerOptions{ReplaceAttr: plainErrors}))
 }
 
 // notifyHangup sends SIGHUP to c, and keeps it from canceling the command's context.
@@ -105,7 +108,7 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		if attempt%60 == 0 {
 			p.log.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
 		}
-		if errors.Is(err, server.ErrLocked) {
+		if errors.Is(err, local.ErrLocked) {
 			p.session.Unblock()
 		}
 		if !p.pause(ctx) {
@@ -134,7 +137,7 @@ func isPermanent(err error) bool {
 			return true
 		}
 	}
-	return exitCode(err) != exitFailed && !errors.Is(err, server.ErrLocked)
+	return exitCode(err) != exitFailed
 }
 
 // pause waits for the next attempt to start. It returns false if the mount has ended or should.
@@ -156,9 +159,16 @@ func (p *servingProcess) keptRevision(point mount.Point, cfg mount.Config) strin
 }
 
 func (p *servingProcess) reopenRevision(
-	ctx context.Context, c *client.Client, id string, point mount.Point,
+	ctx context.Context, c *client.Client, id string, point mount.Point, isLocal bool,
 ) (*client.Client, error) {
 	view, err := openRevision(ctx, c, id)
+	if isLocal && errors.Is(err, client.ErrUnknownRevision) {
+		// The local cache has been deleted. An ID is a hash of the listing, so listing an origin that
+		// has not changed brings the revision back.
+		if err = c.CatchUp(ctx, nil); err == nil {
+			view, err = openRevision(ctx, c, id)
+		}
+	}
 	if err != nil {
 		return nil, fmt.Errorf("keep the revision of the mount: %w; to start afresh, unmount %s", err, point)
 	}

@@ -1,4 +1,4 @@
-// Package tuning lets tests, benchmarks and the simulator change parameters of the SDK that are not a
+// Package tuning lets kvd's own programs and tests change parameters of the SDK that are not a
 // user's decision, without making them part of its API.
 package tuning
 
@@ -22,6 +22,9 @@ type Params struct {
 	// MaxLocations limits the number of keys whose location the client remembers. Each takes about
 	// 64 bytes, allocated on demand. A negative value remembers none.
 	MaxLocations int
+	// OriginTTL replaces the TTL of a node whose clients follow the origin. The local cache's clients each
+	// have their own.
+	OriginTTL time.Duration
 	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or node
 	// being retried, which lets simulations be deterministic. It must be safe for concurrent use.
 	Jitter func(id uint64) float64

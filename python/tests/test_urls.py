@@ -2,6 +2,10 @@ import json
 import multiprocessing
 import os
 import pickle
+import re
+import shutil
+import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -15,9 +19,11 @@ from cluster import eventually, free_port, s3_server
 @pytest.fixture
 def no_cluster(monkeypatch, tmp_path):
     monkeypatch.delenv("KVD_ENDPOINTS")
-    monkeypatch.setattr("kvd._client._DEV_ADDRESS", ("127.0.0.1", free_port()))
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr("kvd._client._DEFAULT_ENDPOINT", f"127.0.0.1:{free_port()}")
+    monkeypatch.setenv("KVD_CACHE_DIR", str(tmp_path / "scratch"))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    yield
+    shutil.rmtree(tmp_path / "scratch", ignore_errors=True)  # which ends the cache's process
 
 
 def test_keys_are_relative_to_the_url(origin, key, write):
@@ -46,7 +52,7 @@ def test_unreachable_cluster_is_an_error(origin, monkeypatch):
 
 
 @pytest.mark.parametrize("demand", [{"token": "t"}, {"cluster_id": "c"}, {"require_rdma": True}])
-def test_settings_of_a_cluster_rule_out_an_embedded_node(no_cluster, origin, demand):
+def test_settings_of_a_cluster_rule_out_the_local_cache(no_cluster, origin, demand):
     with pytest.raises(kvd.UnavailableError):
         kvd.Client(f"file://{origin}", timeout=1, **demand)
 
@@ -54,29 +60,31 @@ def test_settings_of_a_cluster_rule_out_an_embedded_node(no_cluster, origin, dem
 def test_unflushed_dev_cluster_is_an_error(no_cluster, origin, tmp_path):
     note = tmp_path / "unflushed.txt"
     note.write_text("run kvd dev")
-    (tmp_path / "kvd/unflushed").mkdir(parents=True)
-    (tmp_path / "kvd/unflushed/link").symlink_to(note)
+    links = tmp_path / "kvd/unflushed" / socket.gethostname()
+    links.mkdir(parents=True)
+    (links / "link").symlink_to(note)
     with pytest.raises(kvd.UnavailableError, match="run kvd dev"):
         kvd.Client(f"file://{origin}")
     note.unlink()
     kvd.Client(f"file://{origin}").close()
 
 
-def test_embedded_node_warns_of_a_killed_mount(no_cluster, origin, key, write, tmp_path, caplog):
+def test_client_warns_of_a_killed_mount(no_cluster, origin, key, write, tmp_path, caplog):
     write({"config": b""})
     url = f"file://{origin.resolve()}/{key}"
-    mount = tmp_path / "kvd/mount/killed"
+    mount = tmp_path / "kvd/uploads/killed"
     mount.mkdir(parents=True)
-    (mount / "uploads.json").write_text(json.dumps({"path": f"{url}/", "url": url}))
+    record = {"location": {"path": f"{url}/"}, "url": url, "host": "gpu-7"}
+    (mount / "record.json").write_text(json.dumps(record))
     kvd.Client(url).close()
-    assert f"--write-back --cache-dir {mount}" in caplog.text
+    assert "on host gpu-7 may not have uploaded everything" in caplog.text
 
 
-def test_embedded_node_writes_through(no_cluster, origin, key, write, caplog):
+def test_writes_wait_for_the_origin(no_cluster, origin, key, write, caplog):
     write({"config": b"old"})
     directory = origin / key
     with kvd.Client(f"file://{directory}", writable=True) as client:
-        assert "embedded node" in caplog.text
+        assert "local cache" in caplog.text
         with client.open("model.tmp", "wb") as file:
             file.write(bytes(3 << 20))
         assert (directory / "model.tmp").stat().st_size == 3 << 20
@@ -105,19 +113,48 @@ def test_failed_write_does_not_replace_a_newer_object(no_cluster):
         assert client.get("latest") == b"newer"
 
 
-def agent_of_rank(pickled):
+def status():
+    program = Path(kvd.__file__).with_name("kvd")
+    return subprocess.check_output([program, "status"], text=True)
+
+
+def read_in_new_group(pickled):
     os.setpgid(0, 0)  # as torchrun does
-    return pickle.loads(pickled).stats().agent_pid
+    return pickle.loads(pickled).get("a")
 
 
-def test_ranks_share_an_embedded_node(no_cluster, origin, key, write):
-    write({"a": b"1"})
+def test_ranks_and_urls_share_the_local_cache(no_cluster, origin, key, write, monkeypatch):
+    monkeypatch.setenv("KVD_CACHE_MEMORY", "600MiB")
+    write({"1/a": b"1", "2/a": b"2"})
     fork = multiprocessing.get_context("fork")
-    with kvd.Client(f"file://{origin}/{key}") as client, fork.Pool(1) as pool:
-        assert pool.apply(agent_of_rank, [pickle.dumps(client)]) == client.stats().agent_pid
+    url = f"file://{origin}/{key}"
+    with kvd.Client(f"{url}/1") as one, kvd.Client(f"{url}/2") as two, fork.Pool(1) as pool:
+        assert one.get("a") == b"1"
+        assert pool.apply(read_in_new_group, [pickle.dumps(two)]) == b"2"
+        assert re.findall(r"limited to (.*) of memory", status()) == ["600 MiB"]
 
 
-def test_client_keeps_its_node_if_variables_change(no_cluster, origin, key, write, monkeypatch):
+def test_reads_continue_if_the_cache_is_lost(no_cluster, origin, key, write, tmp_path):
+    write({"a": b"1", "b": b"2", "c": b"3"})
+    with kvd.Client(f"file://{origin}/{key}") as client:
+        view = client.at(client._open_listing(b"", client._scope)["revision"])
+        assert view.get("a") == b"1"
+        os.kill(int(re.findall(r"process (\d+)", status())[0]), signal.SIGKILL)
+        assert view.get("b") == b"2"
+
+        process = int(re.findall(r"process (\d+)", status())[0])
+        shutil.rmtree(tmp_path / "scratch")
+        eventually(lambda: has_exited(process))
+        assert view.get("c") == b"3"
+
+
+def test_unusable_cache_names_its_variable(no_cluster, origin, monkeypatch):
+    monkeypatch.setenv("KVD_CACHE_DIR", "/proc/none")
+    with pytest.raises(kvd.UnavailableError, match="set KVD_CACHE_DIR"):
+        kvd.Client(f"file://{origin}")
+
+
+def test_client_keeps_its_agent_if_variables_change(no_cluster, origin, key, write, monkeypatch):
     write({"a": b"1"})
     with kvd.Client(f"file://{origin}/{key}") as client:
         monkeypatch.setenv("HF_HUB_OFFLINE", "1")
@@ -125,20 +162,14 @@ def test_client_keeps_its_node_if_variables_change(no_cluster, origin, key, writ
             assert worker.stats().agent_pid == client.stats().agent_pid
 
 
-def test_shared_agent_does_not_hold_the_output_of_a_job(no_cluster, origin, key, write):
-    write({"a": b"1"})
-    with kvd.Client(f"file://{origin}/{key}") as client:
-        assert Path(f"/proc/{client.stats().agent_pid}/fd/2").readlink().name == "embedded.log"
-
-
 def test_job_sees_only_marked_warnings(no_cluster, origin, key, write):
     write({"a": b"1"})
     job = (
-        f"import kvd; kvd._client._DEV_ADDRESS = {kvd._client._DEV_ADDRESS};"
+        f"import kvd; kvd._client._DEFAULT_ENDPOINT = {kvd._client._DEFAULT_ENDPOINT!r};"
         f"kvd.Client('file://{origin}/{key}', writable=True).put('b', b'2')"
     )
     result = subprocess.run([sys.executable, "-c", job], capture_output=True, text=True, check=True)
-    assert "embedded node" in result.stderr
+    assert "local cache" in result.stderr
     assert all(line.startswith("kvd: ") for line in result.stderr.splitlines())
 
 

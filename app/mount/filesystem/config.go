@@ -6,7 +6,6 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -24,9 +23,8 @@ type Config struct {
 	// kvd namespace, because it discards the uploads that the bucket has refused, and could discard
 	// those of another writer.
 	WriteThrough bool
-	// Control is set if the mount runs an embedded node, a kvd node in its own process, instead of
-	// using a cluster. It is the address at which kvctl can reach that node.
-	Control *control.Address
+	// Private means that no other mount can reach the namespace, as when there is no cluster.
+	Private bool
 
 	// TTL is how long the kernel may answer stat from its cache. Opening a file always checks for a
 	// newer version. Package mount supplies a default for zero.

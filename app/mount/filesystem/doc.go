@@ -49,7 +49,7 @@
 //
 // # Writing through
 //
-// With an embedded node, each host has a cache of its own, and the hosts share only the origin.
+// Without a cluster, each host has a cache of its own, and the hosts share only the origin.
 // Config.WriteThrough makes each change return only once the origin has it, so a job's own barriers
 // order the changes of its hosts. Looking up or opening a file then always asks the origin. A
 // change that fails is removed from the upload queue: it was never acknowledged, so it must not

@@ -11,7 +11,6 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/time/rate"
 
-	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
@@ -400,17 +399,9 @@ func (fs *FS) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) f
 	return fuse.OK
 }
 
-// Ioctl returns the address of the mount's embedded node (the kvd node in this process) to kvctl.
-// It rejects all other commands.
-func (fs *FS) Ioctl(
-	_ <-chan struct{}, in *fuse.IoctlIn, _ []byte, _ *fuse.IoctlOut, result []byte,
-) fuse.Status {
-	if in.Cmd != control.Ioctl || fs.cfg.Control == nil {
-		return fuse.Status(syscall.ENOTTY)
-	}
-	clear(result)
-	copy(result, fs.cfg.Control.Encode())
-	return fuse.OK
+// Ioctl rejects all commands, with the error that programs expect of a file that is not a terminal.
+func (fs *FS) Ioctl(<-chan struct{}, *fuse.IoctlIn, []byte, *fuse.IoctlOut, []byte) fuse.Status {
+	return fuse.Status(syscall.ENOTTY)
 }
 
 // Mknod and Link fail with EPERM, which is Linux's error for a kind of file or link that a file

@@ -24,7 +24,7 @@ import (
 // Locks have two levels. The lockTable resolves conflicts among this host's programs, including
 // byte ranges. In the cluster, the mount's client locks the whole key, in the strongest mode that
 // any local program holds. The client keeps its locks under a lease; see client.Client.Lock. A
-// mount with an embedded node has only the first level. A read-only mount leaves locks to the
+// mount without a cluster has only the first level. A read-only mount leaves locks to the
 // kernel, and so does any mount for directories, whose locks FUSE does not forward.
 //
 // On a mount of a cluster, a lock goes through these steps:

@@ -10,9 +10,11 @@
 package object
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -85,6 +87,7 @@ type Layers struct {
 	Writes    *write.Sender
 	Uploads   *upload.Uploader
 	Locks     *lock.Table
+	OriginTTL time.Duration // if set, replaces the TTL with which the node has its clients follow the origin
 }
 
 // A Namespace looks up, reads and writes objects. It is safe for concurrent use.
@@ -105,7 +108,7 @@ func NewNamespace(l Layers) *Namespace {
 	}
 	ns.origin = &originFinder{cluster: l.Cluster, chunks: l.Chunks, revisions: revision.NewStore(l.Cluster, l.Records)}
 	if info.FollowsOrigin() {
-		ns.origin.follower = newFollower(l.Cluster.Nanos, info.OriginTTL)
+		ns.origin.follower = newFollower(l.Cluster.Nanos, cmp.Or(l.OriginTTL, info.OriginTTL))
 	}
 	ns.finder = ns.origin
 	if info.WritesBack {

@@ -76,7 +76,7 @@ var allowed = map[string][]string{
 	"client/internal/sessiontest": {"client/internal/...", "internal/test/...", "rdma"},
 	"client/internal/clienttest":  {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
 
-	"app/agent":             {"client", "app/writethrough"},
+	"app/agent":             {"client", "app/local", "app/writethrough"},
 	"app/writethrough":      {"client"},
 	"app/backup":            {"api/...", "storage/layout"},
 	"app/bench":             {"client/...", "rdma/...", "app/doctor"},
@@ -85,9 +85,10 @@ var allowed = map[string][]string{
 	"app/doctor":            {"client/...", "rdma/..."},
 	"app/health":            {"api/...", "client/..."},
 	"app/mount":             {"client", "app/mount/filesystem", "app/mount/fuseconn"},
-	"app/mount/filesystem":  {"client", "app/mount/control", "app/mount/fuseconn", "app/writethrough"},
+	"app/mount/filesystem":  {"client", "app/mount/fuseconn", "app/writethrough"},
 	"app/mount/fuseconn":    nil,
-	"app/mount/control":     nil,
+	"app/local":             {"client", "storage/layout", "storage/origin"},
+	"app/local/node":        {"app/local", "client/...", "internal/memory", "raft", "rdma/...", "server", "storage/..."},
 	"internal/memory":       nil,
 	"internal/ports":        nil,
 	"app/s3gateway":         {"client", "client/admin", "client/clientprom"},
@@ -161,7 +162,7 @@ func checkImport(file, to string) error {
 		}
 		return nil
 	}
-	if to == "storage/origin/cloud" && from != "cmd/kvd" {
+	if to == "storage/origin/cloud" && from != "cmd/kvd" && from != "app/local/node" {
 		return fmt.Errorf("%s: only the server binary may link the cloud SDKs", file)
 	}
 	if matches(to, utilities...) {

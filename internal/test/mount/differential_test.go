@@ -131,8 +131,11 @@ func TestDifferentialURL(t *testing.T) {
 			d.bucket = newBucket(t)
 			d.seedBucket()
 			d.separate = true
-			caches := []string{tempDir(t), tempDir(t)}
-			d.mount = func(host int) *mounted { return d.bucket.mount("", mode, "--cache-dir", caches[host]) }
+			homes := []string{tempDir(t), tempDir(t)}
+			d.mount = func(host int) *mounted {
+				useHost(t, homes[host])
+				return d.bucket.mount("", mode)
+			}
 			kvctl := func(args ...string) {
 				out, err := d.hosts[d.current].kvctl(args...)
 				require.NoError(t, err, out)
@@ -149,11 +152,7 @@ func TestDifferentialURL(t *testing.T) {
 				}
 			}
 			d.discard = func(key string) { kvctl("resolve", key, "--discard") }
-			d.refresh = func() { kvctl("refresh", "--force") }
-			d.disturbances = []disturbance{
-				{"refresh", d.refresh},
-				{"evict", func() { kvctl("evict", "") }},
-			}
+			d.refresh = outlastTTL
 			d.run()
 		})
 	}

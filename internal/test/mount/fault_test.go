@@ -345,7 +345,6 @@ func TestBackground(t *testing.T) {
 			args = append(args, ns.endpoints())
 		}
 		cmd := kvdCommand(append([]string{"mount", source, dir, "--background"}, args...)...)
-		cmd.Env = append(cmd.Environ(), "XDG_CACHE_HOME="+tempDir(t))
 		out, err := cmd.CombinedOutput()
 		return string(out), err
 	}
@@ -355,13 +354,14 @@ func TestBackground(t *testing.T) {
 		require.Contains(t, out, message)
 	}
 	refused("no-such-namespace", dir, "no-such-namespace")
-	refused("file:///no/such/origin", dir, "read the origin file:///no/such/origin: ")
+	refused("file:///no/such/origin", dir, "read file:///no/such/origin: ")
 	refused("./data", dir, "file:///dir")
 	refused("file://"+filepath.Dir(dir), dir, "would read from itself")
 	refused(ns.name, dir+"/missing", "create the directory")
 	refused(ns.name, dir, "inside the mount point", "--spool-dir", dir)
-	refused("file://"+tempDir(t), dir, "inside the mount point", "--cache-dir", dir+"/cache")
-	require.NoError(t, os.RemoveAll(dir+"/cache"))
+	t.Setenv("KVD_CACHE_DIR", dir+"/cache")
+	refused("file://"+tempDir(t), dir, "inside the mount point", "--log-file", tempDir(t)+"/log")
+	newHost(t)
 	out, err := mount(ns.name, dir)
 	require.NoError(t, err, out)
 	require.Equal(t, "value", readFile(t, dir+"/f"))

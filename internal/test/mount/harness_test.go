@@ -49,7 +49,7 @@ func TestMain(m *testing.M) {
 	var err error
 	if workDir == "" {
 		err = runIsolated()
-	} else if err = createCredentials(); err == nil {
+	} else if err = errors.Join(createCredentials(), os.Setenv("KVD_CACHE_DIR", workDir)); err == nil {
 		os.Exit(m.Run())
 	}
 	if err != nil {
@@ -75,7 +75,7 @@ func createCredentials() (err error) {
 }
 
 // kvdCommand returns a command that runs kvd. Unless that is given a cluster's address, it does not get the
-// credentials either, which would rule out an embedded node.
+// credentials either, which would rule out the local cache.
 func kvdCommand(args ...string) *exec.Cmd {
 	cmd := exec.Command(kvdBin, args...)
 	if os.Getenv("KVD_ENDPOINTS") == "" && !strings.Contains(strings.Join(args, " "), "--endpoints") {
@@ -116,6 +116,16 @@ func tempDir(t testing.TB) string {
 	require.NoError(t, err)
 	require.NoError(t, os.Chmod(dir, 0o755))
 	return dir
+}
+
+// newHost gives the programs that the test starts from now on a local cache and a home of their own.
+func newHost(t testing.TB) { useHost(t, tempDir(t)) }
+
+// useHost is like newHost, with both in dir.
+func useHost(t testing.TB, dir string) {
+	t.Setenv("KVD_CACHE_DIR", filepath.Join(dir, "scratch"))
+	t.Setenv("XDG_DATA_HOME", filepath.Join(dir, "data"))
+	t.Cleanup(func() { _ = os.RemoveAll(filepath.Join(dir, "scratch")) }) // which ends the cache's process
 }
 
 // A cluster uses TLS and tokens. Its store is the directory origin, whose name is "files".

@@ -30,8 +30,7 @@ func startHub(t *testing.T, repository string) (*hubtest.Hub, hubtest.Options) {
 	hub.SetOptions(options)
 	t.Setenv("HF_ENDPOINT", hub.URL)
 	t.Setenv("HF_TOKEN", options.Token)
-	t.Setenv("XDG_CACHE_HOME", tempDir(t))
-	t.Setenv("XDG_DATA_HOME", tempDir(t))
+	newHost(t)
 	return hub, options
 }
 
@@ -39,7 +38,7 @@ func TestHubURL(t *testing.T) {
 	hub, _ := startHub(t, "org/model")
 	weights := random(3 * mib)
 	hub.Commit("main", map[string][]byte{"config.json": []byte("old"), "onnx/weights": []byte(weights)})
-	m := start(t, tempDir(t), nil, "hf://org/model", "--memory=512MiB", "--ttl", shortTTL.String())
+	m := start(t, tempDir(t), nil, "hf://org/model", "--ttl", shortTTL.String())
 	require.Equal(t, "./config.json\n./onnx/weights\n", shell(t, m.dir, "find . -type f | sort"))
 	require.Equal(t, "old", readFile(t, m.path("config.json")))
 	requireSame(t, weights, readFile(t, m.path("onnx/weights")))
@@ -52,7 +51,7 @@ func TestHubURL(t *testing.T) {
 	requireSame(t, weights, readFile(t, m.path("onnx/weights")))
 	require.Zero(t, hub.TakeStats().Requests[hubtest.Download], "an unchanged file stays cached")
 
-	writable := kvdCommand("mount", "hf://org/model", tempDir(t), "--memory=512MiB", "--writable")
+	writable := kvdCommand("mount", "hf://org/model", tempDir(t), "--writable")
 	out, err := writable.CombinedOutput()
 	require.Error(t, err)
 	require.Contains(t, string(out), "can only read")
@@ -72,7 +71,7 @@ func TestHubURLWaitsForRateLimit(t *testing.T) {
 		return left > 0
 	}
 	hub.SetOptions(options)
-	m := start(t, tempDir(t), nil, "hf://org/model", "--memory=512MiB")
+	m := start(t, tempDir(t), nil, "hf://org/model")
 	require.Equal(t, "config", shell(t, m.dir, "cat *"))
 }
 
@@ -164,7 +163,7 @@ func TestPretrainedModel(t *testing.T) {
 	testutil.Slow(t)
 	const model = "sentence-transformers/all-MiniLM-L6-v2"
 	t.Setenv("HF_HOME", tempDir(t))
-	m := start(t, tempDir(t), nil, "hf://"+model, "--memory=512MiB", "--cache-dir", tempDir(t))
+	m := start(t, tempDir(t), nil, "hf://"+model)
 	out, err := exec.Command(python, "testdata/pretrained.py", model, m.dir).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	t.Logf("%s", out)

@@ -266,7 +266,7 @@ func TestURLMountAppendsAfterOtherHosts(t *testing.T) {
 
 func TestURLMountFailsALogWhoseNameIsRefused(t *testing.T) {
 	origin := tempDir(t)
-	m := start(t, tempDir(t), nil, "file://"+origin, "--writable", "--memory=512MiB", "--cache-dir", tempDir(t))
+	m := start(t, tempDir(t), nil, "file://"+origin, "--writable")
 	log := m.open("log", appendFlags)
 	writeFile(t, origin+"/log/taken", "")
 	_, err := log.WriteString("line")

@@ -35,7 +35,7 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 		require.NoError(t, walk.Start())
 		testutil.Eventually(t, "health names the cause", func() bool {
 			out, _ := kvctl("cluster", "health") // its status is not zero
-			return strings.Contains(out, "ExpiredToken")
+			return strings.Contains(out+m.log(), "ExpiredToken")
 		})
 		server.SetFaults(s3test.Faults{})
 		require.NoError(t, walk.Wait())
@@ -46,7 +46,7 @@ func TestCallsWaitForExpiredCredentials(t *testing.T) {
 		ns := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
 		check(t, ns.mount(), b.server, ns.run)
 	})
-	for name, args := range map[string][]string{"embedded": nil, "embedded and writable": {"--writable"}} {
+	for name, args := range map[string][]string{"URL": nil, "URL and writable": {"--writable"}} {
 		t.Run(name, func(t *testing.T) {
 			b := newBucket(t)
 			for _, key := range keys {
@@ -102,8 +102,7 @@ func TestFirstUseOfURLWaitsForExpiredCredentials(t *testing.T) {
 
 // linkedTree returns a directory whose entries are links to files beside it, as in the Hub's cache.
 func linkedTree(t *testing.T, parent string) (url string) {
-	t.Setenv("XDG_DATA_HOME", tempDir(t))
-	t.Setenv("XDG_CACHE_HOME", tempDir(t))
+	newHost(t)
 	shell(t, parent, `mkdir -p blobs/class snapshot/links; echo a >blobs/a; echo b >blobs/class/b; echo c >snapshot/c
 		ln -s ../../blobs/a snapshot/links/a; ln -s "$PWD/blobs/class" snapshot/class`)
 	return "file://" + parent + "/snapshot"
@@ -122,7 +121,7 @@ func TestLinksThatLeaveTheURL(t *testing.T) {
 		url := linkedTree(t, parent)
 		point := tempDir(t)
 		require.NoError(t, os.Symlink(point, parent+"/snapshot/mount"))
-		m := start(t, point, nil, url, "--memory=512MiB", "--writable")
+		m := start(t, point, nil, url, "--writable")
 		require.Equal(t, "c\nb\na\n", shell(t, m.dir, readAll))
 		require.Contains(t, m.log(), "in a kvd mount")
 
@@ -132,7 +131,7 @@ func TestLinksThatLeaveTheURL(t *testing.T) {
 		require.Equal(t, "a\nb\nnew\n", shell(t, parent, "cat blobs/a blobs/class/b snapshot/links/a"))
 	})
 	t.Run("other users", func(t *testing.T) {
-		requireConfined(t, start(t, tempDir(t), nil, linkedTree(t, tempDir(t)), "--memory=512MiB", "--allow-other"))
+		requireConfined(t, start(t, tempDir(t), nil, linkedTree(t, tempDir(t)), "--allow-other"))
 	})
 	t.Run("cluster", func(t *testing.T) {
 		c := ownCluster(t, 1)
@@ -192,11 +191,11 @@ func TestNoDeleteThroughLink(t *testing.T) {
 		flush()
 		require.NoFileExists(t, dir+"/step10/model")
 	}
-	t.Run("embedded", func(t *testing.T) {
-		t.Setenv("XDG_DATA_HOME", tempDir(t))
+	t.Run("URL", func(t *testing.T) {
+		newHost(t)
 		dir := tempDir(t)
 		shell(t, dir, setup)
-		check(t, dir, start(t, tempDir(t), nil, "file://"+dir, "--memory=512MiB", "--writable"), func() {})
+		check(t, dir, start(t, tempDir(t), nil, "file://"+dir, "--writable"), func() {})
 	})
 	t.Run("cluster", func(t *testing.T) {
 		c := ownCluster(t, 1)
@@ -207,10 +206,10 @@ func TestNoDeleteThroughLink(t *testing.T) {
 }
 
 func TestRenameLeavesNoSkippedNameBehind(t *testing.T) {
-	t.Setenv("XDG_DATA_HOME", tempDir(t))
+	newHost(t)
 	dir := tempDir(t)
 	shell(t, dir, "mkdir -p run/logs; echo weights >run/model; ln -s gone run/logs/latest")
-	m := start(t, tempDir(t), nil, "file://"+dir, "--memory=512MiB", "--writable")
+	m := start(t, tempDir(t), nil, "file://"+dir, "--writable")
 	require.ErrorIs(t, syscall.Rename(m.path("run"), m.path("done")), syscall.EIO)
 	require.Contains(t, m.log(), "run/logs/latest")
 	require.Equal(t, "run\nrun/logs\nrun/logs/latest\nrun/model\n", shell(t, dir, "find * | sort"))
@@ -251,11 +250,11 @@ func TestDirectoryKeepsModes(t *testing.T) {
 			"appended 600\ndir2 700\nempty2 600\nmoved2 600\nsaved 600\nscript2 750\ntwice2 600\nwritten 600\n",
 			shell(t, dir, "stat -c '%n %a' *"))
 	}
-	t.Run("embedded", func(t *testing.T) {
-		t.Setenv("XDG_DATA_HOME", tempDir(t))
+	t.Run("URL", func(t *testing.T) {
+		newHost(t)
 		dir := tempDir(t)
 		check(t, dir, func() (*mounted, func()) {
-			return start(t, tempDir(t), nil, "file://"+dir, "--memory=512MiB", "--writable", "--file-mode=0755"), func() {}
+			return start(t, tempDir(t), nil, "file://"+dir, "--writable", "--file-mode=0755"), func() {}
 		})
 	})
 	t.Run("cluster", func(t *testing.T) {

@@ -159,7 +159,6 @@ func TestRevision(t *testing.T) {
 	for _, source := range []string{ns.name + "/unlisted", ns.name} {
 		unlisted := kvdCommand("mount", source, tempDir(t), ns.endpoints(),
 			"--revision", revision.Revision(), "--background")
-		unlisted.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
 		out, err := unlisted.CombinedOutput()
 		require.Error(t, err)
 		require.Contains(t, string(out), "not listed")
@@ -171,14 +170,14 @@ func TestRevision(t *testing.T) {
 	require.Equal(t, "old", shell(t, "/", "timeout -s KILL 30 dd status=none if="+fixed.path("d/cached")))
 }
 
-func TestEmbeddedNodeKeepsItsCache(t *testing.T) {
+func TestLocalCacheOutlivesItsMounts(t *testing.T) {
 	bucket := &s3test.Memory{}
 	bucket.Put("dir/large", []byte(random(3*mib)))
 	origin := s3test.Start(map[string]s3test.Bucket{"b": bucket})
 	defer origin.Close()
-	cache := "--cache-dir=" + tempDir(t)
+	newHost(t)
 	mount := func(args ...string) *mounted {
-		return start(t, tempDir(t), nil, origin.BucketURL("b"), append(args, cache, "--memory=512MiB")...)
+		return start(t, tempDir(t), nil, origin.BucketURL("b"), args...)
 	}
 	m := mount("--snapshot")
 	requireSame(t, random(3*mib), readFile(t, m.path("dir/large")))

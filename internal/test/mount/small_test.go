@@ -50,7 +50,7 @@ func TestRequestsPerSmallFile(t *testing.T) {
 		flush := func() { require.NoError(t, ns.Flush(t.Context(), nil, nil)) }
 		require.Less(t, untar(t, b, ns.mount(), flush), 1.1)
 	})
-	t.Run("embedded", func(t *testing.T) {
+	t.Run("URL", func(t *testing.T) {
 		b := newBucket(t)
 		require.Less(t, untar(t, b, b.mount("", "--writable", "--ttl=1h"), func() {}), 2.1)
 	})

@@ -156,7 +156,7 @@ func TestReaderSurvivesKills(t *testing.T) {
 	}{
 		{"head", 20, 3, []string{source, ns.endpoints()}},
 		{"revision", 100, 10, []string{source, ns.endpoints(), "--snapshot"}},
-		{"URL", 20, 2, []string{"file://" + origin, "--snapshot", "--memory=512MiB", "--cache-dir", tempDir(t)}},
+		{"URL", 20, 2, []string{"file://" + origin, "--snapshot"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			m := start(t, tempDir(t), nil, tt.args[0], tt.args[1:]...)
@@ -240,7 +240,7 @@ func TestWalkSeesAllFiles(t *testing.T) {
 		require.Equal(t, allWalked, walk.finish())
 	})
 	t.Run("outage of a URL, and a crash", func(t *testing.T) {
-		m := start(t, tempDir(t), nil, origin.BucketURL("b"), "--memory=512MiB", "--cache-dir", tempDir(t))
+		m := start(t, tempDir(t), nil, origin.BucketURL("b"))
 		walk := startWalk(t, m)
 		origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 		walk.resume()
@@ -281,7 +281,7 @@ func TestCrashDuringInvalidation(t *testing.T) {
 	testutil.Slow(t)
 	origin := s3test.Start(map[string]s3test.Bucket{"b": &s3test.Memory{}})
 	defer origin.Close()
-	m := start(t, tempDir(t), nil, origin.BucketURL("b"), "--writable", "--memory=1GiB", "--cache-dir", tempDir(t))
+	m := start(t, tempDir(t), nil, origin.BucketURL("b"), "--writable")
 	writer := startJob(t, m.dir, "bash", "-c", `exec 3>f; echo partial >&3; echo; read _; kill -KILL $$`)
 	writer.awaitLines(1)
 	origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
@@ -602,7 +602,7 @@ func TestSnapshotKeepsItsRevision(t *testing.T) {
 	origin := filepath.Join(c.origin, ns.name)
 	for name, args := range map[string][]string{
 		"cluster": {ns.name + "/" + ns.name, ns.endpoints(), "--snapshot"},
-		"URL":     {"file://" + origin, "--snapshot", "--memory=512MiB", "--cache-dir", tempDir(t)},
+		"URL":     {"file://" + origin, "--snapshot"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			refresh := func() {

@@ -4,12 +4,8 @@ package mount
 
 import (
 	"fmt"
-	"io"
-	"net"
 	"os"
 	"os/exec"
-	"regexp"
-	"runtime"
 	"strings"
 	"syscall"
 	"testing"
@@ -18,7 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/app/mount/control"
+	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -40,8 +37,7 @@ func newBucket(t testing.TB) *bucket {
 	b := &bucket{Memory: &s3test.Memory{}, t: t}
 	b.server = s3test.Start(map[string]s3test.Bucket{"bucket": b.Memory})
 	t.Cleanup(b.server.Close)
-	t.Setenv("XDG_DATA_HOME", tempDir(t))
-	t.Setenv("XDG_CACHE_HOME", tempDir(t))
+	newHost(t)
 	return b
 }
 
@@ -51,7 +47,7 @@ func (b *bucket) url(path string) string {
 }
 
 func (b *bucket) mount(path string, args ...string) *mounted {
-	args = append([]string{"--memory=512MiB", "--ttl", shortTTL.String()}, args...)
+	args = append([]string{"--ttl", shortTTL.String()}, args...)
 	return start(b.t, tempDir(b.t), nil, b.url(path), args...)
 }
 
@@ -66,8 +62,11 @@ func (b *bucket) objects() map[string]string {
 	return objects
 }
 
+// kvctl runs a command for the URL of a mount that has no cluster, on the mount's host.
 func (m *mounted) kvctl(args ...string) (output string, err error) {
-	out, err := exec.Command(kvctlBin, append([]string{"--mount", m.dir}, args...)...).CombinedOutput()
+	cmd := exec.Command(kvctlBin, append([]string{"-n", m.cmd.Args[2]}, args...)...)
+	cmd.Env = m.cmd.Env
+	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
 
@@ -103,7 +102,7 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 	all := start(t, tempDir(t), nil, url, "--writable")
 	writeFile(t, all.path("1/model"), "weights")
 	require.Equal(t, "config\nmodel\n", shell(t, start(t, tempDir(t), nil, url+"/1/").dir, "ls"))
-	require.NotContains(t, all.log(), "embedded")
+	require.NotContains(t, all.log(), "local cache")
 	out, err := exec.Command(kvctlBin, "flush", url+"/1").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.Equal(t, "weights", readFile(t, c.origin+"/runs/1/model"))
@@ -122,13 +121,13 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 	require.Contains(t, refused(url), "check the endpoints")
 }
 
-func TestBackgroundMountAnnouncesItsEmbeddedNode(t *testing.T) {
+func TestBackgroundMountAnnouncesTheLocalCache(t *testing.T) {
 	dir := tempDir(t)
 	b := newBucket(t)
-	out, err := kvdCommand("mount", b.url(""), dir, "--background", "--memory=512MiB").CombinedOutput()
+	out, err := kvdCommand("mount", b.url(""), dir, "--background").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH))
-	require.Contains(t, string(out), "using an embedded node")
+	require.Contains(t, string(out), "using the local cache")
 }
 
 func TestURLMountFollowsTheBucket(t *testing.T) {
@@ -178,8 +177,7 @@ func TestURLMountDoesNotGuessDuringAnOutage(t *testing.T) {
 func TestURLMountsTakeTurns(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucket(t)
-	cache := "--cache-dir=" + tempDir(t)
-	first := b.mount("", "--writable", cache)
+	first := b.mount("", "--writable")
 	second := b.mount("", "--writable")
 	b.server.SetFaults(s3test.Faults{Latency: 20 * time.Millisecond}) // a close that did not wait would show
 	shell(t, first.dir, "mkdir step-1; echo 1 >step-1/model; echo 1 >tmp; mv tmp latest; echo 1 >>log")
@@ -197,7 +195,7 @@ func TestURLMountsTakeTurns(t *testing.T) {
 	require.Zero(t, first.stop(syscall.SIGTERM))
 	outlastTTL()
 	shell(t, second.dir, "echo 4 >latest")
-	first = b.mount("", "--writable", cache)
+	first = b.mount("", "--writable")
 	require.Equal(t, "4\n", shell(t, first.dir, "cat latest; echo 5 >latest"))
 	require.Equal(t, "5\n", b.objects()["latest"])
 }
@@ -318,7 +316,7 @@ func TestURLMountsAreConsistentFromCloseToOpen(t *testing.T) {
 	b := newBucket(t)
 	var hosts [2]*mounted
 	for i := range hosts {
-		hosts[i] = b.mount("", "--writable", "--ttl=1h", "--cache-dir="+tempDir(t))
+		hosts[i] = b.mount("", "--writable", "--ttl=1h")
 	}
 	var log string
 	for step := range 4 {
@@ -398,10 +396,14 @@ func TestFailedWriteNeverReplacesANewerObject(t *testing.T) {
 	requireKept("timed-out")
 
 	closed := fail("crashed")
+	writer := local.Uploads{Path: local.Entries(localRoot(t), local.WriterPrefix)[0]}
+	c, err := client.Dial(t.Context(), writer.Config())
+	require.NoError(t, err)
 	testutil.Eventually(t, "the change is queued", func() bool {
-		out, _ := m.kvctl("get", "crashed")
-		return out == "failed"
+		left, err := c.Backlog(t.Context())
+		return err == nil && left.Changes > 0
 	})
+	require.NoError(t, c.Close())
 	m.crash()
 	require.Error(t, <-closed)
 	require.Contains(t, m.log(), "never acknowledged")
@@ -422,13 +424,10 @@ func TestLeftoverUploadsAreFound(t *testing.T) {
 	b.strand("/runs", "model")
 
 	overlapping := b.mount("")
-	remedy := regexp.MustCompile(`warning: an earlier mount .* --write-back (--cache-dir \S+)`).FindStringSubmatch(
-		overlapping.log())
-	require.NotNil(t, remedy, overlapping.log())
-	elsewhere := append([]string{"mount", b.url("/other"), tempDir(t), "--writable"}, strings.Fields(remedy[1])...)
-	out, err := kvdCommand(elsewhere...).CombinedOutput()
+	require.Regexp(t, `warning: .*an earlier mount of s3://bucket/runs/ .* --write-back`, overlapping.log())
+	out, err := overlapping.kvctl("flush")
 	require.Error(t, err)
-	require.Contains(t, string(out), "may hold uploads for s3://bucket/runs/")
+	require.Contains(t, out, "an earlier mount of s3://bucket/runs/")
 
 	respelled := b.mount("/runs/", "--writable")
 	require.Equal(t, map[string]string{"runs/model": "weights"}, b.objects())
@@ -438,7 +437,7 @@ func TestLeftoverUploadsAreFound(t *testing.T) {
 
 func TestKvctlReachesAURLMount(t *testing.T) {
 	b := newBucket(t)
-	m := b.mount("", "--write-back", "--allow-other", "--ttl=1h")
+	m := b.mount("", "--write-back", "--ttl=1h")
 	f, err := os.OpenFile(m.path("lock"), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
 	require.NoError(t, err)
 	b.server.SetFaults(s3test.Faults{ReadOnly: true})
@@ -447,50 +446,17 @@ func TestKvctlReachesAURLMount(t *testing.T) {
 	b.server.SetFaults(s3test.Faults{})
 
 	// The mount's log and kvctl name the same command, and it works.
-	command := fmt.Sprintf(`kvctl --mount %s resolve `, m.dir)
+	command := fmt.Sprintf(`kvctl -n '%s' resolve `, b.url(""))
 	m.awaitLog(command)
 	out, err := m.kvctl("flush")
 	require.Error(t, err)
 	require.Contains(t, out, command+`"lock"`)
-	require.NotContains(t, m.log(), "kvctl -n")
-	shell(t, workDir, "./"+command+"lock --discard")
+	require.NotContains(t, m.log(), local.WriterNamespace+" resolve")
+	shell(t, workDir, "KVD_TOKEN= KVD_CA= ./"+command+"lock --discard")
 	writeFile(t, m.path("model"), "weights")
 	out, err = m.kvctl("flush")
 	require.NoError(t, err, out)
 	require.Equal(t, map[string]string{"lock": "theirs", "model": "weights"}, b.objects())
-
-	// Other users can read this mount, but cannot use its node.
-	const nobody = 65534
-	stranger := exec.Command(kvctlBin, "--mount", m.dir, "ls")
-	stranger.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}}
-	output, err := stranger.CombinedOutput()
-	require.Error(t, err)
-	require.Contains(t, string(output), "belongs to user 0")
-	address, err := control.Find(m.dir)
-	require.NoError(t, err)
-	conn := dialAs(t, nobody, address)
-	_, err = conn.Read(make([]byte, 1))
-	require.ErrorIs(t, err, io.EOF, "the node must hang up instead of greeting")
-}
-
-// dialAs connects from a thread that has the given effective user ID.
-func dialAs(t *testing.T, user uintptr, address control.Address) net.Conn {
-	var conn net.Conn
-	done := make(chan error)
-	go func() {
-		runtime.LockOSThread() // the thread ends with the goroutine
-		const unchanged = ^uintptr(0)
-		if _, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, unchanged, user, unchanged); errno != 0 {
-			done <- errno
-			return
-		}
-		var err error
-		conn, err = address.Dial(t.Context(), "")
-		done <- err
-	}()
-	require.NoError(t, <-done)
-	t.Cleanup(func() { _ = conn.Close() })
-	return conn
 }
 
 func TestURLOfDemandingBucket(t *testing.T) {
@@ -501,12 +467,12 @@ func TestURLOfDemandingBucket(t *testing.T) {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 	url := "s3://bucket?endpoint=" + b.server.URL
 	for _, missing := range []string{"requester_pays=true", "sse=aws:kms"} {
-		out, err := kvdCommand("mount", url, tempDir(t), "--memory=512MiB", "--writable").CombinedOutput()
+		out, err := kvdCommand("mount", url, tempDir(t), "--writable").CombinedOutput()
 		require.Error(t, err)
 		require.Contains(t, string(out), missing)
 		url += "&" + missing
 	}
-	m := start(t, tempDir(t), nil, url, "--memory=512MiB", "--writable")
+	m := start(t, tempDir(t), nil, url, "--writable")
 	shell(t, m.dir, "mv old renamed; echo -n 1 > new; echo -n 2 >> new")
 	require.Equal(t, map[string]string{"renamed": "old", "new": "12"}, b.objects())
 	m.awaitLog("rejects conditional writes")

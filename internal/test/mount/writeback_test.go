@@ -87,15 +87,15 @@ func TestCheckpointDuringAnOutage(t *testing.T) {
 		[]string{"tmp/shard", "tmp/.done", "1/shard", "1/.done", "tmp/.done", "tmp/shard"}, slices.Compact(changed))
 }
 
-func TestEmbeddedNodeFlushesBeforeItExits(t *testing.T) {
+func TestWriteBackMountFlushesBeforeItExits(t *testing.T) {
 	bucket := &s3test.Memory{}
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	defer origin.Close()
 	data := tempDir(t)
 	t.Setenv("XDG_DATA_HOME", data)
 	mount := func() *mounted {
-		t.Setenv("XDG_CACHE_HOME", tempDir(t)) // as if the user had emptied ~/.cache
-		return start(t, tempDir(t), nil, origin.BucketURL("bucket"), "--write-back", "--memory=1GiB")
+		t.Setenv("KVD_CACHE_DIR", tempDir(t)) // as if the scratch space had been emptied
+		return start(t, tempDir(t), nil, origin.BucketURL("bucket"), "--write-back")
 	}
 
 	m := mount()

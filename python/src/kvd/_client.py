@@ -5,14 +5,11 @@ from __future__ import annotations
 import builtins
 import contextlib
 import copy
-import errno
 import functools
 import itertools
 import operator
 import os
-import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from ._batch import RAISE, Fetcher, batched
@@ -23,7 +20,6 @@ from ._errors import (
     ExhaustedError,
     InvalidError,
     NotFoundError,
-    UnavailableError,
     from_failure,
 )
 from ._files import Reader, Writer, describe
@@ -64,7 +60,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _PUT_BYTES = 32 << 20  # maximum size of a put request; larger values are streamed
-_DEV_ADDRESS = ("127.0.0.1", 7400)
+_DEFAULT_ENDPOINT = "127.0.0.1:7400"
 
 
 class Client:
@@ -78,8 +74,8 @@ class Client:
     Args:
         namespace: A URL such as "s3://bucket/prefix", to which keys are then relative, or the name
             of a namespace. A cluster serves a URL through the namespace that covers it, and creates
-            one if the token allows that. Without endpoints, credentials or a running `kvd dev`, an
-            embedded node caches the URL on this host, and each write waits for the bucket.
+            one if the token allows that. Without endpoints, credentials or your own `kvd dev`, the
+            client reads through this host's local cache, and each write waits for the bucket.
         writable: Fail unless the URL can be written, and create its namespace as writable.
         endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS, or else 127.0.0.1:7400).
         consistency: The guarantee of reads that do not specify one. By default they are
@@ -158,16 +154,13 @@ class Client:
             "require_tls": require_tls,
         }
         configured = endpoints is not None or any(demands.values())
-        embedded = is_url and not configured and not _dev_cluster_may_be_running()
-        if embedded:
-            _check_dev_notes()
         if endpoints is None:
-            endpoints = "" if embedded else ":".join(map(str, _DEV_ADDRESS))
+            endpoints = _DEFAULT_ENDPOINT
         settings = {
             **demands,
             "namespace": namespace,
             "writable": writable,
-            "embedded": embedded,
+            "local": is_url and not configured,
             "endpoints": endpoints if isinstance(endpoints, str) else ",".join(endpoints),
             "timeout": encode_duration("timeout", timeout),
             "transport": transport,
@@ -175,17 +168,17 @@ class Client:
             "allow_plaintext_reads": allow_plaintext_reads,
             "timeline": _timeline,
         }
-        flags = ("tls", "require_", "allow_", "writable", "embedded")
+        flags = ("tls", "require_", "allow_", "writable", "local")
         for name, value in settings.items():
             kind = bool if name.startswith(flags) else str
             if name != "timeout" and not isinstance(value, kind | None):
                 raise TypeError(f"{name} must be {kind.__name__}, not {type(value).__name__}")
         self.namespace = namespace
-        self._endpoints = settings["endpoints"]
         self._scope = Scope(0 if consistency is None else encode_consistency(consistency))
         self._is_view = False
         self._pool = Pool(settings)
         self._pool.run(lambda connection: None)  # connect now to report errors early
+        self._endpoints = settings["endpoints"]
         if revision is not None:
             self._scope = self.at(revision)._scope
 
@@ -808,23 +801,6 @@ def warn_of_skipped_names(namespace: str, count: int, example: str) -> None:
     if count:
         message = "the listing of namespace %r omits %d names that kvd cannot serve, such as %s"
         log.warning(message, namespace, count, example)
-
-
-def _dev_cluster_may_be_running() -> bool:
-    with socket.socket() as probe:
-        probe.settimeout(1)
-        return probe.connect_ex(_DEV_ADDRESS) not in (errno.ECONNREFUSED, errno.ENETUNREACH)
-
-
-def _check_dev_notes() -> None:
-    """Raise the note of any `kvd dev` that stopped before it had uploaded all writes."""
-    home = os.getenv("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")
-    for link in Path(home, "kvd", "unflushed").glob("*"):
-        try:
-            note = link.read_text(errors="replace")
-        except OSError:  # a cluster that has stopped cleanly leaves only the link
-            continue
-        raise UnavailableError(note)
 
 
 def _unwrap(result: int | Error) -> int:

@@ -284,7 +284,7 @@ class Pool:
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings = settings
-        self._environment = _agent.node_environment() if settings["embedded"] else None
+        self._environment = _agent.local_environment() if settings["local"] else None
         self._id = os.urandom(16).hex()
         self.timeout_ns: int = settings["timeout"]
         self.cluster = ""  # the cluster's ID
@@ -404,4 +404,8 @@ class Pool:
         self.writes_back = trailer["result"]["writes_back"]
         # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
         self._settings["timeline"] = trailer["result"]["timeline"]
+        # The choice between a cluster and the local cache is final too.
+        self._settings["local"] = trailer["result"]["local"]
+        if self._settings["local"]:
+            self._settings["endpoints"] = ""
         return connection

@@ -1,0 +1,169 @@
+//go:build linux
+
+package agent
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/app/writethrough"
+	"github.com/kvd-io/kvd/client"
+)
+
+// A localNode serves a backend that has no cluster: it is the local cache, or a writer. Other hosts have their
+// own and share only the origin, so changes wait for that.
+type localNode struct {
+	handle  *local.Handle
+	through *writethrough.Waiter
+
+	mu        sync.Mutex
+	refreshed [][]byte // prefixes
+}
+
+// resolve decides whether settings that allow the local cache use it. Only those that do keep Local set.
+func (s settings) resolve() (settings, error) {
+	if !s.Local || s.Endpoints == "" {
+		return s, nil
+	}
+	found, err := local.FindCluster(s.Endpoints)
+	s.Local = !found
+	if s.Local {
+		s.Endpoints = ""
+	}
+	return s, err
+}
+
+func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*client.Client, *localNode, error) {
+	var handle *local.Handle
+	var err error
+	if s.Writable {
+		handle, err = local.OpenWriter(ctx, s.Namespace)
+	} else {
+		handle, err = local.Open(ctx, s.Namespace, local.Options{User: name})
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	c, err := handle.Dial(ctx, client.Config{
+		DialTimeout: s.Timeout,
+		CallTimeout: s.Timeout,
+		ClientName:  name,
+		Logger:      log,
+	})
+	if err != nil {
+		handle.Close()
+		return nil, nil, err
+	}
+	log.Warn(local.Notice + "; set KVD_ENDPOINTS to use a cluster")
+	for _, uploads := range local.UploadsTo(s.Namespace) {
+		log.Warn("files may be missing or outdated: " + uploads.Warning())
+	}
+	if s.Writable { // ranks look for a file just before or after another host writes it
+		c = c.Revalidating()
+	}
+	return c, &localNode{handle: handle, through: writethrough.New(c)}, nil
+}
+
+// lost reports whether the backend's node is gone for good. Its connections then end, and Python's clients connect to
+// a new backend, as they do if the agent exits.
+func (b *backend) lost() bool {
+	select {
+	case <-b.ready:
+		return b.node != nil && b.node.handle.Lost().Err() != nil
+	default:
+		return false
+	}
+}
+
+// prefixes returns the prefixes that the node has listed, in order.
+func (n *localNode) prefixes() [][]byte {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return slices.Clone(n.refreshed)
+}
+
+// openRevision is like Client.At. If a local cache has lost the revision, it lists what the lost backend has listed.
+// That brings the revision back unless the origin has changed, because an ID is a hash of the listings.
+func (b *backend) openRevision(ctx context.Context, id string) (*client.Client, error) {
+	view, err := b.client.At(ctx, id)
+	if b.node == nil || !errors.Is(err, client.ErrUnknownRevision) {
+		return view, err
+	}
+	for _, prefix := range b.lostPrefixes {
+		if err := b.node.refreshOnce(ctx, b.client, prefix); err != nil {
+			return nil, err
+		}
+	}
+	return b.client.At(ctx, id)
+}
+
+// refreshOnce lists a prefix in the origin, unless the backend has done so. Nobody else
+// refreshes the local cache, so a new job would get the dataset of an earlier one.
+func (n *localNode) refreshOnce(ctx context.Context, c *client.Client, prefix []byte) error {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for _, done := range n.refreshed {
+		if bytes.HasPrefix(prefix, done) {
+			return nil
+		}
+	}
+	if err := c.CatchUp(ctx, prefix); err != nil {
+		return err
+	}
+	n.refreshed = append(n.refreshed, bytes.Clone(prefix))
+	return nil
+}
+
+// settle returns the outcome of a change of a key, given the error of making it. Without a cluster, it
+// waits until the origin has the change or has refused it.
+func (b *backend) settle(ctx context.Context, key []byte, began time.Time, err error) error {
+	switch {
+	case b.node == nil:
+		return err
+	case errors.Is(err, client.ErrOutcomeUnknown):
+		return errors.Join(err, b.node.through.Withdraw(ctx, string(key)))
+	case err != nil:
+		return err
+	}
+	err = b.node.through.Await(ctx, string(key), began, func() {})
+	if err != nil && ctx.Err() != nil {
+		return fmt.Errorf("%w: the upload did not finish in time: %v", client.ErrOutcomeUnknown, err)
+	}
+	return err
+}
+
+func (b *backend) copy(ctx context.Context, src, dst []byte, opts ...client.WriteOption) (client.Info, error) {
+	began := time.Now()
+	info, err := b.client.Copy(ctx, src, dst, opts...)
+	return info, b.settle(ctx, dst, began, err)
+}
+
+// rename takes two steps without a cluster, so that the source stays if the origin refuses the copy.
+func (b *backend) rename(ctx context.Context, src, dst []byte, opts ...client.WriteOption) (client.Info, error) {
+	if b.node == nil || bytes.Equal(src, dst) {
+		return b.client.Rename(ctx, src, dst, opts...)
+	}
+	source, err := b.client.Stat(ctx, src)
+	if err != nil {
+		return client.Info{}, err
+	}
+	info, err := b.copy(ctx, src, dst, opts...)
+	if err != nil {
+		return client.Info{}, err
+	}
+	began := time.Now()
+	_, err = b.client.Delete(ctx, src, client.IfVersion(source.Version))
+	err = b.settle(ctx, src, began, err)
+	rewritten := errors.Is(err, client.ErrConflict) || errors.Is(err, client.ErrOriginConflict)
+	if err != nil && !rewritten && !errors.Is(err, client.ErrNotFound) {
+		return info, fmt.Errorf("%w: %w", client.ErrSourceRemains, err)
+	}
+	return info, nil
+}

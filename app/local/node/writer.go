@@ -1,0 +1,302 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/server"
+)
+
+const (
+	// prepareTimeout limits the check of a writer's origin, and the discarding of an earlier process's changes.
+	prepareTimeout = time.Minute
+	// unlockTimeout gives an earlier mount time to stop its writer, which umount does not wait for.
+	unlockTimeout = 5 * time.Second
+
+	uploadsRemedy = "set XDG_DATA_HOME to a directory with free space that outlasts the job, " +
+		"or use --writable, which keeps no files on this host"
+)
+
+// WriterConfig configures [StartWriter].
+type WriterConfig struct {
+	URL string
+	// WriteBack lets the writer's client acknowledge a change before the origin has it.
+	WriteBack bool
+	// Mount is the mount point that the writer serves, if any.
+	Mount string
+	// TTL is how long reads may miss a change in the origin. The default is a second.
+	TTL time.Duration
+	// Confined is as in local.Options.
+	Confined bool
+	// Log receives the writer's messages. By default they go to a file in its directory.
+	Log io.Writer
+}
+
+// A Writer is a node that takes the writes of one mount or job to one URL.
+type Writer struct {
+	scratch *local.Dir // in local.Root
+	home    *local.Dir // holds the writes; the same as scratch unless the writer writes back
+	logFile *os.File   // nil unless it is the default
+	node    *server.Node
+	cancel  context.CancelFunc // ends the background work
+	failed  chan error
+}
+
+// StartWriter starts a writer in this process. A write-back writer continues the uploads of an earlier one, and
+// fails with local.ErrLocked while that is running.
+func StartWriter(ctx context.Context, cfg WriterConfig) (*Writer, error) {
+	w := &Writer{failed: make(chan error, 1)}
+	background, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	w.cancel = cancel
+	if err := w.start(ctx, background, cfg); err != nil {
+		return nil, errors.Join(err, w.close(w.isUnused()))
+	}
+	go w.watch(background)
+	return w, nil
+}
+
+func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error {
+	identity, err := local.StoreOf(cfg.URL)
+	if err != nil {
+		return err
+	}
+	store, err := newStore(cfg.URL, cfg.Confined)
+	if err != nil {
+		return err
+	}
+	location := local.LocationOf(cfg.URL)
+	name := local.ShortName(location.Path, identity.Identity, fmt.Sprint(cfg.WriteBack, cfg.Confined))
+	if w.scratch, err = lockScratch(ctx, name); err != nil {
+		return err
+	}
+	disk, err := newDiskShare(w.scratch)
+	if err != nil {
+		return err
+	}
+	if err := w.openHome(ctx, cfg, location); err != nil {
+		return err
+	}
+	if cfg.Log == nil {
+		if w.logFile, err = w.scratch.OpenLog(); err != nil {
+			return err
+		}
+		cfg.Log = w.logFile
+	}
+	nodeConfig, err := newConfig(w.home, disk, memory.Min, newLogger(cfg.Log))
+	if err != nil {
+		return err
+	}
+	nodeConfig.Stores = append(nodeConfig.Stores, store)
+	nodeConfig.OriginTTL = cmp.Or(cfg.TTL, time.Second)
+	if cfg.WriteBack {
+		nodeConfig.DataDir = filepath.Join(w.home.Path, dataName) // errors then name a path that the user can find
+		w.node, err = start(ctx, nodeConfig)
+	} else {
+		nodeConfig.WriteThroughNamespace = local.WriterNamespace
+		w.node, err = startDisposable(ctx, w.home, nodeConfig)
+	}
+	if err != nil {
+		return fmt.Errorf("start the writer in %s: %w", w.home.Path, err)
+	}
+	if err := w.prepare(ctx, cfg, store.URL); err != nil {
+		return err
+	}
+	record := local.Record{
+		URL:      cfg.URL,
+		Location: location,
+		Mount:    cfg.Mount,
+		Host:     local.Host(),
+	}
+	err = errors.Join(writeRecord(w.home, record), fsutil.SyncDir(vfs.Default, filepath.Dir(w.home.Path)))
+	if err != nil {
+		return fmt.Errorf("write to %s: %w", w.home.Path, err)
+	}
+	go disk.run(background)
+	memory.WatchHeap(background, nodeConfig.Memory.LimitHeap(), w.node.ShedLoad)
+	return nil
+}
+
+// lockScratch locks the first free directory for writers with a name. Reusing one keeps its cached bytes, and spares
+// the origin another mark.
+func lockScratch(ctx context.Context, name string) (*local.Dir, error) {
+	root, err := local.Root()
+	if err != nil {
+		return nil, err
+	}
+	for n := 1; ; n++ {
+		// Other nodes take the lock for an instant, to see whether it is held.
+		dir, err := local.LockDir(ctx, filepath.Join(root, fmt.Sprint(local.WriterPrefix, name, "-", n)), time.Millisecond)
+		if err == nil {
+			return dir, nil
+		}
+		if !errors.Is(err, local.ErrLocked) {
+			return nil, fmt.Errorf("create the local cache: %w; %s", err, local.DirRemedy)
+		}
+	}
+}
+
+func (w *Writer) openHome(ctx context.Context, cfg WriterConfig, location local.Location) error {
+	if !cfg.WriteBack {
+		w.home = w.scratch
+		return nil
+	}
+	path, err := local.UploadsPath(location)
+	if err == nil {
+		w.home, err = local.LockDir(ctx, path, unlockTimeout)
+	}
+	if errors.Is(err, local.ErrLocked) {
+		other, _ := local.ReadRecord(path) // it may be starting
+		return fmt.Errorf("write to %s: %w: a mount with --write-back, whose files this one would not see; "+
+			"use that mount, or wait for it with kvd unmount %s", location.Path, local.ErrLocked, local.Quote(other.Mount))
+	}
+	if err == nil && w.isUnused() {
+		err = discardData(w.home) // a crash may have left some of it
+	}
+	if err == nil {
+		err = checkSpace(w.home)
+	}
+	if err != nil && !w.isUnused() {
+		return fmt.Errorf("continue the uploads of an earlier mount: %w; free some space there", err)
+	}
+	if err != nil {
+		return fmt.Errorf("create the directory for files that await upload: %w; %s", err, uploadsRemedy)
+	}
+	return nil
+}
+
+// prepare creates the namespace, and discards the changes that an earlier process has not acknowledged.
+func (w *Writer) prepare(ctx context.Context, cfg WriterConfig, origin string) error {
+	ctx, cancel := context.WithTimeout(ctx, prepareTimeout)
+	defer cancel()
+	a, err := admin.Dial(w.Config())
+	if err != nil {
+		return err
+	}
+	defer func() { _ = a.Close() }()
+	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: local.WriterNamespace, Origin: origin, Writable: true})
+	if err != nil && !errors.Is(err, client.ErrAlreadyExists) {
+		return local.ExplainOrigin(err, "write to", cfg.URL)
+	}
+	if cfg.WriteBack {
+		return nil
+	}
+	discarded, err := w.node.BeginWriteThrough(ctx)
+	if err != nil {
+		return fmt.Errorf("discard the unfinished writes of an earlier process: %w", err)
+	}
+	if discarded > 0 {
+		log := slog.New(slog.NewTextHandler(cfg.Log, nil))
+		log.Info("discarded the writes that an earlier process never acknowledged", "changes", discarded)
+	}
+	return nil
+}
+
+// isUnused reports whether no writer has ever accepted a write in the home directory.
+func (w *Writer) isUnused() bool {
+	if w.home == nil {
+		return true
+	}
+	_, err := os.Stat(w.home.Entry(local.RecordName))
+	return errors.Is(err, os.ErrNotExist)
+}
+
+// watch reports a failure of the node. Deleting a write-back writer's scratch directory only costs its cached bytes.
+func (w *Writer) watch(ctx context.Context) {
+	ticker := time.NewTicker(checkInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case err := <-w.node.Fatal():
+			w.failed <- err
+			return
+		case <-ticker.C:
+			if w.home == w.scratch && w.home.Removed() {
+				w.failed <- fmt.Errorf("%s has been deleted", w.home.Path)
+				return
+			}
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// Config connects to the writer's namespace.
+func (w *Writer) Config() client.Config {
+	cfg := clientConfig(w.home)
+	cfg.Namespace = local.WriterNamespace
+	return cfg
+}
+
+// Path returns the directory that holds the writes.
+func (w *Writer) Path() string { return w.home.Path }
+
+// Failed delivers an error if the writer cannot continue. The caller should then close it and start another.
+func (w *Writer) Failed() <-chan error { return w.failed }
+
+// Close stops the writer, and leaves its directory to the next one.
+func (w *Writer) Close() error { return w.close(false) }
+
+// Remove stops the writer and deletes its directories. The origin must have all of its acknowledged writes.
+func (w *Writer) Remove() error { return w.close(true) }
+
+func (w *Writer) close(remove bool) (err error) {
+	w.cancel()
+	if w.node != nil {
+		err = stop(w.node)
+	}
+	if w.logFile != nil {
+		_ = w.logFile.Close()
+	}
+	dirs := []*local.Dir{w.home}
+	if w.scratch != w.home {
+		dirs = append(dirs, w.scratch)
+	}
+	for _, dir := range dirs {
+		if dir == nil {
+			continue
+		}
+		if remove {
+			// Without its record, a directory that a crash leaves half deleted is not taken for pending uploads.
+			_ = os.Remove(dir.Entry(local.RecordName))
+			err = errors.Join(err, dir.Remove())
+		}
+		err = errors.Join(err, dir.Close())
+	}
+	return err
+}
+
+// ServeWriter runs the writer that local.OpenWriter has started this process for, until standard input ends.
+func ServeWriter(url string) error {
+	closeInherited()
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	go func() {
+		_, _ = io.Copy(io.Discard, os.Stdin)
+		cancel()
+	}()
+	w, err := StartWriter(ctx, WriterConfig{URL: url})
+	if err != nil {
+		return json.NewEncoder(os.Stdout).Encode(local.Response{Failure: local.NewFailure(err)})
+	}
+	_ = json.NewEncoder(os.Stdout).Encode(local.Response{Dir: w.Path()}) // if the client is gone, the input ends too
+	select {
+	case err = <-w.Failed():
+	case <-ctx.Done():
+	}
+	return errors.Join(err, w.Close())
+}

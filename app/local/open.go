@@ -1,0 +1,341 @@
+package local
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/tuning"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// Notice tells a user that a URL is served by the local cache.
+	Notice = "no cluster is configured; using the local cache"
+	// Endpoint stands for the address of a node that has only a Unix socket.
+	Endpoint = "127.0.0.1:1"
+	// WriterNamespace is the name of a writer's only namespace.
+	WriterNamespace = "local-writes"
+
+	// StartTimeout limits the start of a node.
+	StartTimeout = 20 * time.Second
+	// answerTimeout limits the wait for a cache, which may have to stop and start first.
+	answerTimeout = StartTimeout + 5*time.Second
+	// maxStarts limits the processes that one attempt to reach a cache starts, in case they crash.
+	maxStarts = 3
+)
+
+var (
+	errRefused = errors.New("the local cache now belongs to other credentials")
+	errDeleted = errors.New("the local cache has been deleted")
+)
+
+// Options configure [Open].
+type Options struct {
+	// User names the caller in the cache's status.
+	User string
+	// TTL is how long reads may miss a change in the origin. The default is a minute.
+	TTL time.Duration
+	// Confined keeps symbolic links from leading out of a directory. Set it if other users see what is read.
+	Confined bool
+}
+
+// A Handle keeps a cache or a writer running for one URL.
+type Handle struct {
+	namespace string
+	ttl       time.Duration
+	dial      func(context.Context, string) (net.Conn, error)
+	release   func()
+	lost      context.Context
+}
+
+// Configure returns cfg with the fields that select a cluster and a namespace set to the URL's.
+func (h *Handle) Configure(cfg client.Config) client.Config {
+	cfg.Endpoints = []string{Endpoint}
+	cfg.Dialer = h.dial
+	cfg.Namespace = h.namespace
+	tuning.Of(&cfg).OriginTTL = h.ttl
+	return cfg
+}
+
+// Dial returns a client of the URL, with the other settings in cfg.
+func (h *Handle) Dial(ctx context.Context, cfg client.Config) (*client.Client, error) {
+	c, err := client.Dial(ctx, h.Configure(cfg))
+	if err != nil {
+		return nil, ExplainOrigin(err, "read", h.namespace)
+	}
+	return c, nil
+}
+
+// Lost returns a context that ends once the Handle's clients cannot continue, because their node is gone for good.
+// Opening the URL again gives a new one, without the old one's revisions and tags.
+func (h *Handle) Lost() context.Context { return h.lost }
+
+// Close releases the node. Close its clients first.
+func (h *Handle) Close() { h.release() }
+
+// ExplainOrigin rewrites a node's refusal of an origin for a user who has named only a URL, and whom the node's ID
+// and address would mislead. It returns other errors unchanged.
+func ExplainOrigin(err error, verb, rawURL string) error {
+	_, fromOrigin, found := strings.Cut(err.Error(), "node 1: ")
+	_, cause, hasCause := strings.Cut(fromOrigin, "/: ") // which ends the origin's URL
+	if !found || !hasCause {
+		return err
+	}
+	failure := NewFailure(err)
+	failure.Message = fmt.Sprintf("%s %s: %s", verb, withoutQuery(rawURL), cause)
+	return failure
+}
+
+// Open returns a Handle for reading a URL through the local cache, which it starts if necessary. It does not contact
+// the origin.
+func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
+	store, err := StoreOf(rawURL)
+	if err != nil {
+		return nil, err
+	}
+	if opts.Confined {
+		store = store.confine(rawURL)
+	}
+	root, err := Root()
+	if err != nil {
+		return nil, NewFailure(err)
+	}
+	lost, lose := context.WithCancelCause(context.Background())
+	u := &cacheUser{request: Request{Store: &store, User: opts.User, Files: FileView()}, lose: lose}
+	for path := range candidates(root, store) {
+		u.path = path
+		err = u.register(ctx)
+		if !errors.Is(err, errRefused) {
+			break
+		}
+	}
+	if err != nil {
+		return nil, NewFailure(err)
+	}
+	return &Handle{
+		namespace: withoutQuery(rawURL),
+		ttl:       opts.TTL,
+		dial:      u.dial,
+		release:   u.close,
+		lost:      lost,
+	}, nil
+}
+
+// candidates yields the directories of the caches that may serve a store: first those that do already, and then the
+// others, in an order that is the same for all clients and has no end.
+func candidates(root string, store Store) func(yield func(string) bool) {
+	// A process cannot serve two homes, where SDKs find credentials, or the clients of two memory layouts.
+	prefix := CachePrefix + ShortName(os.Getenv("HOME"), fmt.Sprint(layout.Version)) + "-"
+	return func(yield func(string) bool) {
+		var taken []string
+		for _, path := range Entries(root, prefix) {
+			record, _ := ReadRecord(path) // the cache decides
+			identity := record.Identities[store.Scheme]
+			if identity == store.Identity && !yield(path) {
+				return
+			}
+			if identity != "" {
+				taken = append(taken, path)
+			}
+		}
+		for n := 1; ; n++ {
+			path := filepath.Join(root, fmt.Sprint(prefix, n))
+			if !slices.Contains(taken, path) && !yield(path) {
+				return
+			}
+		}
+	}
+}
+
+// A cacheUser is a process's registration with a cache. It is safe for concurrent use once it has registered.
+type cacheUser struct {
+	path    string
+	request Request
+	lose    context.CancelCauseFunc
+
+	mu        sync.Mutex
+	closed    bool
+	dir       *Dir
+	control   net.Conn
+	clusterID string
+}
+
+// dial connects to the node. It registers first, because the process may be gone, or be a new one that lacks the
+// credentials.
+func (u *cacheUser) dial(ctx context.Context, _ string) (net.Conn, error) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.closed {
+		return nil, net.ErrClosed
+	}
+	// A start can take longer than an attempt to connect, and a cache that its only user leaves would stop again.
+	err := u.register(context.WithoutCancel(ctx))
+	if errors.Is(err, errRefused) || errors.Is(err, errDeleted) {
+		u.lose(err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return u.dir.Dial(ctx, NodeSocket)
+}
+
+// register makes this process a user of the cache, which it starts if necessary.
+func (u *cacheUser) register(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+	defer cancel()
+	log := filepath.Join(u.path, logName)
+	for starts := 0; starts < maxStarts; {
+		answered, err := u.tryRegister(ctx)
+		if answered {
+			return err
+		}
+		started, err := startIfStopped(u.path)
+		switch {
+		case err != nil:
+			return fmt.Errorf("start the local cache: %w", err)
+		case started:
+			starts++
+			if answered, err := u.tryRegister(ctx); answered {
+				return err
+			}
+		}
+		if !syncutil.Sleep(ctx, pollInterval) {
+			return fmt.Errorf("reach the local cache: %w; see %s, and kill the process kvd cache if it hangs", ctx.Err(), log)
+		}
+	}
+	return fmt.Errorf("start the local cache: its process keeps ending; see %s, or run kvd clean to start afresh", log)
+}
+
+// tryRegister sends the request to a cache that is running. The error is valid only if that has answered.
+func (u *cacheUser) tryRegister(ctx context.Context) (answered bool, err error) {
+	dir, err := OpenDir(u.path)
+	if err != nil {
+		return false, err
+	}
+	control, err := dir.Dial(ctx, controlSocket)
+	if err != nil {
+		return false, errors.Join(err, dir.Close())
+	}
+	resp, err := exchange(ctx, control, u.request)
+	answered = err == nil
+	switch {
+	case resp.Failure != nil:
+		err = resp.Failure
+	case resp.Refused:
+		err = errRefused
+	case answered && u.clusterID != "" && u.clusterID != resp.ClusterID:
+		err = errDeleted
+	}
+	if err != nil {
+		_ = control.Close()
+		_ = dir.Close()
+		return answered, err
+	}
+	u.disconnect()
+	u.dir = dir
+	u.control = control
+	u.clusterID = resp.ClusterID
+	return true, nil
+}
+
+// startIfStopped starts the cache at path, unless a process holds its lock.
+func startIfStopped(path string) (started bool, err error) {
+	if _, err := createRoot(filepath.Dir(filepath.Dir(path))); err != nil {
+		return false, fmt.Errorf("%w; %s", err, DirRemedy)
+	}
+	dir, err := LockDir(context.Background(), path, 0)
+	if errors.Is(err, ErrLocked) || errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	if err != nil {
+		return false, fmt.Errorf("%w; %s", err, DirRemedy)
+	}
+	defer func() { _ = dir.Close() }()
+	return true, startCache(dir)
+}
+
+func (u *cacheUser) disconnect() {
+	if u.control != nil {
+		_ = u.control.Close()
+		_ = u.dir.Close()
+	}
+}
+
+func (u *cacheUser) close() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.closed = true
+	u.disconnect()
+}
+
+// OpenWriter starts a write-through writer for a URL, in a process that ends with the Handle or with this process.
+// The caller must not report a change as done until the origin has it, because the writer discards the others.
+func OpenWriter(ctx context.Context, rawURL string) (*Handle, error) {
+	program, err := findProgram()
+	if err != nil {
+		return nil, NewFailure(err)
+	}
+	cmd := exec.Command(program, WriterCommand, rawURL)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	input, err := cmd.StdinPipe()
+	if err != nil {
+		return nil, err
+	}
+	output, err := cmd.StdoutPipe()
+	if err != nil {
+		return nil, err
+	}
+	if err := cmd.Start(); err != nil {
+		return nil, NewFailure(fmt.Errorf("start a writer: %w", err))
+	}
+	abandon := context.AfterFunc(ctx, func() { _ = input.Close() })
+	var resp Response
+	err = json.NewDecoder(output).Decode(&resp)
+	abandon()
+	lost, lose := context.WithCancelCause(context.Background())
+	go func() { lose(fmt.Errorf("the writer has ended: %v", cmd.Wait())) }()
+	release := func() {
+		_ = input.Close()
+		<-lost.Done()
+	}
+	switch {
+	case err != nil:
+		release()
+		return nil, NewFailure(fmt.Errorf("start a writer: %w", context.Cause(lost)))
+	case resp.Failure != nil:
+		release()
+		return nil, resp.Failure
+	}
+	return &Handle{
+		namespace: WriterNamespace,
+		dial:      dialerOf(resp.Dir),
+		release:   release,
+		lost:      lost,
+	}, nil
+}
+
+// dialerOf returns a client.Config.Dialer for the node in the directory at path.
+func dialerOf(path string) func(context.Context, string) (net.Conn, error) {
+	return func(ctx context.Context, _ string) (net.Conn, error) {
+		dir, err := OpenDir(path)
+		if err != nil {
+			return nil, err
+		}
+		defer func() { _ = dir.Close() }()
+		return dir.Dial(ctx, NodeSocket)
+	}
+}

@@ -1,0 +1,205 @@
+package local
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// The hidden commands of kvd that run a cache and a writer.
+const (
+	CacheCommand  = "cache"
+	WriterCommand = "writer"
+)
+
+// The descriptors that a cache's process inherits.
+const (
+	listenerFD = 3 + iota
+	dirFD
+	lockFD
+)
+
+// A Request is the only message that a client sends on a cache's control socket. Without a Store, it asks only for
+// the cache's status.
+type Request struct {
+	// Store, if set, makes the client a user of the cache until it closes the connection.
+	Store *Store
+	// User names the client in the cache's status.
+	User string
+	// Files is the client's [FileView].
+	Files string
+	// Stop asks the process to exit, unless it has users.
+	Stop bool
+}
+
+// A Response answers a [Request], or reports how the start of a writer has ended.
+type Response struct {
+	Failure *Failure
+	// Refused means that the cache holds another identity's data, or sees other files.
+	Refused bool
+	// ClusterID changes if the cache loses its data.
+	ClusterID string
+	// Dir is a writer's directory.
+	Dir    string
+	Status Status
+}
+
+// Status describes a running cache.
+type Status struct {
+	PID                    int
+	MemoryBytes, DiskBytes uint64 // the budget
+	Users                  []string
+	Cached                 []CachedURL
+}
+
+// A Failure is an error that can be sent to another process.
+type Failure struct {
+	Message string
+	Class   string // the text of one of failureClasses
+}
+
+var failureClasses = []error{
+	client.ErrOriginDenied, client.ErrOriginFull, client.ErrOriginUnavailable,
+	client.ErrInvalid, client.ErrUnavailable,
+}
+
+// NewFailure returns a Failure with the text of err, which matches the same error of package client.
+func NewFailure(err error) *Failure {
+	for _, class := range failureClasses {
+		if errors.Is(err, class) {
+			return &Failure{Message: err.Error(), Class: class.Error()}
+		}
+	}
+	return &Failure{Message: err.Error(), Class: client.ErrUnavailable.Error()}
+}
+
+func (f *Failure) Error() string { return f.Message }
+
+func (f *Failure) Unwrap() error {
+	for _, class := range failureClasses {
+		if class.Error() == f.Class {
+			return class
+		}
+	}
+	return nil
+}
+
+// FileView is equal for two processes of a user only if a path leads both to the same file, with the same rights.
+func FileView() string {
+	mounts, _ := os.Readlink("/proc/self/ns/mnt")
+	groups, _ := os.Getgroups()
+	return fmt.Sprint(mounts, os.Getegid(), groups)
+}
+
+// Ask sends a request to the cache in a directory. It fails if none is running.
+func Ask(ctx context.Context, d *Dir, req Request) (Response, error) {
+	c, err := d.Dial(ctx, controlSocket)
+	if err != nil {
+		return Response{}, err
+	}
+	defer func() { _ = c.Close() }()
+	return exchange(ctx, c, req)
+}
+
+func exchange(ctx context.Context, c net.Conn, req Request) (Response, error) {
+	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
+	var resp Response
+	err := json.NewEncoder(c).Encode(req)
+	if err == nil {
+		err = json.NewDecoder(c).Decode(&resp)
+	}
+	return resp, err
+}
+
+// startCache starts a process for the cache in a directory that the caller has locked. The process inherits the lock,
+// so no second one can start, and a listening socket, so clients can connect at once.
+func startCache(d *Dir) error {
+	program, err := findProgram()
+	if err != nil {
+		return err
+	}
+	l, err := d.Listen(controlSocket)
+	if err != nil {
+		return fmt.Errorf("%w; %s", err, DirRemedy)
+	}
+	defer func() { _ = l.Close() }()
+	listener, err := l.File()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = listener.Close() }()
+	log, err := d.OpenLog()
+	if err != nil {
+		return fmt.Errorf("%w; %s", err, DirRemedy)
+	}
+	defer func() { _ = log.Close() }()
+
+	cmd := exec.Command(program, CacheCommand, d.Path)
+	cmd.Dir = "/"
+	cmd.Env = withoutProviders(os.Environ())
+	cmd.Stderr = log
+	cmd.ExtraFiles = []*os.File{listener, d.file, d.lock}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	go func() { _ = cmd.Wait() }() // clients notice the end of the process by its connections
+	return nil
+}
+
+// Inherit returns the locked directory and the control socket of a process that runs [CacheCommand].
+func Inherit(path string) (*Dir, net.Listener, error) {
+	socket := os.NewFile(listenerFD, controlSocket)
+	l, err := net.FileListener(socket)
+	if err != nil {
+		return nil, nil, errors.New("the local cache is started by the programs that use it")
+	}
+	syscall.CloseOnExec(dirFD)
+	syscall.CloseOnExec(lockFD)
+	return &Dir{Path: path, file: os.NewFile(dirFD, path), lock: os.NewFile(lockFD, lockName)}, l, socket.Close()
+}
+
+// maxLogBytes is the size above which a node's log is emptied before the node starts.
+const maxLogBytes = 1 << 20
+
+// OpenLog opens the log of the directory's node for appending.
+func (d *Dir) OpenLog() (*os.File, error) {
+	flags := os.O_WRONLY | os.O_CREATE | os.O_APPEND
+	if info, err := os.Stat(d.Entry(logName)); err == nil && info.Size() > maxLogBytes {
+		flags |= os.O_TRUNC
+	}
+	log, err := os.OpenFile(d.Entry(logName), flags, 0o600)
+	if err != nil {
+		return nil, fmt.Errorf("open the log in %s: %w", d.Path, errors.Unwrap(err))
+	}
+	return log, nil
+}
+
+// findProgram returns the path of kvd. It prefers the one that was installed with this program.
+func findProgram() (string, error) {
+	self, err := os.Executable()
+	if err != nil {
+		return "", fmt.Errorf("locate kvd: %w", err)
+	}
+	if IsProgram {
+		return self, nil
+	}
+	for _, name := range []string{filepath.Join(filepath.Dir(self), "kvd"), "kvd"} {
+		if path, err := exec.LookPath(name); err == nil {
+			return path, nil
+		}
+	}
+	return "", fmt.Errorf("kvd is neither in %s nor in PATH; install it, or set KVD_ENDPOINTS to use a cluster",
+		filepath.Dir(self))
+}
+
+// IsProgram is set by kvd, which may have been installed under another name.
+var IsProgram bool

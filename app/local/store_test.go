@@ -1,0 +1,96 @@
+package local
+
+import (
+	"net"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestIdentity(t *testing.T) {
+	const keys = "[default]\naws_access_key_id = A\naws_secret_access_key = a\n"
+	const role = "[default]\nrole_arn = r\nsource_profile = base\n[base]\naws_access_key_id = "
+	const temporary = "[default]\naws_session_token = t\naws_access_key_id = "
+	for _, tt := range []struct {
+		url string
+		// setting is a variable, a file in the home, or "?" for the URL's parameters.
+		setting, before, after string
+		same                   bool
+	}{
+		{"s3://b", "AWS_ACCESS_KEY_ID", "A", "B", false},
+		{"s3://b", "AWS_SECRET_ACCESS_KEY", "a", "wrong", false},
+		{"s3://b", "AWS_SESSION_TOKEN", "a", "b", false},
+		{"s3://b", "AWS_PROFILE", "", "other", false},
+		{"s3://b", "AWS_ENDPOINT_URL", "http://a", "http://b", false},
+		{"s3://b", "AWS_REGION", "", "us-west-2", true},
+		{"s3://b", "HF_TOKEN", "a", "b", true},
+		{"s3://b", "?", "anonymous=false", "anonymous=true", false},
+		{"s3://b", "?", "region=r&profile=p", "profile=p&region=r", true},
+		{"s3://b", ".aws/credentials", keys, keys + "aws_secret_access_key = b\n", false},
+		{"s3://b", ".aws/credentials", keys, keys + "[other]\naws_access_key_id = B\n", true},
+		{"s3://b", ".aws/credentials", temporary + "A", temporary + "B", true},
+		{"s3://b", ".aws/credentials", role + "A", role + "B", false},
+		{"s3://b?profile=p", ".aws/config", "[profile p]\nsso_role_name = a", "[profile p]\nsso_role_name = b", false},
+		{"gs://b", ".config/gcloud/application_default_credentials.json", "a", "b", false},
+		{"az://c", "AZURE_STORAGE_KEY", "a", "b", false},
+		{"hf://o/m", ".cache/huggingface/token", "a", "b", false},
+		{"hf://o/m", "HF_TOKEN", "a", "b", false},
+		{"hf://o/m", "HF_HUB_OFFLINE", "", "1", true},
+	} {
+		t.Run(tt.setting, func(t *testing.T) {
+			home := t.TempDir()
+			t.Setenv("HOME", home)
+			for _, name := range []string{"XDG_CACHE_HOME", "HF_HOME", "HF_TOKEN", "AWS_PROFILE", "AWS_CONFIG_FILE"} {
+				t.Setenv(name, "")
+			}
+			identity := func(value string) string {
+				url := tt.url
+				switch tt.setting[0] {
+				case '?':
+					url += "?" + value
+				case '.':
+					file := filepath.Join(home, tt.setting)
+					require.NoError(t, os.MkdirAll(filepath.Dir(file), 0o700))
+					require.NoError(t, os.WriteFile(file, []byte(value), 0o600))
+				default:
+					t.Setenv(tt.setting, value)
+				}
+				store, err := StoreOf(url)
+				require.NoError(t, err)
+				return store.Identity
+			}
+			require.Equal(t, tt.same, identity(tt.before) == identity(tt.after))
+		})
+	}
+}
+
+func TestLocationIgnoresSpelling(t *testing.T) {
+	dir := t.TempDir()
+	link := filepath.Join(t.TempDir(), "link")
+	require.NoError(t, os.Symlink(dir, link))
+	require.Equal(t, LocationOf("file://"+dir), LocationOf("file://"+link+"/?strict=true"))
+	require.Equal(t, LocationOf("s3://b/p?endpoint=http://h"), LocationOf("s3://b/p/?region=r&endpoint=http://H/"))
+	require.True(t, LocationOf("s3://b").overlaps(LocationOf("s3://b/runs")))
+	require.False(t, LocationOf("s3://b/runs-2").overlaps(LocationOf("s3://b/runs")))
+}
+
+func TestFindCluster(t *testing.T) {
+	t.Setenv("XDG_DATA_HOME", t.TempDir())
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer func() { _ = l.Close() }()
+	for address, want := range map[string]bool{l.Addr().String(): true, "127.0.0.1:1": false} {
+		found, err := FindCluster(address)
+		require.NoError(t, err)
+		require.Equal(t, want, found, address)
+	}
+}
+
+func TestReaddress(t *testing.T) {
+	const want = `run kvctl -n 's3://b?a=$1' resolve "a", or kvctl -n 's3://b?a=$1' flush`
+	got := Readdress(`run kvctl -n local-writes resolve "a", or kvctl flush`, "s3://b?a=$1")
+	require.Equal(t, want, got)
+	require.Equal(t, want, Readdress(got, "s3://b?a=$1"))
+}

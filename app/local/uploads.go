@@ -1,0 +1,198 @@
+package local
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/objecturl"
+)
+
+// A Location is what a URL refers to, however it is spelled.
+type Location struct {
+	// Path is the canonical URL, without symbolic links. It ends in a slash.
+	Path     string `json:"path"`
+	Endpoint string `json:"endpoint,omitempty"`
+}
+
+// LocationOf returns the location of a URL in this process's environment.
+func LocationOf(rawURL string) Location {
+	u, err := objecturl.Parse(rawURL)
+	if err != nil {
+		return Location{Path: rawURL} // opening the URL reports it
+	}
+	if u.Scheme == "file" {
+		if resolved, err := filepath.EvalSymlinks(u.Path + "/"); err == nil { // the directory may not exist yet
+			u.Path = strings.TrimSuffix(resolved, "/")
+		}
+		return Location{Path: u.Dir()}
+	}
+	query, _ := url.ParseQuery(u.Query)
+	endpoint := cmp.Or(query.Get("endpoint"), query.Get("account_name"))
+	if u.Scheme == "s3" {
+		endpoint = cmp.Or(endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
+	}
+	return Location{Path: u.Dir(), Endpoint: strings.ToLower(strings.TrimRight(endpoint, "/"))}
+}
+
+// overlaps reports whether the locations may share objects. One store can have many endpoints.
+func (l Location) overlaps(other Location) bool { return objecturl.Overlap(l.Path, other.Path) }
+
+// Uploads is the directory of a write-back mount, which may hold acknowledged writes that the origin lacks. The
+// mount writes its record before it accepts any, and removes the directory after its last upload.
+type Uploads struct {
+	Record
+	Path string
+}
+
+func uploadsHome() (string, error) {
+	home, err := DataHome()
+	return filepath.Join(home, "kvd", "uploads"), err
+}
+
+// UploadsPath returns the path of the directory that a write-back mount of a location has on this host. It does not
+// depend on the credentials, so that a mount with renewed ones continues the uploads.
+func UploadsPath(l Location) (string, error) {
+	home, err := uploadsHome()
+	return filepath.Join(home, Host()+"-"+ShortName(l.Endpoint, l.Path)), err
+}
+
+// AllUploads returns the directories of this user's write-back mounts, on all hosts that share the home.
+func AllUploads() []Uploads {
+	home, err := uploadsHome()
+	if err != nil {
+		return nil // nor could a mount have written there
+	}
+	var all []Uploads
+	for _, path := range Entries(home, "") {
+		if record, err := ReadRecord(path); err == nil {
+			all = append(all, Uploads{Record: record, Path: path})
+		}
+	}
+	return all
+}
+
+// UploadsTo returns those of [AllUploads] that may have writes under a URL.
+func UploadsTo(rawURL string) []Uploads {
+	var found []Uploads
+	for _, u := range AllUploads() {
+		if u.Location.overlaps(LocationOf(rawURL)) {
+			found = append(found, u)
+		}
+	}
+	return found
+}
+
+// HasWriter reports whether a write-through writer on this host is running for a part of a URL.
+func HasWriter(rawURL string) bool {
+	root, err := Root()
+	if err != nil {
+		return false
+	}
+	return slices.ContainsFunc(Entries(root, WriterPrefix), func(path string) bool {
+		record, err := ReadRecord(path)
+		return err == nil && record.Location.overlaps(LocationOf(rawURL)) && IsLocked(path)
+	})
+}
+
+// OnThisHost reports whether the directory belongs to this host.
+func (u Uploads) OnThisHost() bool {
+	path, _ := UploadsPath(u.Location)
+	return path == u.Path
+}
+
+// Running reports whether a mount on this host is using the directory.
+func (u Uploads) Running() bool { return u.OnThisHost() && IsLocked(u.Path) }
+
+// IsLocked reports whether a process is using the directory at path.
+func IsLocked(path string) bool {
+	dir, err := OpenDir(path)
+	if err != nil {
+		return false
+	}
+	defer func() { _ = dir.Close() }()
+	return errors.Is(dir.TryLock(), ErrLocked)
+}
+
+// Config connects to the writer of a mount that is running.
+func (u Uploads) Config() client.Config {
+	return client.Config{Endpoints: []string{Endpoint}, Dialer: dialerOf(u.Path), Namespace: WriterNamespace}
+}
+
+// Open returns a Handle for the part of a running mount that lies under a URL.
+func (u Uploads) Open(rawURL string) *Handle {
+	namespace := withoutQuery(u.URL)
+	if inside, ok := strings.CutPrefix(LocationOf(rawURL).Path, u.Location.Path); ok {
+		namespace = strings.TrimRight(namespace, "/") + "/" + inside
+	}
+	return &Handle{
+		namespace: namespace,
+		dial:      dialerOf(u.Path),
+		release:   func() {},
+		lost:      context.Background(),
+	}
+}
+
+// Remedy says how to upload the writes of a mount that has ended.
+func (u Uploads) Remedy() string {
+	return fmt.Sprintf("run kvd mount %s %s --write-back", Quote(u.URL), Quote(u.Mount))
+}
+
+// Warning describes the writes in the directory to someone who does not read through its mount.
+func (u Uploads) Warning() string {
+	switch {
+	case u.Running():
+		return fmt.Sprintf("the mount of %s on %s uploads in the background; to wait for it, run kvctl flush %s",
+			u.Location.Path, u.Mount, Quote(u.URL))
+	case u.OnThisHost():
+		return fmt.Sprintf("an earlier mount of %s ended before it had uploaded everything; to upload the rest, %s",
+			u.Location.Path, u.Remedy())
+	}
+	here, _ := UploadsPath(u.Location)
+	return fmt.Sprintf("a mount of %s on host %s may not have uploaded everything; run kvd status there, "+
+		"or, if that host is gone for good, run mv -T %s %s here and then %s",
+		u.Location.Path, u.Host, Quote(u.Path), Quote(here), u.Remedy())
+}
+
+// writerCommand matches the start of a kvctl command that a writer or its client suggests.
+var writerCommand = regexp.MustCompile(`\bkvctl (?:-n ` + WriterNamespace + ` )?(flush|resolve)\b`)
+
+// Readdress rewrites the kvctl commands in a message so that they reach the write-back mount of a URL. Nodes and
+// clients suggest commands for a cluster.
+func Readdress(message, rawURL string) string {
+	return writerCommand.ReplaceAllString(message, "kvctl -n "+strings.ReplaceAll(Quote(rawURL), "$", "$$")+" $1")
+}
+
+// Readdressing returns a writer that applies [Readdress] to each write.
+func Readdressing(w io.Writer, rawURL string) io.Writer { return readdresser{w, rawURL} }
+
+type readdresser struct {
+	w   io.Writer
+	url string
+}
+
+func (r readdresser) Write(p []byte) (int, error) {
+	if _, err := io.WriteString(r.w, Readdress(string(p), r.url)); err != nil {
+		return 0, err
+	}
+	return len(p), nil
+}
+
+var plainWord = regexp.MustCompile(`^[\w./:@+=-]+$`)
+
+// Quote returns s as one word of a shell command.
+func Quote(s string) string {
+	if plainWord.MatchString(s) {
+		return s
+	}
+	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
+}

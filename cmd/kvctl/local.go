@@ -1,0 +1,152 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+
+	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/client"
+)
+
+var (
+	// writeCommands change objects.
+	writeCommands = []string{"put", "del", "cp", "mv", "load"}
+	// uploadCommands act on changes that the origin lacks.
+	uploadCommands = []string{"flush", "resolve"}
+)
+
+// isLocal reports whether the command has been given a URL, and there is no cluster.
+func (s *settings) isLocal() (bool, error) {
+	// Credentials without endpoints are for the node on this host, even while that is down.
+	configured := s.command.Flags().Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != "" ||
+		s.clusterID != "" || s.rdma || s.credentials.Given() || s.dialer != nil
+	if configured || !client.IsURL(s.namespace) {
+		return false, nil
+	}
+	found, err := local.FindCluster(s.endpoints[0])
+	return !found, err
+}
+
+// withLocalClient is withStreamingClient for a host without a cluster.
+func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
+	if slices.Contains(uploadCommands, s.command.Name()) {
+		return s.withWriteBackMounts(ctx, f)
+	}
+	for _, uploads := range local.UploadsTo(s.namespace) {
+		s.warnings.Warn("files may be missing or outdated: " + uploads.Warning())
+	}
+	if slices.Contains(writeCommands, s.command.Name()) {
+		return s.withWriter(ctx, f)
+	}
+	handle, err := s.openCache(ctx)
+	if err != nil {
+		return err
+	}
+	return s.withHandle(ctx, handle, f)
+}
+
+func (s *settings) openCache(ctx context.Context) (*local.Handle, error) {
+	return local.Open(ctx, s.namespace, local.Options{User: fmt.Sprintf("kvctl@%s:%d", local.Host(), os.Getpid())})
+}
+
+// adminConfig returns the configuration for a command that manages the cluster or, given a URL and no cluster, the
+// local cache. The caller must call release afterwards.
+func (s *settings) adminConfig(ctx context.Context) (cfg client.Config, release func(), err error) {
+	isLocal, err := s.isLocal()
+	if err != nil || !isLocal {
+		return s.config(), func() {}, err
+	}
+	handle, err := s.openCache(ctx)
+	if err != nil {
+		return client.Config{}, nil, err
+	}
+	return handle.Configure(s.config()), handle.Close, nil
+}
+
+// withHandle calls f with a client of handle, which it closes.
+func (s *settings) withHandle(
+	ctx context.Context, handle *local.Handle, f func(context.Context, *client.Client) error,
+) error {
+	defer handle.Close()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(handle.Lost(), cancel)()
+	c, err := handle.Dial(ctx, s.config())
+	if err == nil {
+		defer func() { _ = c.Close() }()
+		err = f(ctx, c)
+	}
+	if err != nil && handle.Lost().Err() != nil {
+		return fmt.Errorf("%w: %w; run the command again", client.ErrUnavailable, context.Cause(handle.Lost()))
+	}
+	return err
+}
+
+// withWriter calls f with a writer of its own, and waits until the origin has the changes.
+func (s *settings) withWriter(ctx context.Context, f func(context.Context, *client.Client) error) error {
+	handle, err := local.OpenWriter(ctx, s.namespace)
+	if err != nil {
+		return err
+	}
+	return s.withHandle(ctx, handle, func(ctx context.Context, c *client.Client) error {
+		if err := f(ctx, c); err != nil {
+			return err
+		}
+		flushing, cancel := s.waitContext(s.command)
+		defer cancel()
+		defer context.AfterFunc(handle.Lost(), cancel)()
+		if err := c.Flush(flushing, nil, nil); err != nil {
+			return fmt.Errorf("upload to the origin: %w; kvd does not try again, so run the command again", err)
+		}
+		return nil
+	})
+}
+
+// withWriteBackMounts calls f for each write-back mount that has a part of the URL. No other writer acknowledges a
+// change that the origin lacks.
+func (s *settings) withWriteBackMounts(ctx context.Context, f func(context.Context, *client.Client) error) error {
+	if _, err := local.StoreOf(s.namespace); err != nil {
+		return err
+	}
+	mounts := local.UploadsTo(s.namespace)
+	if len(mounts) == 0 && s.command.Name() == "flush" {
+		return s.flushWithoutUploads()
+	}
+	contains := len(mounts) == 1 && len(mounts[0].Location.Path) <= len(local.LocationOf(s.namespace).Path)
+	if !contains && s.command.Name() == "resolve" {
+		return usagef("resolve: name the URL of one mount with --write-back; kvd status lists them")
+	}
+	var errs []error
+	for _, uploads := range mounts {
+		if !uploads.Running() {
+			errs = append(errs, fmt.Errorf("%w: %s", client.ErrUnavailable, uploads.Warning()))
+		} else if err := s.withHandle(ctx, uploads.Open(s.namespace), f); err != nil {
+			errs = append(errs, readdressed{err, uploads.URL})
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// flushWithoutUploads succeeds only if the URL is being written through on this host. Otherwise the user may have
+// written it through a cluster and forgotten to name that, and success would be false.
+func (s *settings) flushWithoutUploads() error {
+	url := local.LocationOf(s.namespace).Path
+	if !local.HasWriter(s.namespace) {
+		return fmt.Errorf("flush: %w: no cluster is configured, and nothing on this host is writing to %s; "+
+			"if you wrote through a cluster, set KVD_ENDPOINTS, and otherwise there is nothing to wait for",
+			client.ErrUnavailable, url)
+	}
+	return s.printResult(s.command, map[string]any{"changes": 0}, "no files under %s await upload on this host", url)
+}
+
+// readdressed is an error whose remedies reach the write-back mount of a URL.
+type readdressed struct {
+	error
+	url string
+}
+
+func (r readdressed) Error() string { return local.Readdress(r.error.Error(), r.url) }
+func (r readdressed) Unwrap() error { return r.error }

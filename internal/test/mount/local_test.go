@@ -1,0 +1,375 @@
+//go:build e2e
+
+package mount
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+// tryLocal runs kvd or kvctl without a cluster, and returns all of its output.
+func tryLocal(program string, args ...string) (string, error) {
+	cmd := exec.Command(program, args...)
+	cmd.Env = kvdCommand().Env
+	out, err := cmd.CombinedOutput()
+	return string(out), err
+}
+
+func runLocal(t *testing.T, program string, args ...string) string {
+	t.Helper()
+	out, err := tryLocal(program, args...)
+	require.NoError(t, err, out)
+	return out
+}
+
+func refusedLocal(t *testing.T, program string, args ...string) string {
+	t.Helper()
+	out, err := tryLocal(program, args...)
+	require.Error(t, err, out)
+	return out
+}
+
+func localRoot(t testing.TB) string {
+	root, err := local.Root()
+	require.NoError(t, err)
+	return root
+}
+
+var cacheProcess = regexp.MustCompile(`process (\d+), limited`)
+
+// cachePIDs returns the processes of the caches that are running.
+func cachePIDs(t *testing.T) (pids []int) {
+	for _, match := range cacheProcess.FindAllStringSubmatch(runLocal(t, kvdBin, "status"), -1) {
+		pid, err := strconv.Atoi(match[1])
+		require.NoError(t, err)
+		pids = append(pids, pid)
+	}
+	return pids
+}
+
+// stopCaches signals the caches that are running, and waits until they have ended.
+func stopCaches(t *testing.T, signal syscall.Signal) {
+	for _, pid := range cachePIDs(t) {
+		require.NoError(t, syscall.Kill(pid, signal))
+		awaitExit(t, pid)
+	}
+}
+
+func awaitExit(t *testing.T, pid int) {
+	testutil.Eventually(t, "the process has ended", func() bool {
+		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+		return err != nil || regexp.MustCompile(`(?s)State:\tZ.*Threads:\t1\n`).Match(status)
+	})
+}
+
+// smallVolume returns a directory that any user can write up to size bytes to.
+func smallVolume(t *testing.T, size int) string {
+	dir := tempDir(t)
+	require.NoError(t, syscall.Mount("none", dir, "tmpfs", 0, fmt.Sprint("size=", size)))
+	t.Cleanup(func() {
+		_ = os.RemoveAll(dir) // which ends a cache's process
+		_ = syscall.Unmount(dir, syscall.MNT_DETACH)
+	})
+	return dir
+}
+
+func fill(t *testing.T, dir string) {
+	shell(t, dir, "! cat /dev/zero >>filler")
+}
+
+func TestFrontEndsShareTheLocalCache(t *testing.T) {
+	b := newBucket(t)
+	b.Put("set/a", []byte(random(3*mib)))
+	b.Put("set/b", []byte("b"))
+	url := b.url("/set")
+	runLocal(t, kvctlBin, "warm", url)
+	runLocal(t, kvctlBin, "-n", url, "tag", "v1")
+	gets := b.server.Counts().Gets
+	b.Put("set/added", nil)
+
+	tagged := b.mount("/set", "--revision=v1")
+	current := b.mount("/set")
+	require.Equal(t, "a\nb\n", shell(t, tagged.dir, "ls"))
+	requireSame(t, random(3*mib), readFile(t, tagged.path("a")))
+	requireSame(t, random(3*mib), readFile(t, current.path("a")))
+	require.Equal(t, gets, b.server.Counts().Gets)
+
+	// Another provider needs no second process, whatever its credentials.
+	dir := tempDir(t)
+	writeFile(t, dir+"/file", "text")
+	t.Setenv("AWS_PROFILE", "other")
+	require.Equal(t, "text", runLocal(t, kvctlBin, "-n", "file://"+dir, "get", "file"))
+	require.Len(t, cachePIDs(t), 1)
+
+	status := runLocal(t, kvdBin, "status")
+	require.Regexp(t, tagged.dir+` +s3://bucket/set\n`, status)
+	require.Regexp(t, `s3://bucket/set/ +3.0 MiB`, status)
+	require.Regexp(t, `used by mount \S+:`+current.dir, status)
+	runLocal(t, kvdBin, "unmount", tagged.dir)
+	if !testing.Short() {
+		require.Contains(t, refusedLocal(t, kvdBin, "clean"), current.dir)
+	}
+	runLocal(t, kvdBin, "unmount", current.dir+"/")
+	runLocal(t, kvdBin, "clean")
+	require.Empty(t, local.Entries(localRoot(t), ""))
+}
+
+func TestReadsContinueIfTheLocalCacheIsLost(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	for _, key := range []string{"warm", "cold", "later"} {
+		b.Put(key, []byte(key))
+	}
+	m := b.mount("", "--snapshot")
+	require.Equal(t, "warm", readFile(t, m.path("warm")))
+	stopCaches(t, syscall.SIGKILL)
+	require.Equal(t, "cold", readFile(t, m.path("cold")))
+
+	writable := b.mount("/runs", "--writable")
+	pid := cachePIDs(t)[0]
+	server := writable.server()
+	require.NoError(t, os.RemoveAll(os.Getenv("KVD_CACHE_DIR")))
+	awaitExit(t, pid)
+	require.Equal(t, "later", readFile(t, m.path("later")))
+	writable.awaitServerAfter(server)
+	writeFile(t, writable.path("model"), "weights")
+	require.Equal(t, "weights", b.objects()["runs/model"])
+}
+
+func TestDamagedLocalCacheStartsAfresh(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("file", []byte("text"))
+	for _, damage := range []string{"-name '*.log' -delete", "-name 'MANIFEST*' -delete", "-name '*.json' -delete",
+		"-type f -exec truncate -s 7 {} +"} {
+		require.Contains(t, runLocal(t, kvctlBin, "-n", b.url(""), "get", "file"), "text")
+		stopCaches(t, syscall.SIGTERM)
+		shell(t, localRoot(t), "find cache-*/data "+damage)
+	}
+	require.Contains(t, runLocal(t, kvctlBin, "-n", b.url(""), "get", "file"), "text")
+}
+
+func TestCredentialsDoNotShareData(t *testing.T) {
+	b := newBucket(t)
+	b.Put("secret", []byte("text"))
+	b.server.SetFaults(s3test.Faults{AccessKey: "allowed"})
+	url := "s3://bucket?endpoint=" + b.server.URL
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "password")
+	t.Setenv("AWS_ACCESS_KEY_ID", "allowed")
+	runLocal(t, kvctlBin, "warm", url)
+	runLocal(t, kvctlBin, "-n", url, "tag", "v1")
+	get := []string{"-n", url, "get", "secret", "--revision=v1"}
+
+	t.Setenv("AWS_ACCESS_KEY_ID", "denied")
+	require.Contains(t, refusedLocal(t, kvctlBin, get...), "denied")
+	t.Setenv("AWS_ACCESS_KEY_ID", "allowed")
+	t.Setenv("AWS_BATCH_JOB_ID", "2")
+	require.Equal(t, "text", runLocal(t, kvctlBin, get...))
+	shell(t, localRoot(t), "! grep -r password .")
+}
+
+func TestMisspelledURLsLeaveNothing(t *testing.T) {
+	b := newBucket(t)
+	b.Put("set/a", nil)
+	for _, url := range []string{b.url("/typo"), "file:///no/such/directory", b.url("/set") + "&regoin=x", "s4://bucket"} {
+		refusedLocal(t, kvdBin, "mount", url, tempDir(t), "--background")
+	}
+	refusedLocal(t, kvdBin, "mount", b.server.BucketURL("typo"), tempDir(t), "--background", "--write-back")
+	testutil.Eventually(t, "no file is left", func() bool {
+		files, err := exec.Command("find", filepath.Dir(os.Getenv("KVD_CACHE_DIR")), "!", "-type", "d").Output()
+		return err == nil && len(files) == 0
+	})
+}
+
+func TestLocalCacheOnAFullVolume(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("large", []byte(random(100*mib)))
+	volume := smallVolume(t, 400*mib)
+	t.Setenv("KVD_CACHE_DIR", volume)
+	t.Setenv("KVD_CACHE_SIZE", "200MiB")
+	runLocal(t, kvctlBin, "warm", b.url(""))
+	runLocal(t, kvctlBin, "-n", b.url(""), "tag", "v1")
+	stopCaches(t, syscall.SIGTERM)
+
+	// The cache gives up its bytes to start, and keeps its tags.
+	fill(t, volume)
+	m := b.mount("", "--revision=v1")
+	fill(t, volume)
+	requireSame(t, random(100*mib), readFile(t, m.path("large")))
+	runLocal(t, kvdBin, "unmount", m.dir)
+	stopCaches(t, syscall.SIGKILL)
+
+	fill(t, volume)
+	require.Contains(t, refusedLocal(t, kvdBin, "mount", b.url(""), m.dir), "set KVD_CACHE_DIR")
+	require.Contains(t, refusedLocal(t, kvdBin, "mount", b.url(""), m.dir, "--background"), "set KVD_CACHE_DIR")
+	runLocal(t, kvdBin, "clean")
+}
+
+func TestCachesShareTheDiskBudget(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	for i := range 12 {
+		b.Put(fmt.Sprint(i), []byte(random(4*mib+i)))
+	}
+	t.Setenv("KVD_CACHE_SIZE", "64MiB")
+	for _, key := range []string{"first", "second"} {
+		t.Setenv("AWS_ACCESS_KEY_ID", key)
+		stopCaches(t, syscall.SIGTERM)
+		runLocal(t, kvctlBin, "warm", b.url(""))
+	}
+	testutil.Eventually(t, "the stopped cache is evicted", func() bool {
+		var total int
+		_, err := fmt.Sscan(shell(t, localRoot(t), "du -cb */chunks | tail -1"), &total)
+		return err == nil && total > 40*mib && total <= 64*mib
+	})
+}
+
+func TestUnmountWaitsForUploads(t *testing.T) {
+	b := newBucket(t)
+	m := b.mount("/runs", "--write-back")
+	b.server.SetFaults(s3test.Faults{ReadOnly: true})
+	writeFile(t, m.path("model"), "weights")
+	require.Contains(t, refusedLocal(t, kvdBin, "unmount", m.dir), "not unmounted")
+	require.Regexp(t, m.dir+` +s3://bucket/runs/ +1 change \(7 B\) left`, runLocal(t, kvdBin, "status"))
+
+	// Neither a crash nor any cleaning loses the file.
+	m.stop(syscall.SIGKILL)
+	require.Contains(t, refusedLocal(t, kvdBin, "unmount", m.dir), "--write-back")
+	require.Contains(t, runLocal(t, kvdBin, "clean"), "kept the files that await upload")
+	require.NoError(t, os.RemoveAll(os.Getenv("KVD_CACHE_DIR")))
+	m = m.again()
+	require.NoError(t, os.RemoveAll(os.Getenv("KVD_CACHE_DIR")))
+	writeFile(t, m.path("latest"), "model")
+
+	b.server.SetFaults(s3test.Faults{Latency: 50 * time.Millisecond})
+	testutil.Eventually(t, "the uploads succeed", func() bool {
+		_, err := tryLocal(kvdBin, "unmount", m.dir)
+		return err == nil
+	})
+	require.Equal(t, map[string]string{"runs/model": "weights", "runs/latest": "model"}, b.objects())
+	require.False(t, isMounted(t, m.dir))
+	require.Contains(t, runLocal(t, kvdBin, "status"), "Uploads: none")
+	require.Contains(t, refusedLocal(t, kvctlBin, "flush", b.url("")), "set KVD_ENDPOINTS")
+}
+
+func TestKvctlWritesWithoutACluster(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	runLocal(t, kvctlBin, "-n", b.url("/runs"), "put", "a", "1")
+	require.Equal(t, map[string]string{"runs/a": "1"}, b.objects())
+	b.server.SetFaults(s3test.Faults{ReadOnly: true})
+	refusedLocal(t, kvctlBin, "-n", b.url("/runs"), "put", "a", "refused")
+	b.server.SetFaults(s3test.Faults{})
+	runLocal(t, kvctlBin, "-n", b.url("/runs"), "mv", "a", "b")
+	require.Equal(t, map[string]string{"runs/b": "1"}, b.objects())
+}
+
+// A sharedMachine runs scripts as an unprivileged user, on hosts that differ in their names and scratch space.
+type sharedMachine struct {
+	t       *testing.T
+	home    string
+	scratch map[string]string // by host
+}
+
+func newSharedMachine(t *testing.T) *sharedMachine {
+	if _, err := exec.LookPath("fusermount3"); err != nil {
+		t.Skip("needs fuse3")
+	}
+	device := filepath.Join(smallVolume(t, mib), "fuse")
+	shell(t, "/", fmt.Sprintf("mknod -m 666 %s c 10 229; mount --bind %[1]s /dev/fuse", device))
+	t.Cleanup(func() { _ = syscall.Unmount("/dev/fuse", syscall.MNT_DETACH) })
+	m := &sharedMachine{t: t, home: smallVolume(t, 256*mib), scratch: map[string]string{}}
+	for _, host := range []string{"a", "b"} {
+		m.scratch[host] = smallVolume(t, 1024*mib)
+	}
+	return m
+}
+
+// try runs a script in a new directory, which has the mount points 1 and 2.
+func (m *sharedMachine) try(host, script string) (string, error) {
+	const nobody = "65534"
+	dir := tempDir(m.t)
+	shell(m.t, dir, "mkdir 1 2; chown -R "+nobody+" .")
+	cmd := exec.Command("unshare", "--uts", "sh", "-ec", `hostname "$0"; exec "$@"`, host,
+		"setpriv", "--reuid", nobody, "--regid", nobody, "--clear-groups", "bash", "-ec", script)
+	cmd.Dir = dir
+	cmd.Env = []string{"PATH=" + workDir + ":" + os.Getenv("PATH"), "HOME=" + m.home, "KVD_CACHE_DIR=" + m.scratch[host]}
+	m.t.Cleanup(func() { _ = exec.Command("umount", "-l", dir+"/1", dir+"/2").Run() })
+	out, err := cmd.CombinedOutput()
+	return string(out), err
+}
+
+func (m *sharedMachine) run(host, script string) string {
+	m.t.Helper()
+	out, err := m.try(host, script)
+	require.NoError(m.t, err, out)
+	return out
+}
+
+func TestUnprivilegedUserWithASharedHome(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("set/a", []byte("sample"))
+	m := newSharedMachine(t)
+	mounts := func(mode string) string {
+		return fmt.Sprintf("kvd mount '%s' 1 --background; kvd mount '%s' 2 --background %s; cp 1/a 2/$(hostname)$RANDOM; ",
+			b.url("/set"), b.url("/runs"), mode)
+	}
+	const unmount = "kvd unmount 1; kvd unmount 2"
+
+	// Another user listens where kvd dev would.
+	if l, err := net.Listen("tcp", "127.0.0.1:7400"); err == nil {
+		defer func() { _ = l.Close() }()
+	}
+	m.run("a", mounts("--writable"))
+	m.run("a", mounts("--writable")+unmount)
+	m.run("b", mounts("--write-back")+unmount)
+	require.Len(t, b.objects(), 4)
+
+	fill(t, m.home)
+	m.run("b", mounts("--writable")+unmount)
+	out, err := m.try("b", mounts("--write-back"))
+	require.Error(t, err)
+	require.Contains(t, out, "set XDG_DATA_HOME")
+
+	require.NoError(t, syscall.Mount("", m.home, "", syscall.MS_REMOUNT|syscall.MS_RDONLY, ""))
+	m.run("b", mounts("--writable")+unmount)
+	m.home = "/no/such/home"
+	m.run("b", mounts("--writable")+unmount)
+	require.Len(t, b.objects(), 7)
+}
+
+func TestOtherUsersCannotTakeOverTheLocalCache(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("a", nil)
+	m := newSharedMachine(t)
+	list := fmt.Sprintf("kvctl ls '%s'", b.url(""))
+	shell(t, m.scratch["a"], "mkdir -m 777 kvd-65534-a")
+	shell(t, m.scratch["b"], "mkdir -m 700 own; chown 65534 own; ln -s own kvd-65534-b")
+	for _, host := range []string{"a", "b"} {
+		out, err := m.try(host, list)
+		require.Error(t, err)
+		require.Contains(t, out, "set KVD_CACHE_DIR")
+	}
+
+	// Nor can they reach a cache that is running.
+	t.Setenv("KVD_CACHE_DIR", m.scratch["a"])
+	runLocal(t, kvctlBin, "ls", b.url(""))
+	m.run("a", "! test -e "+local.Entries(localRoot(t), local.CachePrefix)[0]+"/"+local.NodeSocket)
+}
