@@ -25,7 +25,7 @@ const (
 	// accessScan is a read at the start of the value, or one of a run of neighboring reads that began
 	// there or has reached minScan.
 	accessScan access = iota
-	// accessSample is one of a shorter run of reads. The kernel divides a large sample into several.
+	// accessSample is one of a shorter run of reads. A mapped sample can take several.
 	accessSample
 	// accessRandom is a read that continues no recent one.
 	accessRandom

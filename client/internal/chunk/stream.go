@@ -102,7 +102,7 @@ func NewStream(ctx context.Context, reader RangeReader, budget *Budget, key []by
 // read-ahead.
 func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	kind := s.scan.observe(off, int64(len(p)))
-	if !s.mu.TryLock() {
+	if !s.joinReadAhead(off) {
 		rg := s.readDirect(ctx, p, off, kind)
 		if rg.Err != nil {
 			return 0, rg.Err
@@ -149,6 +149,20 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	}
 	s.observeLocked(&rg, false)
 	return len(p), nil
+}
+
+// joinReadAhead locks the stream, unless the read at off must bypass the window. That is so if another
+// read is in progress, or if it is a read of a scan that a later one has overtaken. Treating that as a
+// seek would discard the window.
+func (s *Stream) joinReadAhead(off int64) bool {
+	if !s.mu.TryLock() {
+		return false
+	}
+	if len(s.ahead) > 0 && off < s.ahead[0].start && s.scan.active() {
+		s.mu.Unlock()
+		return false
+	}
+	return true
 }
 
 // observeLocked adapts the read-ahead to a range that has been read, and that the reader may have had

@@ -175,6 +175,18 @@ func TestScansThatTakeTurnsAreNotRandom(t *testing.T) {
 	}
 }
 
+func TestOvertakenReadKeepsWindow(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		const size, late = 128 << 10, 4 * mib
+		s := src.open()
+		src.scan(s, 0, late, size)
+		src.scan(s, late+size, late+2*mib, size)
+		src.scan(s, late, late+size, size)
+		src.scan(s, late+2*mib, len(streamValue()), size)
+		require.Equal(t, len(streamValue())+size, src.fetched())
+	})
+}
+
 func TestScanSurvivesDisorder(t *testing.T) {
 	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		const size = 128 << 10
