@@ -80,7 +80,8 @@ func TestRandomReadsMoveLittleMore(t *testing.T) {
 		{"advised", 4 * kib, 8.5, 1.05}, // a block has 32 KiB
 		{"unbuffered", 4 * kib, 8.5, 1.05},
 		{"unbuffered", 110 * kib, 1.4, 1.05},
-		{"buffered", 4 * kib, 1.3, 6},
+		{"buffered", 4 * kib, 1.3, 1.05},
+		{"mapped", 110 * kib, 1.3, 5}, // several requests, the second of which loads the chunk
 	}
 	files := s3test.Generated{Count: len(cases), Size: 64 << 30}
 	origin := s3test.Start(map[string]s3test.Bucket{"b": files})

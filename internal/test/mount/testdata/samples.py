@@ -7,7 +7,7 @@ import sys
 
 path, how = sys.argv[1:3]
 size, count = map(int, sys.argv[3:])
-file = open(path, "rb", buffering=-1 if how == "buffered" else 0)
+file = open(path, "rb", buffering=-1 if how == "buffered" else 0)  # noqa: SIM115
 memory = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
 if how == "advised":
     memory.madvise(mmap.MADV_RANDOM)
