@@ -206,7 +206,6 @@ func (n *Node) newAPI() *grpcapi.Server {
 		StateLease:        n.cluster.StateLease,
 		Stalls:            &n.stalls,
 		Activity:          &n.metrics.activity,
-		AllowOverlaps:     n.cfg.allowsOverlaps(),
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
 		Version:           n.cfg.Version,
 		MaxInlineBytes:    n.cfg.MaxInlineBytes,
@@ -249,9 +248,7 @@ func (n *Node) openGroups(messages store.MessageSender) error {
 		groups.MetaMachine = n.store.Meta
 		groups.MetaStore = n.store.Meta.Store
 	}
-	if !n.cfg.allowsOverlaps() {
-		groups.Overlaps = locate.Overlaps{}
-	}
+	groups.Overlaps = locate.Overlaps{}
 	n.cluster.Attach(groups)
 	return nil
 }

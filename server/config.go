@@ -428,8 +428,3 @@ func (c Config) cacheID() uint64 {
 // followsOrigins reports whether clients read what an origin has now instead of a stored listing of
 // it.
 func (c Config) followsOrigins() bool { return c.OriginTTL > 0 }
-
-// allowsOverlaps reports whether writable namespaces may have overlapping origins. Such namespaces
-// would not see each other's pending writes. That is harmless on the node that a mount runs for
-// itself, which uses only one namespace at a time.
-func (c Config) allowsOverlaps() bool { return c.WriteThroughNamespace != "" }

@@ -150,6 +150,15 @@ func TestReadsContinueIfTheLocalCacheIsLost(t *testing.T) {
 	require.Equal(t, "weights", b.objects()["runs/model"])
 }
 
+func TestIdleLocalCacheStops(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("file", []byte("text"))
+	runLocal(t, kvctlBin, "warm", b.url(""))
+	require.Eventually(t, func() bool { return len(cachePIDs(t)) == 0 }, 3*time.Minute, time.Second)
+	require.Regexp(t, `not running\s+s3://bucket/ `, runLocal(t, kvdBin, "status"))
+}
+
 func TestDamagedLocalCacheStartsAfresh(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucket(t)

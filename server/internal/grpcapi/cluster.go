@@ -205,7 +205,7 @@ func (s *Server) isSavedInState(namespace uint32) bool {
 func (s clusterService) CreateNamespace(
 	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
 ) (*kvdv1.CreateNamespaceResponse, error) {
-	origins := newOrigins{backend: s.backend(), allowOverlaps: s.cfg.AllowOverlaps}
+	origins := newOrigins{backend: s.backend()}
 	create := func(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
 		return s.backend().Meta.CreateNamespace(ctx, req, origins)
 	}

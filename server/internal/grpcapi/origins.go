@@ -12,8 +12,7 @@ import (
 // overlaps neither the cluster's saved state nor another writable origin, and writes the
 // namespace's marker object there.
 type newOrigins struct {
-	backend       *Backend
-	allowOverlaps bool
+	backend *Backend
 }
 
 func (o newOrigins) Check(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
@@ -26,7 +25,7 @@ func (o newOrigins) Check(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	// Only a writable namespace needs the search for another namespace with an overlapping origin.
 	// The search can be slow, so skip it for a forwarded request: the node that first received the
 	// request has already done it.
-	if !ns.GetWritable() || o.allowOverlaps || meta.IsForwarded(ctx) {
+	if !ns.GetWritable() || meta.IsForwarded(ctx) {
 		return nil
 	}
 	alias, err := o.backend.Cache.FindAlias(ctx, ns, o.backend.Meta.LatestList(ctx))

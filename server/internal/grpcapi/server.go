@@ -85,10 +85,6 @@ type Config struct {
 	// only once Life is ready.
 	StateLease *meta.StateLease
 
-	// AllowOverlaps lets the origins of writable namespaces overlap. That is safe on a node that
-	// serves only one mount, because the mount uses one namespace at a time.
-	AllowOverlaps bool
-
 	// StreamWindowBytes limits how much data a client may send on a stream before the server reads
 	// it. The default is peer.WindowBytes.
 	StreamWindowBytes int32
