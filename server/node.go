@@ -28,6 +28,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/quota"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // fenceDelay is how long Start waits after an unclean shutdown, because the RDMA queue pairs of a
@@ -280,6 +281,15 @@ func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left [
 // writes there. That namespace uploads nothing to its origin until then.
 func (n *Node) BeginWriteThrough(ctx context.Context) (discarded int, err error) {
 	return n.checkpoint.WriteBack.BeginWriteThrough(ctx)
+}
+
+// MarkKey returns the key of the hidden object that identifies the origin of a writable namespace.
+func (n *Node) MarkKey(ctx context.Context, namespace string) (string, error) {
+	ns, err := n.cluster.Meta.NamespaceByName(ctx, namespace)
+	if err != nil {
+		return "", err
+	}
+	return layout.MarkDir + "/" + n.cache.ReadThrough.MarkID(ns), nil
 }
 
 // ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly

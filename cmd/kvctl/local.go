@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -92,6 +93,9 @@ func (s *settings) withWriter(ctx context.Context, f func(context.Context, *clie
 		return err
 	}
 	return s.withHandle(ctx, handle, func(ctx context.Context, c *client.Client) error {
+		out := s.command.OutOrStdout()
+		var result bytes.Buffer // which would claim success too early
+		s.command.SetOut(&result)
 		if err := f(ctx, c); err != nil {
 			return err
 		}
@@ -101,7 +105,8 @@ func (s *settings) withWriter(ctx context.Context, f func(context.Context, *clie
 		if err := c.Flush(flushing, nil, nil); err != nil {
 			return fmt.Errorf("upload to the origin: %w; kvd does not try again, so run the command again", err)
 		}
-		return nil
+		_, err := result.WriteTo(out)
+		return err
 	})
 }
 

@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -31,6 +32,10 @@ const (
 	uploadsRemedy = "set XDG_DATA_HOME to a directory with free space that outlasts the job, " +
 		"or use --writable, which keeps no files on this host"
 )
+
+// errOriginReplaced means that the directory to which an earlier write-through writer wrote has been deleted since.
+// That writer's namespace would refuse to write to the new one.
+var errOriginReplaced = errors.New("the origin has been replaced")
 
 // WriterConfig configures [StartWriter].
 type WriterConfig struct {
@@ -63,7 +68,14 @@ func StartWriter(ctx context.Context, cfg WriterConfig) (*Writer, error) {
 	w := &Writer{failed: make(chan error, 1)}
 	background, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	w.cancel = cancel
-	if err := w.start(ctx, background, cfg); err != nil {
+	err := w.start(ctx, background, cfg)
+	if errors.Is(err, errOriginReplaced) {
+		if err := w.Remove(); err != nil {
+			return nil, err
+		}
+		return StartWriter(ctx, cfg)
+	}
+	if err != nil {
 		return nil, errors.Join(err, w.close(w.isUnused()))
 	}
 	go w.watch(background)
@@ -189,11 +201,21 @@ func (w *Writer) prepare(ctx context.Context, cfg WriterConfig, origin string) e
 	}
 	defer func() { _ = a.Close() }()
 	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: local.WriterNamespace, Origin: origin, Writable: true})
-	if err != nil && !errors.Is(err, client.ErrAlreadyExists) {
+	existed := errors.Is(err, client.ErrAlreadyExists)
+	if err != nil && !existed {
 		return local.ExplainOrigin(err, "write to", cfg.URL)
 	}
 	if cfg.WriteBack {
 		return nil
+	}
+	if dir, isDir := strings.CutPrefix(origin, "file://"); isDir && existed {
+		mark, err := w.node.MarkKey(ctx, local.WriterNamespace)
+		if err != nil {
+			return err
+		}
+		if _, err := os.Stat(dir + mark); errors.Is(err, os.ErrNotExist) {
+			return errOriginReplaced
+		}
 	}
 	discarded, err := w.node.BeginWriteThrough(ctx)
 	if err != nil {

@@ -286,6 +286,14 @@ func TestKvctlWritesWithoutACluster(t *testing.T) {
 	b.server.SetFaults(s3test.Faults{})
 	runLocal(t, kvctlBin, "-n", b.url("/runs"), "mv", "a", "b")
 	require.Equal(t, map[string]string{"runs/b": "1"}, b.objects())
+
+	// A directory may be deleted and created again.
+	dir := tempDir(t)
+	for range 2 {
+		shell(t, "/", "rm -r "+dir+"; mkdir "+dir)
+		runLocal(t, kvctlBin, "put", "file://"+dir+"/a", "1")
+		require.Equal(t, "1", readFile(t, dir+"/a"))
+	}
 }
 
 // A sharedMachine runs scripts as an unprivileged user, on hosts that differ in their names and scratch space.
