@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -27,7 +28,7 @@ func (c *conn) revisions(ctx context.Context) error {
 	revisions := []map[string]any{}
 	for _, r := range infos {
 		revisions = append(revisions, map[string]any{
-			"id": r.ID, "is_current": r.Current, "tags": r.Tags, "prefixes": append([]string{}, r.Prefixes...),
+			"id": r.ID, "is_current": r.Current, "tags": r.Tags, "prefixes": relativeTo(c.client.Prefix(), r.Prefixes),
 			"created": r.Created.UnixMilli(), "objects": r.Objects, "bytes": r.Bytes, "index_bytes": r.IndexBytes,
 		})
 	}
@@ -126,4 +127,18 @@ func jobFields(j client.Job) map[string]any {
 		"total_objects": j.TotalObjects, "total_bytes": j.TotalBytes, "failed": j.Failed,
 		"fetched_bytes": j.FetchedBytes, "cached_bytes": j.CachedBytes,
 	}
+}
+
+// relativeTo returns the parts of a namespace's listed prefixes that lie under root, in the form that
+// the keys of a client with that root have.
+func relativeTo(root string, prefixes []string) []string {
+	relative := []string{}
+	for _, prefix := range prefixes {
+		if rest, ok := strings.CutPrefix(prefix, root); ok {
+			relative = append(relative, rest)
+		} else if strings.HasPrefix(root, prefix) {
+			relative = append(relative, "")
+		}
+	}
+	return relative
 }

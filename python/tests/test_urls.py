@@ -31,6 +31,7 @@ def test_keys_are_relative_to_the_url(origin, key, write):
     with kvd.Client(f"file://{origin}/{key}/train") as client:
         assert client.get("b/c") == b"2"
         assert [info.key for info in client.list()] == ["a", "b/c"]
+        assert client.revisions()[0].prefixes == [""]
         with pytest.raises(kvd.Error, match="writable"):
             client.put("a", b"")
 

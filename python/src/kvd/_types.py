@@ -66,6 +66,7 @@ class Revision:
     is_current: bool
     tags: list[str]
     prefixes: list[str]
+    """Relative to the client's URL, as keys are."""
     created: datetime
     objects: int
     bytes: int
