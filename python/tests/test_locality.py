@@ -25,7 +25,7 @@ def test_steps_keep_their_samples_and_move_only_the_surplus(monkeypatch):
         indices = np.array(rng.choices(range(size), k=ranks * rng.randint(0, 60)), np.int64)
         batch = rng.randint(1, 12)
 
-        shares = [where.deal(indices, owners, batch, rank).tolist() for rank in range(ranks)]
+        shares = [where.deal(indices, owners[indices], batch, r).tolist() for r in range(ranks)]
         note = f"KVD_SEED={SEED}, case {case}"
         assert {len(share) for share in shares} == {len(indices) // ranks}, note
         for start in range(0, len(indices) // ranks, batch):

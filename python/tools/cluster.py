@@ -52,23 +52,26 @@ class S3:
     """An S3 server that injects faults. The Go package internal/test/s3test describes them."""
 
     def __init__(self, process, bucket):
-        self._endpoint = process.stdout.readline().strip()
+        self.endpoint = process.stdout.readline().strip()
         self._bucket = bucket
-        self.url = f"s3://{bucket}?anonymous=true&endpoint={self._endpoint}"
+        self.url = f"s3://{bucket}?anonymous=true&endpoint={self.endpoint}"
 
     def set_faults(self, **faults):
-        url, body = f"{self._endpoint}/-/faults", json.dumps(faults).encode()
+        url, body = f"{self.endpoint}/-/faults", json.dumps(faults).encode()
         urllib.request.urlopen(urllib.request.Request(url, body, method="PUT")).close()
 
     def put(self, key, data, headers):
         """Write an object as another program would."""
-        url = f"{self._endpoint}/{self._bucket}/{key}"
+        url = f"{self.endpoint}/{self._bucket}/{key}"
         urllib.request.urlopen(urllib.request.Request(url, data, headers, method="PUT")).close()
+
+    def counts(self):
+        with urllib.request.urlopen(f"{self.endpoint}/-/counts") as response:
+            return json.load(response)
 
     def requests(self):
         """Return the number of requests so far."""
-        with urllib.request.urlopen(f"{self._endpoint}/-/counts") as response:
-            counts = json.load(response)
+        counts = self.counts()
         return counts["Gets"] + counts["Heads"] + counts["Lists"]
 
 

@@ -715,6 +715,19 @@ class Client:
         view._is_view = True
         return view
 
+    def _sibling(self, namespace: str) -> Client:
+        """Return a client that reads another namespace or URL, with the same settings."""
+        if not isinstance(namespace, str):
+            raise TypeError(f"expected a URL or a kvd.Client, not {type(namespace).__name__}")
+        other = copy.copy(self)
+        other.namespace = namespace
+        other._scope = Scope()
+        other._is_view = False
+        changes = {"namespace": namespace, "writable": False, "timeline": ""}
+        other._pool = Pool(self._pool._settings | changes)
+        other._pool.run(lambda connection: None)
+        return other
+
     def _skipped(self, prefix: str) -> dict[str, Any]:
         """List a prefix, and return the count and an example of the names that this omits."""
         fields = [encode_key(prefix), b"", b""]

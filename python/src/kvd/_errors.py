@@ -143,6 +143,10 @@ class OriginUnavailableError(OriginError, UnavailableError):
     """The origin is unreachable, throttling or failing."""
 
 
+class FormatError(Error):
+    """A file of samples is damaged, truncated or compressed, or its index does not fit it."""
+
+
 class TransformError(Error):
     """A dataset's transform raised an exception, which is the `__cause__` of this one."""
 

@@ -7,7 +7,7 @@ HiPC 2019. See docs/design/clients.md.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +23,14 @@ class Owner(NamedTuple):
 
     id: int
     weight: int
+
+
+class OwnerTable(Protocol):
+    """The owner of each sample of a dataset, as a position in a list of owners."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, indices: Indices, /) -> Numbers: ...
 
 
 class OwnerMap(NamedTuple):
@@ -53,16 +61,15 @@ class OwnerMap(NamedTuple):
         Args:
             indices: Those of all ranks, a multiple of their number. A step is the next `batch_size`
                 for each rank, or what is left.
-            sample_owners: The position in `owners` of each sample's owner.
+            sample_owners: For each of `indices`, the position in `owners` of its owner.
         """
         ranks = len(self.rank_hosts)
         step = batch_size * ranks
         whole = len(indices) // step * step
         block = max(_BLOCK // step, 1) * step
-        starts = range(0, whole, block)
-        blocks = [indices[start : min(start + block, whole)].reshape(-1, step) for start in starts]
+        blocks = [(start, min(start + block, whole)) for start in range(0, whole, block)]
         if whole < len(indices):
-            blocks.append(indices[whole:].reshape(1, -1))
+            blocks.append((whole, len(indices)))
 
         owner_hosts = np.array(self.owner_hosts, np.uint16)
         ranks_by_host = np.bincount(self.rank_hosts, minlength=max(self.rank_hosts) + 2)
@@ -70,9 +77,11 @@ class OwnerMap(NamedTuple):
         ranks_before = int(ranks_by_host[:host].sum())
         turn = self.rank_hosts[:rank].count(host)
         shares = [indices[:0]]
-        for steps in blocks:
+        for start, end in blocks:
+            steps = indices[start:end].reshape(-1, min(step, end - start))
+            hosts = owner_hosts[sample_owners[start:end]].reshape(steps.shape)
             size = steps.shape[1] // ranks
-            seats = _seat(steps, owner_hosts[sample_owners[steps]], ranks_by_host * size)
+            seats = _seat(steps, hosts, ranks_by_host * size)
             ours = seats[:, ranks_before * size :][:, : ranks_by_host[host] * size]
             # The host's ranks take turns, which spreads the remote samples among them.
             shares.append(ours[:, turn :: ranks_by_host[host]].flatten())

@@ -1,4 +1,4 @@
-"""One rank's indices for one pass, which the loader's workers can read without a copy."""
+"""A segment of one rank's indices, which the loader's workers can read without a copy."""
 
 from __future__ import annotations
 
@@ -25,19 +25,28 @@ class Index(int):
     """An index that tells a dataset where it comes from, so that the dataset can read ahead."""
 
     order: Order
-    offset: int  # within the order
+    offset: int  # within the pass
 
 
 class Order:
-    """A sequence of indices in an anonymous file.
+    """The indices of a pass from offset `start` on, in an anonymous file.
 
     It is pickled with every batch, as a path under /proc. A worker thus learns its next batches
     without computing the permutation, which would take eight bytes for each sample of the dataset.
     """
 
-    def __init__(self, indices: memoryview, dataset_size: int, version: Version | None) -> None:
+    def __init__(
+        self,
+        indices: memoryview,
+        start: int,
+        dataset_size: int,
+        version: Version | None,
+        window: int | None,
+    ) -> None:
+        self._start = start
         self.dataset_size = dataset_size
         self.version = version
+        self.window = window
         self._fd: int | None = None
         fd = self._own(_anonymous_file())
         with open(fd, "wb", closefd=False) as file:
@@ -49,7 +58,7 @@ class Order:
         return {**vars(self), "_fd": None}
 
     def __iter__(self) -> Iterator[Index]:
-        offset = 0
+        offset = self._start
         while block := self.read(offset, _BLOCK):
             for value in block:
                 index = Index(value)
@@ -63,12 +72,13 @@ class Order:
         fd = self._reopen() if self._fd is None else self._fd
         if fd is None:
             return []
-        return array.array("q", os.pread(fd, count * _INDEX_SIZE, offset * _INDEX_SIZE)).tolist()
+        data = os.pread(fd, count * _INDEX_SIZE, (offset - self._start) * _INDEX_SIZE)
+        return array.array("q", data).tolist()
 
     def _reopen(self) -> int | None:
         try:
             if _identify(os.stat(self._path)) != self._identity:
-                return None  # the pass has ended and the descriptor has been reused
+                return None  # the segment has ended and the descriptor has been reused
             return self._own(os.open(self._path, os.O_RDONLY))
         except OSError:
             return None

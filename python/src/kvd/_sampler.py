@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import abc
+import functools
 import hashlib
+import operator
 import os
 import traceback
 import warnings
@@ -19,10 +21,19 @@ from torch.utils.data import ConcatDataset, DistributedSampler, Subset
 from ._client import Client
 from ._errors import InvalidError
 from ._job import Roster
-from ._locality import Indices, Numbers, Owner
+from ._locality import Indices, Numbers, Owner, OwnerMap, OwnerTable
 from ._order import Index, Order, Version
+from ._permutation import Permutation, Windows
+from ._ranges import EncodedRange
+from ._samples import FileSamples
+from ._windows import WindowHints
 
 T = TypeVar("T")
+
+# A rank computes this many positions at a time. Read-ahead stops at the end of each such segment,
+# so with `local`, where a rank computes the positions of all ranks, there is also a least length.
+_SEGMENT = 1 << 19
+_MIN_SEGMENT_STEPS = 128
 
 
 @dataclass(frozen=True)
@@ -35,7 +46,6 @@ class Shard:
     """
 
     size: int
-    seed: int | None  # of the permutation; None keeps the dataset's order
     start: int
     rank: int
     ranks: int
@@ -46,21 +56,15 @@ class Shard:
         padding = 0 if self.drop_last else self.ranks - 1
         return (self.size - self.start + padding) // self.ranks
 
-    def all_indices(self) -> Indices:
-        """Return the indices of all ranks, in the order of their turns."""
-        if self.seed is None:
-            epoch = np.arange(self.size, dtype=np.int64)
-        else:
-            generator = torch.Generator().manual_seed(self.seed)
-            epoch = torch.randperm(self.size, generator=generator, device="cpu").numpy()
-        end = self.start + len(self) * self.ranks
-        if end <= self.size:
-            return epoch[self.start : end]
-        missing = end - self.size
-        return np.concatenate([epoch[self.start :], np.resize(epoch[:missing], missing)])
+    def positions(self, turns: range) -> Indices:
+        """Return this rank's positions in some turns. Padding wraps around to the beginning."""
+        first = self.start + turns.start * self.ranks + self.rank
+        return np.arange(first, first + len(turns) * self.ranks, self.ranks) % self.size
 
-    def indices(self) -> Indices:
-        return np.ascontiguousarray(self.all_indices()[self.rank :: self.ranks])
+    def all_positions(self, turns: range) -> Indices:
+        """Like `positions`, for all ranks."""
+        first = self.start + turns.start * self.ranks
+        return np.arange(first, first + len(turns) * self.ranks) % self.size
 
     def position_after(self, samples: int) -> int:
         """Return the position once every rank has consumed `samples` samples of its shard."""
@@ -90,8 +94,12 @@ class Revisioned(abc.ABC):
         """Pass the dataset's client to `call`, and repeat that during an outage."""
 
     @abc.abstractmethod
-    def _owners_of(self, owners: Sequence[Owner]) -> Numbers:
+    def _owners_of(self, owners: Sequence[Owner]) -> OwnerTable:
         """Return, for each sample, the position of its owner in `owners`."""
+
+    def _file_samples(self) -> FileSamples | None:
+        """Return the samples, if they are ranges of files."""
+        return None
 
 
 class Sampler(DistributedSampler[int]):
@@ -107,6 +115,9 @@ class Sampler(DistributedSampler[int]):
       `state_after` and `resume`.
     - A `kvd.torch.Dataset` reads ahead in the sampler's order, and resumes on its revision.
 
+    Datasets of tar, JSON Lines or token files get another order than from `DistributedSampler`,
+    which is computed piece by piece, and so takes no memory for each sample.
+
     Args:
         dataset: Any dataset that has a length.
         num_replicas, rank: The number of data-parallel ranks, and this one's. The defaults come
@@ -119,10 +130,14 @@ class Sampler(DistributedSampler[int]):
             `DistributedSampler`. It needs a process group, and kvd datasets of a cache namespace,
             which may be inside a `Subset` or `ConcatDataset`.
         batch_size: With `local`, the number of samples per rank in one step of the optimizer.
+        window: For a dataset of tar, JSON Lines or token files that is larger than the cache, the
+            number of bytes to shuffle at a time. Each window is a random selection of spans of the
+            files. The nodes fetch the next window during the current one, so use at most a third
+            of the cache.
 
     Raises:
-        InvalidError: `local` cannot be used with the dataset or, when an epoch starts, with the
-            loader, because that has another batch size or would shard the sampler again.
+        InvalidError: `local` or `window` cannot be used with the dataset. When an epoch starts:
+            `local` is set, and the loader has another batch size or would shard the sampler again.
     """
 
     # Lightning and others do not shard a DistributedSampler again, which is why this is one. The
@@ -138,6 +153,7 @@ class Sampler(DistributedSampler[int]):
         *,
         local: bool = False,
         batch_size: int | None = None,
+        window: int | None = None,
     ) -> None:
         if not isinstance(dataset, Sized):
             raise TypeError(f"dataset must have a length, but {type(dataset).__name__} has none")
@@ -145,6 +161,11 @@ class Sampler(DistributedSampler[int]):
             raise InvalidError("pass both local=True and a positive batch_size, or neither")
         if local:
             _check_has_owners(dataset)
+        if window is not None:
+            window = operator.index(window)
+            if window < 1 or not shuffle:
+                raise InvalidError("window must be a positive number of bytes, and needs shuffle")
+            _windowed_samples(dataset)
         self.dataset: Any = dataset
         self.shuffle = shuffle
         self.seed = seed
@@ -154,6 +175,8 @@ class Sampler(DistributedSampler[int]):
         self._ranks = num_replicas
         self._local = local
         self._batch_size = batch_size or 1
+        self._window = window
+        self._hinted: set[EncodedRange] = set()  # see WindowHints
         # A pass changes neither epoch nor _restored, so ranks agree even if one makes an extra one.
         self._restored: dict[int, int] = {}  # position by epoch
         self._caller_sets_epoch = False
@@ -217,7 +240,8 @@ class Sampler(DistributedSampler[int]):
         revision, which may change its length.
 
         Raises:
-            InvalidError: The state belongs to other keys, another subset of them, or another seed.
+            InvalidError: The state belongs to other keys, another subset of them, or another seed
+                or window.
             UnknownRevisionError: The state's revision has been collected.
         """
         if isinstance(self.dataset, Revisioned):
@@ -265,8 +289,8 @@ class Sampler(DistributedSampler[int]):
 
     def _order(self) -> dict[str, Any]:
         """Return what determines the samples at each position of an epoch."""
-        keys = _digest(self.dataset)
-        return {"size": len(self.dataset), "keys": keys, "seed": self.seed, "shuffle": self.shuffle}
+        samples = {"size": len(self.dataset), "keys": _digest(self.dataset)}
+        return {**samples, "seed": self.seed, "shuffle": self.shuffle, "window": self._window}
 
     def _initial_state(self) -> dict[str, Any]:
         where = {"epoch": self.epoch, "position": self._start()}
@@ -292,8 +316,7 @@ class Sampler(DistributedSampler[int]):
             rank = self._rank
         if not 0 <= rank < ranks:
             raise InvalidError(f"expected 0 <= rank < num_replicas, got {rank} and {ranks}")
-        seed = self.seed + self.epoch if self.shuffle else None
-        return Shard(len(self.dataset), seed, start, rank, ranks, self.drop_last, self._batch_size)
+        return Shard(len(self.dataset), start, rank, ranks, self.drop_last, self._batch_size)
 
     def _announce(self) -> None:
         """Announce this rank early, so that another can begin a pass without waiting for it."""
@@ -304,12 +327,31 @@ class Sampler(DistributedSampler[int]):
         dataset: Revisioned = _parts(self.dataset)[0]
         return dataset._with_client(lambda client: call(Roster(client, shard.rank, shard.ranks)))
 
-    def _indices(self, shard: Shard) -> Indices:
-        if not self._local or shard.ranks == 1:
-            return shard.indices()
-        where = self._with_roster(shard, lambda roster: roster.decide(self.epoch))
-        sample_owners = _owners_of(self.dataset, where.owners)
-        return where.deal(shard.all_indices(), sample_owners, shard.batch_size, shard.rank)
+    def _plan(self, shard: Shard) -> _Plan:
+        where = None
+        segment = _SEGMENT
+        if self._local and shard.ranks > 1:
+            where = self._with_roster(shard, lambda roster: roster.decide(self.epoch))
+            steps = max(_SEGMENT // (shard.batch_size * shard.ranks), _MIN_SEGMENT_STEPS)
+            segment = steps * shard.batch_size
+
+        permutation: Callable[[Indices], Indices]
+        hints = None
+        key = f"{self.seed}/{self.epoch}"
+        if not self.shuffle:
+            permutation = np.asarray
+        elif self._window:
+            samples = _windowed_samples(self.dataset)
+            permutation = Windows(samples.spans(self._window), self._window, key)
+            job_rank, _ = placement() or (shard.rank, shard.ranks)
+            if job_rank == 0:
+                hints = WindowHints(samples, permutation, shard.ranks, self._hinted)
+        elif any(map(_file_samples, _parts(self.dataset))):
+            permutation = Permutation(shard.size, key)
+        else:
+            permutation = functools.partial(_randperm, shard.size, self.seed + self.epoch)
+            segment = len(shard)  # PyTorch can compute only the whole permutation
+        return _Plan(self.dataset, shard, permutation, segment, where, self._window, hints)
 
     def _check_callers(self) -> None:
         """Raise `InvalidError` unless this rank's batches will add up to the sampler's steps."""
@@ -365,6 +407,43 @@ class _Pass:
         return {**self.initial_state, "position": self.shard.position_after(samples)}
 
 
+@dataclass(frozen=True)
+class _Plan:
+    """Computes a rank's indices for a pass, in segments."""
+
+    dataset: Any
+    shard: Shard
+    permutation: Callable[[Indices], Indices]  # from positions to indices
+    segment_size: int
+    where: OwnerMap | None  # if the ranks exchange samples
+    window: int | None
+    hints: WindowHints | None  # if this rank sends them
+
+    def segment(self, offset: int) -> Order:
+        shard, dataset = self.shard, self.dataset
+        turns = range(offset, min(offset + self.segment_size, len(shard)))
+        if self.where is None:
+            indices = self.permutation(shard.positions(turns))
+        else:
+            everyone = self.permutation(shard.all_positions(turns))
+            owners = _owners_of(dataset, self.where.owners, everyone)
+            indices = self.where.deal(everyone, owners, shard.batch_size, shard.rank)
+        version = dataset._version() if isinstance(dataset, Revisioned) else None
+        return Order(indices.data, offset, shard.size, version, self.window)
+
+    def send_hint(self, offset: int) -> None:
+        position = self.shard.start + offset * self.shard.ranks
+        if (hints := self.hints) and hints.due <= position < self.shard.size:
+            self.dataset._with_client(lambda _: hints.send(position))
+
+
+def _randperm(size: int, seed: int, positions: Indices) -> Indices:
+    """Return the indices that `DistributedSampler` has at `positions`."""
+    generator = torch.Generator().manual_seed(seed)
+    epoch: Indices = torch.randperm(size, generator=generator, device="cpu").numpy()
+    return epoch[positions]
+
+
 class _Iterator(Iterator[int]):
     """Iterates over a sampler, and has the methods with which torchdata saves the position.
 
@@ -377,18 +456,24 @@ class _Iterator(Iterator[int]):
     def __init__(self, sampler: Sampler) -> None:
         self._sampler = sampler
         self._pass: _Pass | None = None
-        self._indices: Iterator[Index] = iter(())
+        self._plan: _Plan | None = None  # of the pass
+        self._indices: Iterator[Index] = iter(())  # the rest of the current segment
         self._offset = 0
 
     def __next__(self) -> int:
-        if self._pass is None:
+        if self._pass is None or self._plan is None:
             began = self._sampler._begin_pass()
-            dataset = self._sampler.dataset
-            version = dataset._version() if isinstance(dataset, Revisioned) else None
-            indices = self._sampler._indices(began.shard).data
-            self._indices = iter(Order(indices, len(dataset), version))
+            self._plan = self._sampler._plan(began.shard)
+            self._indices = iter(())
             self._pass = began
-        index = next(self._indices)
+        if self._plan.hints:
+            self._plan.send_hint(self._offset)
+        index = next(self._indices, None)
+        if index is None:
+            if self._offset == len(self._plan.shard):
+                raise StopIteration
+            self._indices = iter(self._plan.segment(self._offset))
+            index = next(self._indices)
         self._offset += 1
         self._sampler._yielded += 1
         return index
@@ -443,20 +528,44 @@ def _check_has_owners(dataset: Any) -> None:
         raise InvalidError("local=True needs all parts of the dataset in one cluster")
 
 
-def _owners_of(dataset: Any, owners: Sequence[Owner]) -> Numbers:
-    """Return, for each sample, the position of its owner in `owners`."""
+def _owners_of(dataset: Any, owners: Sequence[Owner], indices: Indices) -> Numbers:
+    """Return, for each of `indices`, the position of its owner in `owners`."""
     if isinstance(dataset, Subset):
-        found = _owners_of(dataset.dataset, owners)[np.asarray(dataset.indices, np.int64)]
-    elif isinstance(dataset, ConcatDataset):
-        found = np.concatenate([_owners_of(part, owners) for part in dataset.datasets])
-    else:
-        found = dataset._owners_of(owners)
-    if len(found) != len(dataset):
+        _check_length(dataset, len(dataset.indices))
+        return _owners_of(dataset.dataset, owners, np.asarray(dataset.indices, np.int64)[indices])
+    if isinstance(dataset, ConcatDataset):
+        bounds = [0, *dataset.cumulative_sizes]
+        _check_length(dataset, bounds[-1])
+        found = np.empty(len(indices), np.uint16)
+        for part, start, end in zip(dataset.datasets, bounds, bounds[1:], strict=False):
+            inside = (start <= indices) & (indices < end)
+            found[inside] = _owners_of(part, owners, indices[inside] - start)
+        return found
+    table: OwnerTable = dataset._owners_of(owners)
+    _check_length(dataset, len(table))
+    return table[indices]
+
+
+def _check_length(dataset: Any, length: int) -> None:
+    if length != len(dataset):
         raise InvalidError(
             f"local=True cannot tell where the samples of this {type(dataset).__name__} are, "
-            f"because it has {len(dataset)} samples for {len(found)} keys; select with a Subset"
+            f"because it has {len(dataset)} samples for {length} keys; select with a Subset"
         )
-    return found
+
+
+def _file_samples(dataset: Any) -> FileSamples | None:
+    return dataset._file_samples() if isinstance(dataset, Revisioned) else None
+
+
+def _windowed_samples(dataset: Any) -> FileSamples:
+    samples = _file_samples(dataset)
+    if samples is None or len(samples) != len(dataset):
+        raise InvalidError(
+            f"window cannot be used with this {type(dataset).__name__}; use a TarDataset, "
+            "JsonLinesDataset or TokenDataset directly, and select its files with a list of keys"
+        )
+    return samples
 
 
 def advise_revisions(saved: list[str | None], current: list[str | None]) -> str:

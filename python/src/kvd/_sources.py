@@ -17,11 +17,11 @@ from ._batch import Fetcher, batched
 from ._client import Client
 from ._connection import MAX_KEYS, Connection, Op
 from ._errors import InvalidError, NotListedError
-from ._locality import Numbers, Owner
+from ._locality import Numbers, Owner, OwnerTable
 from ._ranges import EncodedRange, range_fields
 from ._types import Info, Key, decode_key, encode_key
 
-Sample = tuple[bytes, memoryview]  # key and value
+Sample = tuple[Any, memoryview]  # the key, or the range of a sample in a file, and the value
 
 _OWNERS_PER_REQUEST = 1 << 18
 
@@ -54,7 +54,7 @@ class Source(abc.ABC):
         """Return the same prefix or keys in another revision."""
 
     @abc.abstractmethod
-    def owners_of(self, owners: Sequence[Owner]) -> Numbers:
+    def owners_of(self, owners: Sequence[Owner]) -> OwnerTable:
         """Return, for each key, the position of its owner in `owners`."""
 
     def _ask_owners(self, owners: Sequence[Owner], fields: list[bytes], **args: int) -> bytes:
@@ -244,7 +244,7 @@ class _SampleFetcher(Fetcher):
     def __init__(self, client: Client) -> None:
         super().__init__(client._pool, client._scope, views=True)
 
-    def _key(self, key: Any, result: Sample) -> bytes:
+    def _key(self, key: Any, result: tuple[bytes, memoryview]) -> bytes:
         return result[0]
 
     def _size(self, result: Sample) -> int:

@@ -1,4 +1,4 @@
-"""PyTorch datasets whose samples are the values of kvd keys.
+"""PyTorch datasets whose samples are the values of kvd keys, or parts of them.
 
 The datasets are map-style, so PyTorch and the frameworks built on it shuffle and shard them like
 any other. `Sampler` adds read-ahead, resuming in mid-epoch, and keeping samples on their hosts.
@@ -6,11 +6,13 @@ any other. `Sampler` adds read-ahead, resuming in mid-epoch, and keeping samples
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import contextvars
 import functools
 import io
 import itertools
+import json
 import operator
 import os
 import pickle
@@ -19,24 +21,31 @@ from dataclasses import dataclass
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, BinaryIO, TypeVar, cast
 
+import numpy as np
 import torch.utils.data
+from numpy.typing import DTypeLike
 from torch.utils.data._utils.collate import default_collate_fn_map
 
+from . import _tar
 from ._client import Client, warn_of_skipped_names
 from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
+from ._formats import JSON_LINES, TAR, Format
 from ._images import Images
 from ._job import Claim, common_revision
-from ._locality import Numbers, Owner
+from ._locality import Owner, OwnerTable
 from ._loop import time_training_loops
 from ._meter import TRANSFORM, WAIT, Meter
 from ._order import Index, Version
 from ._outage import OutagePolicy
+from ._ranges import EncodedRange
 from ._readahead import ReadAhead
 from ._sampler import Revisioned, Sampler, advise_revisions, placement
+from ._samples import FileSamples, IndexedSamples, TokenSamples
 from ._sources import KeyList, Listing, Sample, Source
-from ._types import Duration, Info, Key, decode_key, encode_key
+from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
+from ._windows import FetchMonitor
 
-__all__ = ["Dataset", "ImageFolder", "Sampler"]
+__all__ = ["Dataset", "ImageFolder", "JsonLinesDataset", "Sampler", "TarDataset", "TokenDataset"]
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -170,7 +179,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
     def _use(self, source: Source) -> None:
         self._source = source
         self._read_ahead = ReadAhead(source)
-        self._owners: tuple[Sequence[Owner], Numbers] | None = None  # the latest of `_owners_of`
+        self._owners: tuple[Sequence[Owner], OwnerTable] | None = None  # the latest
 
     @property
     def revision(self) -> str | None:
@@ -240,7 +249,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
     def _with_client(self, call: Callable[[Client], R]) -> R:
         return self._outages.run(call, self._source.client)
 
-    def _owners_of(self, owners: Sequence[Owner]) -> Numbers:
+    def _owners_of(self, owners: Sequence[Owner]) -> OwnerTable:
         if self._owners is None or self._owners[0] != owners:
             self._owners = owners, self._outages.run(self._source.owners_of, owners)
         return self._owners[1]
@@ -283,7 +292,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         sample = batch.samples.pop(index, None)
         return [sample] if sample else []
 
-    def _convert(self, encoded_key: bytes, view: memoryview) -> T:
+    def _convert(self, encoded_key: Any, view: memoryview) -> T:
         # Copying one value at a time keeps it in the CPU cache for the transform.
         data = view if self._views else view.tobytes()
         key = decode_key(encoded_key)
@@ -455,3 +464,184 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         if self.target_transform is not None:
             target = self.target_transform(target)
         return image, target
+
+
+class _FileDataset(Dataset[T], abc.ABC):
+    """A dataset whose samples are ranges of files."""
+
+    _source: FileSamples
+
+    def __init__(
+        self,
+        client: Client,
+        keys: Key | Iterable[Key | Info],
+        transform: Callable[[Any], T] | None,
+        **options: Any,
+    ) -> None:
+        self.transform = transform
+        super().__init__(client, keys, **options)
+
+    @abc.abstractmethod
+    def _decode(self, where: EncodedRange, view: memoryview) -> Any:
+        """Return what the transform gets."""
+
+    def _use(self, source: Source) -> None:
+        super()._use(source)
+        self._monitor = FetchMonitor(self._source)
+
+    def _file_samples(self) -> FileSamples:
+        return self._source
+
+    def _read(self, indices: Sequence[int]) -> list[Sample]:
+        samples = super()._read(indices)
+        worker = torch.utils.data.get_worker_info()
+        if samples and self._rank() == 0 and (worker is None or worker.id == 0):
+            self._monitor.observe(indices[0], samples)
+        return samples
+
+    def _convert(self, where: EncodedRange, view: memoryview) -> T:
+        sample = self._decode(where, view)
+        if self.transform is None:
+            return cast(T, sample)
+        try:
+            return self.transform(sample)
+        except Exception as error:
+            name = f"the sample at byte {where[1]} of {decode_key(where[0])!r}"
+            raise TransformError(f"failed to transform {name}: {error!r}") from error
+
+
+class _IndexedDataset(_FileDataset[T]):
+    """A dataset of files that have indexes."""
+
+    _format: Format
+    _source: IndexedSamples
+
+    def __init__(
+        self,
+        client: Client,
+        keys: Key | Iterable[Key | Info] = "",
+        transform: Callable[[Any], T] | None = None,
+        *,
+        index: str | Client,
+        revision: str | None = None,
+        timeout: Duration = 600,
+        views: bool = False,
+        skip_invalid: bool = False,
+    ) -> None:
+        self._index = index
+        options = {"revision": revision, "timeout": timeout, "skip_invalid": skip_invalid}
+        super().__init__(client, keys, transform, views=views, **options)
+
+    @abc.abstractmethod
+    def _parse(self, key: bytes, view: memoryview) -> Any:
+        """Return the one sample in `view`, or raise `ValueError`."""
+
+    def _select(self, source: Source) -> Source:
+        with contextlib.ExitStack() as on_error:
+            index = self._index
+            if not isinstance(index, Client):
+                # An open client would keep the next attempt from seeing the URL become writable.
+                index = on_error.enter_context(source.client._sibling(index))
+            index = index._view(timeout_ns=self._outages.attempt_ns)
+            revision = source.revision if self._has_fixed_revision else None
+            samples = IndexedSamples(source, self._format, index, revision)
+            on_error.pop_all()
+        return samples
+
+    def _decode(self, where: EncodedRange, view: memoryview) -> Any:
+        try:
+            return self._parse(where[0], view)
+        except ValueError as error:  # this version of the file was valid when it was indexed
+            raise self._source.mismatch(where, error) from None
+
+
+class TarDataset(_IndexedDataset[T]):
+    """The samples in uncompressed .tar files, in the format of WebDataset.
+
+    A sample is a run of members whose names are equal up to the first dot of their last component.
+    As in WebDataset, it is a dictionary from the lowercase rest of each name, such as "jpg", to the
+    member's bytes. "__key__" is the common part of the names, and "__url__" is the key of the file.
+    Directories, links and names without an extension are skipped.
+
+    Args:
+        client: The client for the URL of a bucket or directory.
+        keys: A prefix, under which other kinds of files are ignored, or the files themselves.
+        transform: Is applied to each sample.
+        index: The URL at which `python -m kvd.index` has stored the indexes of the files, or a
+            client for it. A URL is opened with the settings of `client`.
+        views: Give members as `memoryview` instead of `bytes`, which saves a copy.
+        revision, timeout, skip_invalid: As for `Dataset`.
+
+    Raises:
+        NotFoundError: There are no such files, or one has no index.
+        FormatError: A file is compressed or, when a sample is read, its index does not fit it.
+    """
+
+    _format = TAR
+
+    def _parse(self, key: bytes, view: memoryview) -> dict[str, Any]:
+        return _tar.decode(view, decode_key(key), self._views)
+
+
+class JsonLinesDataset(_IndexedDataset[T]):
+    """The values in uncompressed .jsonl or .ndjson files, one for each line that is not blank.
+
+    The arguments and errors are those of `TarDataset`, but `views` has no effect.
+    """
+
+    _format = JSON_LINES
+
+    def _parse(self, key: bytes, view: memoryview) -> Any:
+        return json.loads(view.tobytes())
+
+
+class TokenDataset(_FileDataset[T]):
+    """Sequences of tokens from .bin or .npy files, as tensors of `torch.int64`. It needs no index.
+
+    A .bin file holds only tokens. An .npy file with several dimensions is read as if flattened. No
+    sequence crosses the end of a file, so tokens after a file's last whole sequence are unused.
+
+    Args:
+        client: The client for the URL of a bucket or directory.
+        keys: A prefix, under which other kinds of files are ignored, or the files themselves.
+        transform: Is applied to each sequence.
+        length: The number of tokens in a sequence.
+        stride: The number of tokens from the start of one sequence to the start of the next. The
+            default is `length`. To predict every next token, use one less.
+        dtype: The NumPy type of the tokens, such as "uint16". It is required for .bin files.
+        revision, timeout, skip_invalid: As for `Dataset`.
+
+    Raises:
+        NotFoundError: There are no such files.
+        FormatError: A file is compressed, has a damaged header or another type, or is truncated.
+            A .bin file that ends after a whole token cannot be told from a shorter one.
+    """
+
+    _source: TokenSamples
+
+    def __init__(
+        self,
+        client: Client,
+        keys: Key | Iterable[Key | Info] = "",
+        transform: Callable[[torch.Tensor], T] | None = None,
+        *,
+        length: int,
+        stride: int | None = None,
+        dtype: DTypeLike | None = None,
+        revision: str | None = None,
+        timeout: Duration = 600,
+        skip_invalid: bool = False,
+    ) -> None:
+        self._length = operator.index(length)
+        self._stride = self._length if stride is None else operator.index(stride)
+        self._dtype = dtype
+        require_positive(length=self._length, stride=self._stride)
+        super().__init__(
+            client, keys, transform, revision=revision, timeout=timeout, skip_invalid=skip_invalid
+        )
+
+    def _select(self, source: Source) -> Source:
+        return TokenSamples(source, self._length, self._stride, self._dtype)
+
+    def _decode(self, where: EncodedRange, view: memoryview) -> torch.Tensor:
+        return torch.from_numpy(np.frombuffer(view, self._source.dtype).astype(np.int64))

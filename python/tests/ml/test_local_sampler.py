@@ -47,9 +47,13 @@ def steps_of(samplers, batch_size):
     ]
 
 
-def owners_of(dataset):
+def real_owners(dataset):
     found = local_job._real_owners(Roster(dataset._source.client, 0, 1))
-    return dataset._owners_of([Owner(owner["id"], owner["weight"]) for owner in found]).tolist()
+    return [Owner(owner["id"], owner["weight"]) for owner in found]
+
+
+def owners_of(dataset):
+    return dataset._owners_of(real_owners(dataset)).tolist()
 
 
 def test_steps_are_those_of_the_plain_sampler_across_resumes(dataset, monkeypatch):

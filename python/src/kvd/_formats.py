@@ -1,0 +1,110 @@
+"""The kinds of files that hold many samples, and the names of their indexes.
+
+An index holds the offset of each sample of one file, and then the file's size, as little-endian
+64-bit integers. The first offset is zero, so the samples' ranges cover the file. A reader that
+finds exactly one sample in each range has therefore skipped nothing, wherever the index came from.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import BinaryIO, NamedTuple
+
+from . import _tar
+from ._client import Client
+from ._errors import DeniedError, FormatError
+from ._types import Info, encode_key
+
+OFFSET_SIZE = 8
+INDEX_PREFIX = "offsets/"
+
+TOKEN_SUFFIXES = ".bin", ".npy"
+_COMPRESSED_SUFFIX = re.compile(r"\.(gz|bz2|xz|zst|zstd|lz4)$")
+_COMPRESSED_DATA = re.compile(rb"\x1f\x8b\x08|BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
+_INDEX_NAME = re.compile(rf"{INDEX_PREFIX}([0-9a-f]{{32}})-([0-9]+)")
+
+
+class Format(NamedTuple):
+    """A format whose samples can be found only by reading the whole file."""
+
+    suffixes: tuple[str, ...]
+    scan: Callable[[BinaryIO, int], Iterator[int]]
+    """Yields the offsets of the samples in a file of the given size, or raises `ValueError`."""
+
+
+def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
+    """Check that each line is JSON or blank. A sample includes the blank lines before it."""
+    start = end = 0
+    for number, line in enumerate(file, 1):
+        end += len(line)
+        if not line.strip(b" \t\r\n"):
+            continue
+        try:
+            json.loads(line)
+        except ValueError as error:
+            problem = "is not valid JSON" if line.endswith(b"\n") else "is truncated"
+            raise ValueError(f"line {number} {problem}: {getattr(error, 'msg', error)}") from None
+        yield start
+        start = end
+
+
+TAR = Format((".tar",), _tar.scan)
+JSON_LINES = Format((".jsonl", ".ndjson"), _scan_lines)
+
+
+def select_files(files: Iterable[Info], suffixes: tuple[str, ...]) -> list[Info]:
+    """Return the files that have one of `suffixes`, or raise `FormatError` for a compressed one."""
+    selected = []
+    for file in files:
+        name = re.sub(r"\.tgz$", ".tar.gz", file.key.lower())
+        if name.endswith(suffixes):
+            selected.append(file)
+        elif _COMPRESSED_SUFFIX.sub("", name).endswith(suffixes):
+            raise _compressed(file.key)
+    return selected
+
+
+def check_uncompressed(key: str, start: bytes) -> None:
+    if _COMPRESSED_DATA.match(start):
+        raise _compressed(key)
+
+
+def _compressed(key: str) -> FormatError:
+    return FormatError(
+        f"{key!r} is compressed, so a sample cannot be read without all that precede it; "
+        "store it uncompressed"
+    )
+
+
+def index_id(file: Info) -> str:
+    """Identify a version of a file in any cluster, whatever URL its key is relative to."""
+    name = encode_key(file.key.rpartition("/")[2])
+    return hashlib.sha256(name + b"\0" + file.etag.encode()).hexdigest()[:32]
+
+
+def index_key(file: Info, samples: int) -> str:
+    return f"{INDEX_PREFIX}{index_id(file)}-{samples}"
+
+
+def list_indexes(client: Client) -> dict[str, int]:
+    """Return the number of samples by `index_id`, for the indexes that have the right size."""
+    counts = {}
+    # With a delimiter, the listing is not kept as a revision, which would hide later indexes.
+    for item in client.list(INDEX_PREFIX, delimiter="/"):
+        name = _INDEX_NAME.fullmatch(item.key)
+        if name and item.size == (int(name[2]) + 1) * OFFSET_SIZE:
+            counts[name[1]] = int(name[2])
+    return counts
+
+
+def refresh_indexes(client: Client) -> None:
+    """Update a revision that lists the indexes along with other data, if the token allows it."""
+    revisions = client.revisions() if client.origin else []
+    prefixes = tuple(prefix for r in revisions if r.is_current for prefix in r.prefixes)
+    if INDEX_PREFIX.startswith(prefixes):
+        with contextlib.suppress(DeniedError):
+            client.refresh(INDEX_PREFIX, force=True)

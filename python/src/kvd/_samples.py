@@ -1,0 +1,289 @@
+"""Sources whose samples are ranges of files. See docs/design/clients.md."""
+
+from __future__ import annotations
+
+import abc
+import hashlib
+import io
+import itertools
+import math
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import DTypeLike
+
+from ._batch import batched
+from ._client import Client
+from ._errors import FormatError, InvalidError, NotFoundError
+from ._formats import (
+    TOKEN_SUFFIXES,
+    Format,
+    check_uncompressed,
+    index_id,
+    list_indexes,
+    refresh_indexes,
+    select_files,
+)
+from ._locality import Indices, Numbers, Owner
+from ._offsets import Offsets
+from ._permutation import Spans
+from ._ranges import RUN_SIZE, EncodedRange, RangeFetcher
+from ._sources import Listing, Source, run_owners
+from ._types import Info, decode_key, encode_key
+
+# The chunk at each end of a span is fetched for two windows, which adds 3% to a span of this size.
+_MIN_SPAN = 32 << 20
+_MAX_SPANS_PER_WINDOW = 1024
+_MAX_NPY_HEADER = 16 << 10
+
+
+class FileSamples(Source):
+    """The samples in some files of a revision, numbered in the order of the files.
+
+    It takes memory for each file, but not for each sample. Its fetcher returns each sample's
+    range in place of a key.
+    """
+
+    def __init__(
+        self, source: Source, files: list[Info], counts: Sequence[int], settings: object
+    ) -> None:
+        self._source = source
+        self.client = source.client
+        self.fetcher = _SampleFetcher(self.client._pool, self.client._scope, views=True)
+        self._keys = [encode_key(file.key) for file in files]
+        self._sizes = np.array([file.size for file in files], np.int64)
+        self._counts = np.array(counts, np.int64)
+        self._firsts = np.append(0, self._counts.cumsum())
+        self.size = int(self._sizes.sum())
+        """The total size of the files, in bytes."""
+        contents = settings, [(file.key, file.etag) for file in files], list(counts)
+        self.digest = hashlib.sha256(ascii(contents).encode()).hexdigest()[:16]
+
+    @abc.abstractmethod
+    def _locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
+        """Return the offsets and lengths of samples, given by file and number within the file."""
+
+    @abc.abstractmethod
+    def _samples_before_runs(self) -> Iterator[Indices]:
+        """Yield, for each file, how many samples have their middle before each of its runs."""
+
+    def __len__(self) -> int:
+        return int(self._firsts[-1])
+
+    def select(self, indices: Iterable[int]) -> list[EncodedRange]:
+        numbers = np.fromiter(self._checked(indices), np.int64)
+        files = self._firsts.searchsorted(numbers, "right") - 1
+        offsets, lengths = self._locate(files, numbers - self._firsts[files])
+        keys = map(self._keys.__getitem__, files.tolist())
+        return list(zip(keys, offsets.tolist(), lengths.tolist(), strict=True))
+
+    def keys(self) -> Iterator[str]:
+        for key, count in zip(self._keys, self._counts, strict=True):
+            yield from (decode_key(key) for _ in range(count))
+
+    def at(self, revision: str) -> Source:
+        """Return all files in `revision`, in which the samples have to be found again."""
+        return self._source.at(revision)
+
+    def owners_of(self, owners: Sequence[Owner]) -> _RunOwners:
+        files = zip(self._keys, self._sizes.tolist(), strict=True)
+        found = run_owners(self.client, owners, [(key, 0, size) for key, size in files if size])
+        runs = zip(self._firsts[:-1], self._samples_before_runs(), strict=True)
+        firsts = np.concatenate([first + before for first, before in runs])
+        return _RunOwners(firsts, found, len(self))
+
+    def spans(self, window: int) -> Spans:
+        """Divide each file into equal numbers of samples, for windows of `window` bytes."""
+        span_size = min(window, max(_MIN_SPAN, window // _MAX_SPANS_PER_WINDOW))
+        per_file = np.minimum(np.maximum(self._sizes // span_size, 1), self._counts)
+        files = np.repeat(np.arange(len(per_file)), per_file)
+        numbers = np.arange(len(files)) - (per_file.cumsum() - per_file)[files]  # within the file
+        least, surplus = np.divmod(self._counts[files], per_file[files])
+        counts = least + (numbers < surplus)
+        sample_sizes = self._sizes[files] / self._counts[files]
+        return Spans(counts.cumsum() - counts, counts, counts * sample_sizes)
+
+    def ranges_of(self, spans: Spans) -> list[EncodedRange]:
+        firsts = self.select(spans.firsts.tolist())
+        lasts = self.select((spans.firsts + spans.counts - 1).tolist())
+        return [
+            (key, start, offset + length - start)
+            for (key, start, _), (_, offset, length) in zip(firsts, lasts, strict=True)
+        ]
+
+    def outside(self, ranges: Iterable[EncodedRange]) -> Iterator[EncodedRange]:
+        """Yield the parts of the files that none of `ranges` covers."""
+        covered = dict.fromkeys(self._keys, 0)  # the offset up to which each file is done
+        ends = zip(self._keys, self._sizes.tolist(), itertools.repeat(0))
+        for key, offset, length in sorted([*ranges, *ends]):
+            if offset > covered[key]:
+                yield key, covered[key], offset - covered[key]
+            covered[key] = max(covered[key], offset + length)
+
+
+class _RunOwners:
+    """The owner of each sample, stored once for each run."""
+
+    def __init__(self, firsts: Indices, owners: Numbers, length: int) -> None:
+        self._firsts = firsts  # the first sample of each run
+        self._owners = owners
+        self._length = length
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, indices: Indices) -> Numbers:
+        return self._owners[self._firsts.searchsorted(indices, "right") - 1]
+
+
+class _SampleFetcher(RangeFetcher):
+    def _results(self, keys: list[EncodedRange], values: list[Any], rest: bytes) -> list[Any]:
+        return list(zip(keys, values, strict=True))
+
+    def _size(self, result: Any) -> int:
+        return len(result[1])
+
+
+class IndexedSamples(FileSamples):
+    """The samples of tar or JSON Lines files.
+
+    `revision` is the one that the user has asked for, if any, and is used only in advice.
+    """
+
+    def __init__(self, source: Source, kind: Format, index: Client, revision: str | None) -> None:
+        files = _find_files(source, kind.suffixes)
+        names = list(map(index_id, files))
+        counts = list_indexes(index)
+        if not counts.keys() >= set(names):
+            refresh_indexes(index)
+            counts = list_indexes(index)
+        missing = [file for file, name in zip(files, names, strict=True) if name not in counts]
+        if missing:
+            raise NotFoundError(
+                f"{len(missing)} of {len(files)} files, such as {missing[0].key!r}, have no "
+                f"complete index of their current version; run "
+                f"{_index_command(source, index, revision)}"
+            )
+        self._offsets = Offsets(index, files, [counts[name] for name in names])
+        super().__init__(source, files, [counts[name] for name in names], kind.suffixes[0])
+
+    def mismatch(self, sample: EncodedRange, error: ValueError) -> FormatError:
+        """Return the error for a range that does not hold exactly one sample."""
+        key, offset, length = sample
+        reason = f"in the {length} bytes at offset {offset}, {error}"
+        return self._offsets.mismatch(self._keys.index(key), reason)
+
+    def _locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
+        return self._offsets.locate(files, samples)
+
+    def _samples_before_runs(self) -> Iterator[Indices]:
+        for size, offsets in zip(self._sizes, self._offsets.read_all(), strict=True):
+            middles = (offsets[:-1] + offsets[1:]) // 2
+            yield middles.searchsorted(np.arange(0, size, RUN_SIZE))
+
+
+def _index_command(source: Source, index: Client, revision: str | None) -> str:
+    words = ["python", "-m", "kvd.index", source.client.namespace, index.namespace]
+    if isinstance(source, Listing) and source.prefix:
+        words += "--prefix", decode_key(source.prefix)
+    if revision:
+        words += "--revision", revision
+    return shlex.join(words)
+
+
+class TokenSamples(FileSamples):
+    """Sequences of `length` tokens that begin `stride` tokens apart in each file."""
+
+    dtype: np.dtype[Any]
+
+    def __init__(self, source: Source, length: int, stride: int, dtype: DTypeLike | None) -> None:
+        files = _find_files(source, TOKEN_SUFFIXES)
+        headers = _read_npy_headers(source.client, files)
+        if dtype is None and len(headers) < len(files):
+            raw = next(file.key for file in files if file.key not in headers)
+            raise InvalidError(f"{raw!r} does not record the type of its tokens; pass dtype=")
+        self.dtype = headers[files[0].key][1] if dtype is None else np.dtype(dtype)
+        if self.dtype.kind not in "iu":
+            raise InvalidError(f"tokens must be integers, but {files[0].key!r} has {self.dtype}")
+
+        starts, counts = [], []
+        for file in files:
+            start, found = headers.get(file.key, (0, self.dtype))
+            if found != self.dtype:
+                raise FormatError(f"{file.key!r} has tokens of type {found}, not {self.dtype}")
+            tokens, rest = divmod(file.size - start, self.dtype.itemsize)
+            if rest:
+                raise FormatError(
+                    f"{file.key!r} ends within a token, so it is truncated or is not {self.dtype}"
+                )
+            starts.append(start)
+            counts.append(max((tokens - length) // stride + 1, 0))
+        if not any(counts):
+            raise InvalidError(f"no file has {length} tokens, not even {files[0].key!r}")
+        self._starts = np.array(starts, np.int64)
+        self._length = length * self.dtype.itemsize
+        self._stride = stride * self.dtype.itemsize
+        super().__init__(source, files, counts, (length, stride, self.dtype.str))
+
+    def _locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
+        return self._starts[files] + samples * self._stride, np.full(len(files), self._length)
+
+    def _samples_before_runs(self) -> Iterator[Indices]:
+        for start, size, count in zip(self._starts, self._sizes, self._counts, strict=True):
+            first_middle = start + self._length // 2
+            distances = np.arange(0, size, RUN_SIZE) - first_middle
+            yield np.clip(-(-distances // self._stride), 0, count)
+
+
+def _read_npy_headers(client: Client, files: list[Info]) -> dict[str, tuple[int, np.dtype[Any]]]:
+    """Return the offset and type of the array in each .npy file, by key."""
+    headers = {}
+    for batch in batched((file for file in files if file.key.lower().endswith(".npy")), 256):
+        ranges = [(file.key, 0, min(file.size, _MAX_NPY_HEADER)) for file in batch]
+        for file, start in zip(batch, client.get_ranges(ranges), strict=True):
+            check_uncompressed(file.key, start)
+            headers[file.key] = _parse_npy_header(file, io.BytesIO(start))
+    return headers
+
+
+def _parse_npy_header(file: Info, start: io.BytesIO) -> tuple[int, np.dtype[Any]]:
+    npy = np.lib.format
+    try:
+        is_first_version = npy.read_magic(start) == (1, 0)
+        read_header = npy.read_array_header_1_0 if is_first_version else npy.read_array_header_2_0
+        shape, is_fortran, dtype = read_header(start)
+    except Exception as error:  # NumPy also lets the errors of Python's tokenizer through
+        raise FormatError(f"the .npy header of {file.key!r} is damaged: {error}") from None
+    if is_fortran:
+        raise FormatError(f"{file.key!r} is in Fortran order; save np.ascontiguousarray of it")
+    size = start.tell() + math.prod(shape) * dtype.itemsize
+    if size != file.size:
+        raise FormatError(
+            f"{file.key!r} is truncated or damaged: it has {file.size} bytes, "
+            f"but its header describes {size}"
+        )
+    return start.tell(), dtype
+
+
+def _find_files(source: Source, suffixes: tuple[str, ...]) -> list[Info]:
+    client = source.client
+    if not source.revision:
+        raise InvalidError(
+            f"the files in {client.namespace!r} belong to no revision, so they could change during "
+            "the job; use the URL of a bucket or directory, and a prefix or results of Client.list"
+        )
+    if isinstance(source, Listing):
+        files = select_files(client.list(source.prefix), suffixes)
+        where = f"under {decode_key(source.prefix)!r}"
+    else:
+        files = select_files(map(client.stat, source.keys()), suffixes)
+        where = "among the keys"
+        for key in sorted(set(source.keys()) - {file.key for file in files}):
+            raise InvalidError(f"{key!r} does not end in {' or '.join(suffixes)}")
+    if not files:
+        raise NotFoundError(
+            f"no file {where} in {client.namespace!r} ends in {' or '.join(suffixes)}"
+        )
+    return files

@@ -1,0 +1,175 @@
+"""Samples in tar files, grouped as the WebDataset library groups them.
+
+Names are those that the module tarfile reports. That module is not used, because it takes longer
+to parse a sample's headers than kvd takes to read the sample, and because it treats a damaged
+header as the end of the archive.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterator
+from typing import Any, BinaryIO
+
+_BLOCK = 512
+_HEADER = struct.Struct("100s24x12s20xc188x155s12x")  # name, size, type and prefix of the name
+_CHECKSUM = slice(148, 156)
+_END = bytes(_BLOCK)
+_READ_SIZE = 16 << 20
+
+_REGULAR = b"0\x007"
+_WITHOUT_DATA = b"123456"  # links, devices, directories and pipes, whatever their size field says
+_PAX, _GLOBAL_PAX, _LONG_NAME, _SPARSE = b"xX", b"g", b"L", b"S"
+
+_RELEVANT_PAX = re.compile(rb" (?:path=|size=|GNU\.sparse\.)")
+_METADATA = re.compile(r"__[^/]*__(?:$|/)")
+_BASE_AND_EXTENSION = re.compile(r"((?:.*/)?[^.]+)\.([^/]*)$")
+
+
+def scan(file: BinaryIO, size: int) -> Iterator[int]:
+    """Check all headers, and yield the offset of each sample, or raise `ValueError`.
+
+    A sample begins where the previous one ends, so it includes the members that are skipped.
+    """
+    current, extensions, previous_end = None, set(), 0
+    for base, extension, _, end in _members(_FileSlices(file), size, is_archive=True):
+        if base != current:
+            current, extensions = base, {"__key__", "__url__"}
+            yield previous_end
+        if extension in extensions:
+            raise ValueError(
+                f"the sample {base!r} has two members with the extension {extension!r}"
+            )
+        extensions.add(extension)
+        previous_end = end + -end % _BLOCK
+
+
+def decode(data: memoryview, url: str, views: bool) -> dict[str, Any]:
+    """Return the one sample that `data` holds, or raise `ValueError`."""
+    sample: dict[str, Any] = {}
+    for base, extension, start, end in _members(data, len(data), is_archive=False):
+        if not sample:
+            sample = {"__key__": base, "__url__": url}
+        elif base != sample["__key__"] or extension in sample:
+            raise ValueError("found more than one sample")
+        sample[extension] = data[start:end] if views else data[start:end].tobytes()
+    if not sample:
+        raise ValueError("found no sample")
+    return sample
+
+
+def _members(
+    data: memoryview | _FileSlices, length: int, is_archive: bool
+) -> Iterator[tuple[str, str, int, int]]:
+    """Yield the base name, extension, start and end of each member that belongs to a sample.
+
+    Unless `is_archive`, the data is a part of an archive whose checksums have been verified.
+    """
+    offset = 0
+    overrides: dict[bytes, bytes] = {}  # from the extended headers of the next member
+    while offset + _BLOCK <= length:
+        header = data[offset : offset + _BLOCK]
+        name, size_field, kind, prefix = _HEADER.unpack(header)
+        if not size_field[0] and header == _END:
+            _check_padding(data, offset, length)
+            return
+        try:
+            if is_archive:
+                _verify(bytes(header))
+            size = _number(size_field)
+            if overrides and kind in _REGULAR:
+                size = int(overrides.get(b"size", size))
+            if size < 0:
+                raise ValueError("the size is negative")
+        except ValueError:
+            raise ValueError(f"the tar header at byte {offset} is damaged") from None
+        start = offset + _BLOCK
+        end = start if kind in _WITHOUT_DATA else start + size
+        offset = end + -end % _BLOCK
+        if offset > length:
+            break
+
+        if kind in _REGULAR:
+            path = name.partition(b"\0")[0]
+            if prefix[0]:
+                path = prefix.partition(b"\0")[0] + b"/" + path
+            if overrides:
+                path = overrides.get(b"path", path)
+                overrides = {}
+            text = path.decode("utf-8", "surrogateescape")
+            parts = _BASE_AND_EXTENSION.match(text)
+            if parts and not (text[0] == "_" and _METADATA.match(text)):
+                yield parts[1], parts[2].lower(), start, end
+        elif kind in _PAX:
+            if _RELEVANT_PAX.search(data[start:end]):  # most hold only times
+                overrides = _pax_records(bytes(data[start:end]), start) | overrides
+        elif kind == _LONG_NAME:
+            overrides.setdefault(b"path", bytes(data[start:end]).partition(b"\0")[0])
+        elif kind == _SPARSE or (kind == _GLOBAL_PAX and _RELEVANT_PAX.search(data[start:end])):
+            raise _unsupported(start)
+        elif kind not in b"Kg":  # a long link name or a global header precedes the member
+            overrides = {}
+    if is_archive or offset != length:
+        raise ValueError("the archive is truncated")
+
+
+def _number(field: bytes) -> int:
+    if field[0] == 0x80:  # GNU tar's encoding of large numbers
+        return int.from_bytes(field[1:], "big")
+    return int(field.partition(b"\0")[0].strip() or b"0", 8)
+
+
+def _verify(header: bytes) -> None:
+    stored = _number(header[_CHECKSUM])
+    blanked = header[: _CHECKSUM.start] + b" " * 8 + header[_CHECKSUM.stop :]
+    if stored != sum(blanked) and stored != sum(memoryview(blanked).cast("b")):  # as in old tars
+        raise ValueError("the checksum is wrong")
+
+
+def _pax_records(data: bytes, offset: int) -> dict[bytes, bytes]:
+    """Parse records of the form "LENGTH KEY=VALUE\\n"."""
+    records = {}
+    while data:
+        digits = data.partition(b" ")[0]
+        length = int(digits) if digits.isdigit() else 0
+        if not len(digits) < length <= len(data) or data[length - 1] != ord("\n"):
+            raise ValueError(f"the extended header at byte {offset} is damaged")
+        key, _, value = data[len(digits) + 1 : length - 1].partition(b"=")
+        if key.startswith(b"GNU.sparse."):
+            raise _unsupported(offset)
+        records[key] = value.rstrip(b"/")
+        data = data[length:]
+    return records
+
+
+def _unsupported(offset: int) -> ValueError:
+    return ValueError(
+        f"the member at byte {offset} is sparse, or sets the names or sizes of all others; "
+        "create the archive again with tar's default options"
+    )
+
+
+def _check_padding(data: memoryview | _FileSlices, end: int, length: int) -> None:
+    """Refuse data after the end marker, because samples there would silently be missing."""
+    for offset in range(end, length, _READ_SIZE):
+        if bytes(data[offset : offset + _READ_SIZE]).strip(b"\0"):
+            raise ValueError(
+                f"the archive ends at byte {end}, but data follows; "
+                "a header is damaged, or archives were concatenated"
+            )
+
+
+class _FileSlices:
+    """Serves ascending slices of a file from large reads, which the nodes fetch in parallel."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._start = 0
+        self._data = b""
+
+    def __getitem__(self, part: slice) -> bytes:
+        if part.start < self._start or part.stop > self._start + len(self._data):
+            self._start = self._file.seek(part.start)
+            self._data = self._file.read(max(part.stop - part.start, _READ_SIZE))
+        return self._data[part.start - self._start : part.stop - self._start]

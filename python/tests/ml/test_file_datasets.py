@@ -1,0 +1,441 @@
+"""Datasets of tar, JSON Lines and token files."""
+
+import io
+import itertools
+import json
+import os
+import pickle
+import random
+import re
+import shlex
+import shutil
+import subprocess
+import tarfile
+import threading
+import tracemalloc
+
+import numpy as np
+import pytest
+import webdataset
+from torch.utils.data import ConcatDataset, DataLoader, Subset
+
+import kvd
+import kvd.index
+from archives import numbered_tar, tar_of
+from cluster import dev_cluster, eventually, s3_server
+from kvd._ranges import RUN_SIZE
+from kvd._sources import run_owners
+from kvd.torch import JsonLinesDataset, Sampler, TarDataset, TokenDataset
+from test_local_sampler import job, real_owners, steps_of
+
+SEED = int(os.environ.get("KVD_SEED", "1"))
+SMALL_CACHE = "--nodes=1", "--node-arg=--arena-size=128MiB", "--node-arg=--disk-cache=256MiB"
+
+
+@pytest.fixture
+def files(origin, key):
+    """A client for the directory that `write` fills."""
+    (origin / key).mkdir()
+    with kvd.Client(f"file://{origin}/{key}") as client:
+        yield client
+
+
+@pytest.fixture
+def index_url(origin, key):
+    return f"file://{origin}/{key}-index"
+
+
+@pytest.fixture
+def indexed(files, write, index_url):
+    """A function that writes files, lists and indexes them, and returns the URL of the indexes."""
+
+    def indexed(contents):
+        write(contents)
+        files.refresh()
+        kvd.index.main([files.namespace, index_url, "--jobs=2"])
+        return index_url
+
+    return indexed
+
+
+def number_of(sample):
+    number = int(sample["cls"])
+    assert set(sample["bin"][:: 1 << 10]) == {number % 251}
+    return number
+
+
+def first_token(tokens):
+    return int(tokens[0])
+
+
+def numbered_tars(sizes):
+    bounds = itertools.pairwise(itertools.accumulate(sizes, initial=0))
+    return {f"{i}.tar": numbered_tar(range(*ends)) for i, ends in enumerate(bounds)}
+
+
+def npy_of(array):
+    file = io.BytesIO()
+    np.save(file, array)
+    return file.getvalue()
+
+
+def read_all(dataset, sampler=None, workers=0, **options):
+    loader = DataLoader(
+        dataset, 7, sampler=sampler, num_workers=workers, collate_fn=list, **options
+    )
+    return list(itertools.chain.from_iterable(loader))
+
+
+def random_tar(rng):
+    """Return an archive with odd names, and members of all kinds between those of a sample."""
+    format = rng.choice([tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT])
+    directories = ["", "", "./", "a.b/", "/abs/", "__meta__/", "x/__y__/", "d" * 120 + "/"]
+    stems = ["s", "s p", "\N{SNOWMAN}", "\udcff", "line\nbreak", "__k", " size=", "_"]
+    if format != tarfile.USTAR_FORMAT:
+        stems += ["n" * 99, "n" * 600]
+    others = [tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE, tarfile.FIFOTYPE, b"Z"]
+    members = []
+    for number in range(rng.randint(0, 12)):
+        base = f"{rng.choice(directories)}{rng.choice(stems)}{number}"
+        names = [base + e for e in (".jpg", ".CLS", ".seg.png", ".", "", ".v__", ".json")]
+        for name in rng.sample(
+            [*names, f"h{number}/.hidden", ".top", "__a.b__"], rng.randint(1, 5)
+        ):
+            info = tarfile.TarInfo(name)
+            info.type = rng.choice(
+                [tarfile.REGTYPE, tarfile.AREGTYPE, tarfile.CONTTYPE] * 4 + others
+            )
+            if format == tarfile.PAX_FORMAT:
+                info.mtime = rng.choice([0, 1.5])  # a fraction takes an extended header
+            data = rng.randbytes(rng.choice([0, 1, 511, 512, 513, 3000]))
+            if info.issym() or info.islnk():
+                info.linkname = "t" * (10 if format == tarfile.USTAR_FORMAT else 300)
+            if info.type in others[:-1]:
+                info.size, data = rng.choice([0, 700]), None
+            elif format == tarfile.PAX_FORMAT and rng.random() < 0.2:
+                info.pax_headers = {"size": str(len(data))}
+            members.append((info, data))
+    has_global_header = members and rng.random() < 0.5
+    return tar_of(members, format, pax_headers={"comment": "global"} if has_global_header else {})
+
+
+def webdataset_samples(directory):
+    paths = sorted(map(str, directory.glob("*.tar")))
+    samples = list(webdataset.WebDataset(paths, shardshuffle=False))
+    for sample in samples:
+        sample["__url__"] = os.path.basename(sample["__url__"])
+        sample.pop("__local_path__", None)
+    return samples
+
+
+def test_tar_samples_equal_those_of_webdataset(files, indexed, origin, key, tmp_path):
+    archives = {f"{i:03}.tar": random_tar(random.Random(f"{SEED}/{i}")) for i in range(150)}
+    with webdataset.TarWriter(str(tmp_path / "writer")) as writer:
+        for i in range(5):
+            writer.write({"__key__": f"a/{i}", "txt": "text", "json": {"i": i}, "cls": i})
+    archives["writer.tar"] = (tmp_path / "writer").read_bytes()
+    tree = tmp_path / "tree" / ("d" * 90)
+    tree.mkdir(parents=True)
+    for name in "a.jpg", "a.cls", "b" * 80 + ".jpg":
+        (tree / name).write_text(name)
+    (tree / "a.link").symlink_to("a.jpg")
+    (tree / "c.jpg").hardlink_to(tree / "a.jpg")
+    for format in "gnu", "oldgnu", "posix", "ustar":
+        flags = f"--format={format}", "--sort=name", "--hard-dereference", "-C", tree.parent
+        archives[f"{format}.tar"] = subprocess.check_output(["tar", "-c", *flags, "."])
+
+    url = indexed(archives)
+    expected = webdataset_samples(origin / key)
+    assert len(expected) > 500
+    assert read_all(TarDataset(files, index=url)) == expected, f"KVD_SEED={SEED}"
+    viewed = TarDataset(files, index=url, views=True)[-1]
+    assert isinstance(viewed["txt"], memoryview)
+    assert viewed == expected[-1]
+
+
+def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
+    monkeypatch.setattr("kvd._offsets._BLOCK", 8)
+    monkeypatch.setattr("kvd._offsets._MAX_ENTRIES", 20)
+    rng = random.Random(SEED)
+    values = [{"i": i, "text": "\N{LINE SEPARATOR}\n" * rng.randrange(9)} for i in range(300)]
+    lines = [
+        json.dumps(v, ensure_ascii=False) + rng.choice(["\n", "\r\n", "\n \n"]) for v in values
+    ]
+    texts = {
+        "a.jsonl": "\n" + "".join(lines[:16]),
+        "b.jsonl": "\n",
+        "c.ndjson": "\N{BYTE ORDER MARK}" + "".join(lines[16:]).rstrip(),
+        "stats.json": "not a part of the dataset",
+    }
+    url = indexed({name: text.encode() for name, text in texts.items()})
+    dataset = JsonLinesDataset(files, index=url)
+    assert read_all(dataset) == values
+    sampler = Sampler(dataset)
+    assert read_all(dataset, sampler, workers=2) == [values[i] for i in sampler]
+
+
+def test_tokens(files, write):
+    arrays = [np.arange(n, dtype=np.uint16) + 60000 for n in (100, 3, 0, 48)]
+    raw = {f"{name}.bin": array.tobytes() for name, array in zip("abc", arrays, strict=False)}
+    write(raw | {"d.npy": npy_of(arrays[3].reshape(6, 8)), "a.idx": b"other"})
+    for length, stride in (8, None), (9, 8), (4, 10), (100, 1):
+        dataset = TokenDataset(files, length=length, stride=stride, dtype="uint16")
+        starts = [(a, i) for a in arrays for i in range(0, len(a) - length + 1, stride or length)]
+        want = [array[i : i + length].tolist() for array, i in starts]
+        assert [tokens.tolist() for tokens in read_all(dataset)] == want
+    assert len(TokenDataset(files, files.list("d"), length=8)) == 6
+    with pytest.raises(IndexError):
+        dataset[1]
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "reason"),
+    [
+        ("x.npy", npy_of(np.zeros(9, np.uint16))[:-2], "truncated"),
+        ("x.npy", npy_of(np.zeros(9, np.uint16)).replace(b"(9,)", b"(9,("), "header"),
+        ("x.npy", bytes(100), "header"),
+        ("x.npy", npy_of(np.zeros(9, np.int32)), "type int32"),
+        ("x.npy", npy_of(np.zeros((3, 3), np.uint16).T), "Fortran"),
+        ("x.bin", bytes(9), "truncated"),
+        ("x.bin.zst", bytes(8), "compressed"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_bad_token_files_are_named(files, write, name, data, reason):
+    write({"good.bin": bytes(8), name: data})
+    with pytest.raises(kvd.FormatError, match=reason) as raised:
+        TokenDataset(files, length=2, dtype="uint16")
+    assert repr(name) in str(raised.value)
+
+
+def test_refusals(files, write, client, key, index_url):
+    write({"a.bin": bytes(8), "b.txt": b"", "c.tgz": b""})
+    options = {"length": 2, "dtype": "uint8"}
+    with pytest.raises(kvd.InvalidError, match="pass dtype="):
+        TokenDataset(files, length=2)
+    with pytest.raises(kvd.InvalidError, match=r"'b\.txt' does not end in"):
+        TokenDataset(files, ["a.bin", "b.txt"], **options)
+    with pytest.raises(kvd.FormatError, match=r"'c\.tgz' is compressed"):
+        TarDataset(files, index=index_url)
+    with pytest.raises(kvd.NotFoundError, match=r"ends in \.jsonl"):
+        JsonLinesDataset(files, index=index_url)
+    with pytest.raises(kvd.TransformError, match=r"byte 6 of 'a\.bin'"):
+        TokenDataset(files, "", json.loads, **options)[3]
+    with pytest.raises(kvd.InvalidError, match="window cannot be used"):
+        Sampler(Subset(TokenDataset(files, **options), [0]), window=1)
+    client.put(f"{key}/a.bin", bytes(8))
+    with pytest.raises(kvd.InvalidError, match="no revision"):
+        TokenDataset(client, key, **options)
+
+
+def test_a_missing_index_names_a_command_that_works(files, write, index_url):
+    def run_the_advice(name, **options):
+        with pytest.raises(kvd.NotFoundError, match=f"such as 'train/{name}'") as raised:
+            TarDataset(files, "train/", index=index_url, **options)
+        kvd.index.main(shlex.split(str(raised.value).partition("run python -m kvd.index")[2]))
+        return read_all(TarDataset(files, "train/", number_of, index=index_url, **options))
+
+    write({"train/a.tar": numbered_tar([0]), "broken.tar": b"x"})
+    files.refresh()
+    files.tag(tag := f"first-{os.urandom(4).hex()}")
+    write({"train/b.tar": numbered_tar([1])})
+    files.refresh()
+    assert run_the_advice("a.tar", revision=tag) == [0]
+    assert run_the_advice("b.tar") == [0, 1]
+
+    write({"train/b.tar": numbered_tar([2, 3])})
+    files.refresh()
+    assert run_the_advice("b.tar") == [0, 2, 3]
+
+    with kvd.Client(index_url, writable=True) as indexes:
+        (name,) = (item.key for item in indexes.list() if item.key.endswith("-2"))
+        indexes.put(name, indexes.get(name)[:-8])
+        indexes.flush()
+    assert run_the_advice("b.tar") == [0, 2, 3]
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_indexes_from_elsewhere_are_found(files, indexed, origin, key, is_listed):
+    indexed({"a.jsonl": b"1\n"})
+    copy = origin / f"{key}-copy"
+    (copy / "offsets").mkdir(parents=True)
+    (copy / "offsets/README").touch()
+    if is_listed:
+        kvd.Client(f"file://{copy}").refresh()
+    with pytest.raises(kvd.NotFoundError):
+        JsonLinesDataset(files, index=f"file://{copy}")
+    shutil.copytree(origin / f"{key}-index", copy, dirs_exist_ok=True)
+    assert read_all(JsonLinesDataset(files, index=f"file://{copy}")) == [1]
+
+
+def test_a_replaced_file_is_never_read(files, indexed, write):
+    url = indexed({"a.jsonl": b"1\n2\n"})
+    write({"b.bin": bytes(8)})
+    files.refresh()
+    dataset = TokenDataset(files, length=2, dtype="uint8")
+    write({"b.bin": b"12345678"})
+    with pytest.raises(kvd.ChangedError, match=r"b\.bin"):
+        dataset[0]
+    write({"a.jsonl": b"3\n4\n"})
+    files.refresh()
+    with pytest.raises(kvd.NotFoundError, match=r"a\.jsonl"):
+        JsonLinesDataset(files, index=url)
+
+
+@pytest.mark.parametrize("kind", [TarDataset, JsonLinesDataset])
+def test_an_index_that_does_not_fit_is_an_error(files, indexed, kind):
+    lines = b"".join(b'{"i": %d}\n' % i for i in range(9))
+    name, data = ("a.tar", numbered_tar(range(9))) if kind is TarDataset else ("a.jsonl", lines)
+    url = indexed({name: data})
+    with kvd.Client(url, writable=True) as indexes:
+        (index_key,) = (item.key for item in indexes.list())
+        good = np.frombuffer(indexes.get(index_key), "<i8")
+        step = good[1]
+        forgeries = [
+            np.delete(good, 4),  # two samples in one range
+            good[1:],
+            good[:-1],
+            np.insert(good, 4, good[4]),
+            np.insert(good, 4, good[3] + step // 4),
+            np.where(good == good[4], good[4] + step // 4, good),
+            np.where(good == good[4], 1 << 50, good),
+            np.where(good == good[4], -1, good),
+        ]
+        for offsets in forgeries:
+            indexes.delete(index_key)
+            index_key = f"{index_key.rpartition('-')[0]}-{len(offsets) - 1}"
+            indexes.put(index_key, offsets)
+            with pytest.raises(kvd.FormatError, match=f"does not fit '{name}'"):
+                read_all(kind(files, index=indexes))
+
+
+@pytest.mark.parametrize("window", [None, 40_000])
+def test_each_sample_once_across_resumes(files, indexed, monkeypatch, window):
+    monkeypatch.setattr("kvd._sampler._SEGMENT", 16)
+    monkeypatch.setattr("kvd._samples._MIN_SPAN", 10_000)
+    url = indexed(numbered_tars([40, 0, 1, 62]))
+    dataset = TarDataset(files, "", number_of, index=url)
+    whole = Sampler(dataset, seed=SEED, window=window)
+    first = list(whole)
+    whole.set_epoch(1)
+    order = list(whole)
+    assert sorted(order) == list(range(103))
+    assert order not in (first, sorted(order))
+
+    state = whole.state_after(0)
+    indexed({"00.tar": numbered_tar([1000])})  # later jobs start from another revision
+    rng, seen = random.Random(SEED), []
+    while state["position"] < 103:
+        ranks, turns, shares = rng.randint(1, 4), rng.randint(1, 30), []
+        for rank in range(ranks):
+            dataset = TarDataset(files, "", number_of, index=url)
+            sampler = Sampler(dataset, ranks, rank, seed=SEED, window=window)
+            sampler.resume(state)
+            shares.append(read_all(dataset, sampler, rng.choice([0, 2]))[:turns])
+        seen += itertools.chain.from_iterable(zip(*shares, strict=True))
+        state = sampler.state_after(turns)
+    assert seen[:103] == order, f"KVD_SEED={SEED}"
+    with pytest.raises(kvd.InvalidError, match="window changed"):
+        Sampler(dataset, seed=SEED, window=50_000).resume(state)
+
+
+def test_workers_that_are_not_forked(files, indexed):
+    dataset = TarDataset(files, index=indexed(numbered_tars([20])))
+    sampler = Sampler(dataset, window=10_000)
+    samples = read_all(dataset, sampler, 1, multiprocessing_context="spawn")
+    assert list(map(number_of, samples)) == list(pickle.loads(pickle.dumps(sampler)))
+
+
+def test_waits_for_the_origin(s3, key, write, caplog):
+    write({"a.bin": bytes(range(100))})
+    with kvd.Client("s3", timeout=0.3) as client:
+        dataset = TokenDataset(client, f"{key}/", first_token, length=10, dtype="uint8")
+        s3.set_faults(Failure="unavailable")
+        waiting = threading.Thread(target=recover_after_warning, args=(s3, caplog))
+        waiting.start()
+        assert read_all(dataset) == list(range(0, 100, 10))
+        waiting.join()
+    assert "available again" in caplog.text
+
+
+def recover_after_warning(s3, caplog):
+    try:
+        eventually(lambda: "waiting up to" in caplog.text)
+    finally:
+        s3.set_faults()
+
+
+def test_a_billion_samples(files, origin, key):
+    for number in range(64):
+        with open(origin / key / f"{number}.bin", "wb") as file:
+            file.truncate(1 << 30)
+    for window in None, 100 << 20:
+        tracemalloc.start()
+        dataset = TokenDataset(files, length=32, dtype="uint16")
+        sampler = Sampler(dataset, window=window)
+        sampler.resume(sampler.state_after(0) | {"position": 10**9})
+        batch = next(iter(DataLoader(dataset, 8, sampler=sampler)))
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        assert (len(dataset), batch.shape) == (1 << 30, (8, 32))
+        assert peak < 50 << 20
+
+
+@pytest.mark.parametrize("kind", ["tar", "tokens"])
+def test_local_sampler_follows_the_owners_of_ranges(files, indexed, write, monkeypatch, kind):
+    monkeypatch.setattr("kvd._sampler._SEGMENT", 1)
+    monkeypatch.setattr("kvd._sampler._MIN_SEGMENT_STEPS", 2)
+    if kind == "tar":
+        archives = {f"{i}.tar": numbered_tar(range(90 * (i % 4)), 70_000) for i in range(6)}
+        dataset = TarDataset(files, index=indexed(archives))
+    else:
+        write({f"{i}.npy": npy_of(np.zeros(i * RUN_SIZE // 3, np.uint16)) for i in range(6)})
+        dataset = TokenDataset(files, length=40_001, stride=40_000)
+    owners = real_owners(dataset)
+    ranges = dataset._source.select(range(len(dataset)))
+    middles = [(name, offset + length // 2, 1) for name, offset, length in ranges]
+    expected = run_owners(files, owners, middles)
+    assert np.array_equal(dataset._owners_of(owners)[np.arange(len(dataset))], expected)
+
+    for data, window in (dataset, None), (dataset, 20 << 20), (ConcatDataset([dataset] * 2), None):
+        with job(monkeypatch, [0, 1, 2]):
+            plain = [Sampler(data, 3, rank, window=window) for rank in range(3)]
+            local = [
+                Sampler(data, 3, r, window=window, local=True, batch_size=16) for r in range(3)
+            ]
+            assert steps_of(local, 16) == steps_of(plain, 16)
+            dealt = [expected[np.array(list(sampler)) % len(dataset)] for sampler in local]
+            for step in range(0, len(dealt[0]), 16):
+                shares = [share[step : step + 16] for share in dealt]
+                supply = np.bincount(np.concatenate(shares), minlength=3)
+                hits = [np.count_nonzero(share == rank) for rank, share in enumerate(shares)]
+                assert hits == np.minimum(supply, len(shares[0])).tolist()
+
+
+@pytest.mark.timeout(600)
+def test_the_window_in_the_warning_fetches_each_byte_once(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(os, "environ", os.environ.copy())
+    size = 1 << 30
+    for number in range(16):
+        with open(tmp_path / f"{number}.bin", "wb") as file:
+            file.truncate(size // 16)
+    with s3_server("-dir", tmp_path) as s3, dev_cluster(f"--store={s3.url}", *SMALL_CACHE) as dev:
+        client = kvd.Client("s3://bucket", endpoints=dev.endpoints)
+        dataset = TokenDataset(client, "", len, length=1 << 14, dtype="int64")
+        list(itertools.islice(DataLoader(dataset, 16), 40))
+        assert "window=" not in caplog.text  # reading in order wastes nothing
+        loader = DataLoader(dataset, 16, shuffle=True)
+        advice = next(
+            m for _ in loader if (m := re.search(r"window=(\d+) \* 2\*\*20", caplog.text))
+        )
+        window = int(advice[1]) << 20
+        assert size >= 4 * 3 * window
+
+        caplog.clear()
+        dataset = TokenDataset(client, "", len, length=1 << 14, dtype="int64")
+        sampler = Sampler(dataset, window=window)
+        for epoch in range(2):
+            sampler.set_epoch(epoch)
+            before = s3.counts()["Bytes"]
+            assert len(read_all(dataset, sampler, workers=2)) == size >> 17
+            assert s3.counts()["Bytes"] - before < 1.15 * size

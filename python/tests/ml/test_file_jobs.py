@@ -1,0 +1,97 @@
+"""Kills jobs that train on files of samples, and compares them with jobs that run to the end."""
+
+import io
+import json
+import shutil
+from collections import defaultdict
+from statistics import mean
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import file_job
+import kvd
+import kvd.index
+from archives import tar_of
+from file_job import CONTEXT, EPOCHS, SAVE_STEPS, STEP_SIZE, VOCABULARY
+from test_frameworks import run_job
+
+SAMPLES = 120
+EPOCH_STEPS = SAMPLES // STEP_SIZE
+SAVED = 3 * SAVE_STEPS  # the last checkpoint, in the second epoch
+KILL_STEP, NEVER = SAVED + 3, 0
+
+
+@pytest.fixture
+def urls(origin, key):
+    return f"file://{origin}/{key}", f"file://{origin}/{key}-index"
+
+
+def train(model, urls, directory, ranks, kill_step):
+    """Run a job, and return the samples and mean loss of all ranks for each step that it made."""
+    directory.mkdir(exist_ok=True)
+    script = file_job.__file__, model, *urls, directory, kill_step
+    run_job("torchrun", directory, f"--nproc-per-node={ranks}", *script)
+    by_step = defaultdict(list)
+    for file in directory.glob("rank*.jsonl"):
+        for record in map(json.loads, file.read_text().splitlines()):
+            by_step[record["step"]].append(record)
+        file.unlink()
+    last = kill_step or EPOCHS * EPOCH_STEPS
+    assert max(by_step, default=0) == last, (directory / "log").read_text()[-5000:]
+    steps = [by_step[step] for step in sorted(by_step)]
+    samples = [sorted(i for record in step for i in record["samples"]) for step in steps]
+    return samples, [mean(record["loss"] for record in step) for step in steps]
+
+
+def check_resumes(model, urls, directory, rank_counts, meanwhile):
+    samples, losses = train(model, urls, directory / "whole", 2, NEVER)
+    epochs = samples[:EPOCH_STEPS], samples[EPOCH_STEPS:]
+    assert epochs[0] != epochs[1]
+    for epoch in epochs:
+        assert sorted(i for step in epoch for i in step) == list(range(SAMPLES))
+    assert losses[-1] < 0.9 * losses[0]
+
+    before, _ = train(model, urls, directory / "killed", 2, KILL_STEP)
+    meanwhile()
+    for ranks in rank_counts:
+        resumed = shutil.copytree(directory / "killed", directory / f"resumed-{ranks}")
+        after, later_losses = train(model, urls, resumed, ranks, NEVER)
+        assert before[:SAVED] + after == samples
+        assert later_losses == pytest.approx(losses[SAVED:], rel=1e-3)
+
+
+@pytest.mark.timeout(900)
+def test_gpt_on_token_files(urls, write, tmp_path):
+    # Each sequence counts up from its own number.
+    tokens = (np.add.outer(np.arange(SAMPLES), np.arange(CONTEXT)) % VOCABULARY).astype(np.uint16)
+    write({f"{i}.bin": part.tobytes() for i, part in enumerate(np.array_split(tokens, 11))})
+
+    def add_a_file():
+        write({"00.bin": tokens.tobytes()})
+        kvd.Client(urls[0]).refresh()
+
+    check_resumes("gpt", urls, tmp_path, [2, 3], add_a_file)
+
+
+@pytest.mark.timeout(900)
+def test_classifier_on_tar_files_under_the_trainer(urls, write, tmp_path):
+    def members(numbers):
+        for number in numbers:
+            pixels = np.random.default_rng(number).integers(128, size=(8, 8), dtype=np.uint8)
+            pixels[number % 2 :: 2] += 127
+            Image.fromarray(pixels).save(file := io.BytesIO(), "png")
+            yield f"{number}.png", file.getvalue()
+            yield f"{number}.cls", b"%d" % (number % 2)
+
+    write({f"{i}.tar": tar_of(members(range(i, SAMPLES, 5))) for i in range(5)})
+    kvd.index.main(list(urls))
+    client = kvd.Client(urls[0])
+    client.tag("run")
+
+    def add_a_file():
+        write({"00.tar": tar_of(members([1000]))})
+        client.refresh()
+
+    check_resumes("classifier", urls, tmp_path, [2], add_a_file)
