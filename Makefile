@@ -245,7 +245,7 @@ python-env-%: build | $(VENV)/uv
 	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
 
-.PHONY: demo-train python-smoke training-smoke test-python bench-python
+.PHONY: demo-train python-smoke training-smoke test-python bench-python bench-samples-env
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
 	$(VENV)/python -u python/tools/demo.py
 
@@ -261,8 +261,13 @@ training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
 	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
 
-bench-python: python-env-bench ## compare reads from Python with Valkey, files, LMDB, S3 and Mooncake
+bench-samples-env: python-env-bench
+	cd python && $(VENV)/uv pip install --python $(VENV)/python --group loaders
+	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
+
+bench-python: bench-samples-env ## compare reads from Python with other stores, and tar datasets with other loaders
 	$(VENV)/python python/tools/bench.py $(BENCH_ARGS)
+	$(VENV)/python python/tools/bench_samples.py $(SAMPLES_ARGS)
 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)

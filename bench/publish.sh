@@ -4,7 +4,7 @@
 # repository's root, and README.md in this directory describes the variables.
 set -euo pipefail
 
-all_sections=(hosts ops save load epoch s3 mount python)
+all_sections=(hosts ops save load epoch s3 mount python samples)
 sections=("${@:-${all_sections[@]}}")
 python=python/.venv/bin/python
 data_dir=/var/tmp # the default of bench's --dir
@@ -53,6 +53,7 @@ check_section() {
 	s3) need_conda minio ;;
 	mount) need_fuse; need_conda rclone s3fs minio ;;
 	python) need_conda valkey-server weed ;;
+	samples) ;;
 	*)
 		echo "bench: unknown section \"$section\"; choose from: ${all_sections[*]}" >&2
 		exit 2
@@ -77,6 +78,7 @@ build() {
 	local targets=(build bin/bench bench-report-env)
 	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
 	[[ ! ${sections[*]} =~ hosts|save|epoch|python ]] || targets+=(python-env-bench)
+	[[ ! ${sections[*]} =~ samples ]] || targets+=(bench-samples-env)
 	make --no-print-directory "${targets[@]}"
 }
 
@@ -87,6 +89,10 @@ run_section() {
 	case $section in
 	python)
 		"${limit[@]}" "$python" python/tools/bench.py --json "$1" "${flags[@]}"
+		return
+		;;
+	samples)
+		"${limit[@]}" "$python" python/tools/bench_samples.py --json "$1" "${flags[@]}"
 		return
 		;;
 	save) bench=(bin/bench load --scenarios checkpoint) ;;

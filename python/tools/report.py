@@ -20,6 +20,7 @@ SECTIONS = {
     "hosts": "Several hosts",
     "epoch": "Epochs",
     "python": "Python",
+    "samples": "Samples inside files",
     "mount": "Mount",
     "s3": "S3 endpoint",
     "save": "Checkpoints on one host",
@@ -152,8 +153,18 @@ def render_section(section, report):
     if ratios := speed_ratios(report):
         chart(ratios).savefig(image, metadata={"Date": None})
         yield f"![{SECTIONS[section]}: throughput ratios](performance/{image.name})"
+    if section == "samples":
+        yield from render_samples(report)
     yield render_run(report)
     yield f"[{section}.json](performance/{section}.json) has the settings and every measurement."
+
+
+def render_samples(report):
+    """Yield the measurements that are not ratios of speeds."""
+    yield table(report["columns"], report["rows"])
+    yield "\n".join(report["notes"])
+    costs = [(result["name"], describe(result)) for result in report["results"] if "cost" in result]
+    yield table(["Measurement", "Result"], costs)
 
 
 def render_run(report):
