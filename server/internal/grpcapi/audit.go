@@ -73,3 +73,10 @@ func redact(m protoreflect.Message) {
 		}
 	}
 }
+
+// isBootstrapPoll reports whether resp tells a joining node that no cluster exists yet. That admits nobody,
+// and each founding server asks the others several times per second.
+func isBootstrapPoll(resp any) bool {
+	join, _ := resp.(*kvdv1.JoinResponse)
+	return join.GetCandidate() != nil
+}

@@ -218,8 +218,13 @@ func (s *Server) interceptUnary(
 			return nil, err
 		}
 		p, err := s.applyRule(ctx, r, req)
+		var resp any
 		if r.audited {
-			defer func() { s.audit(ctx, p, info.FullMethod, req, err) }()
+			defer func() {
+				if !isBootstrapPoll(resp) {
+					s.audit(ctx, p, info.FullMethod, req, err)
+				}
+			}()
 		}
 		if err != nil {
 			return nil, err
@@ -231,7 +236,6 @@ func (s *Server) interceptUnary(
 			}
 			defer release()
 		}
-		var resp any
 		err = s.recoverPanic(info.FullMethod, func() (err error) {
 			resp, err = handler(auth.NewContext(ctx, p), req)
 			return err
