@@ -2,7 +2,7 @@
 
 It saves each block that is marked `<!-- file: NAME -->`, and runs the commands of each `console`
 block. The lines that the tutorial shows must appear in a command's output, in order, except for
-what differs between runs. The tutorial uses fixed ports, so run this in a network namespace.
+what differs between runs. Run this in a network namespace, where no `kvd dev` can be found.
 """
 
 import argparse
@@ -17,11 +17,12 @@ import time
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-TUTORIAL = Path(__file__).resolve().parents[2] / "docs/guides/tutorial.md"
+ROOT = Path(__file__).resolve().parents[2]
+TUTORIAL = ROOT / "docs/guides/tutorial.md"
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-SET_BUCKET = "export BUCKET=file://$PWD/bucket\n"
-# Omissions, revision IDs, losses, sizes and the reader's home directory.
-VARIES = re.compile(r"\s*\.\.\.|\b[0-9a-f]{16}\b|(?<=loss )[\d.]+|\d+(?= KiB)|/home/ada")
+SET_BUCKET = "export BUCKET=file://$PWD/bucket"
+# Omissions, revision IDs, losses and sizes.
+VARIES = re.compile(r"\s*\.\.\.|\b[0-9a-f]{16}\b|(?<=loss )[\d.]+|\d+(?= KiB)")
 TIMEOUT_SECONDS = 180
 
 
@@ -37,48 +38,67 @@ def matches(shown, output):
     return re.search(r".*?".join(literals), output, re.DOTALL) is not None
 
 
-def start(command, log):
-    print(f"$ {command}", flush=True)
-    return subprocess.Popen(["bash", "-c", command], stdout=log, stderr=subprocess.STDOUT)
+class Terminal:
+    """A reader's shell, which keeps the effects of `cd` and `export` between commands.
 
+    Args:
+        prompt: Tells the terminals apart in the log.
+        login: A command that runs its arguments as the reader, on the reader's host.
+    """
 
-def run(command, shown):
-    with tempfile.NamedTemporaryFile() as log:
-        status = start(command, log).wait(TIMEOUT_SECONDS)
-        output = Path(log.name).read_text()
-    print(output, end="", flush=True)
-    if status != 0 or not matches(shown, output):
-        sys.exit(f"the command exited with status {status}; the tutorial shows:\n{shown}")
+    def __init__(self, prompt="", login=()):
+        self._prompt = prompt
+        self._login = login
+        self._preamble = ["cd"]
 
+    def _start(self, command, log, stdin=subprocess.DEVNULL):
+        print(f"{self._prompt}$ {command}", flush=True)
+        script = "\n".join(["set -e", *self._preamble, command])
+        arguments = [*self._login, "bash", "-c", script]
+        return subprocess.Popen(arguments, stdin=stdin, stdout=log, stderr=subprocess.STDOUT)
 
-@contextlib.contextmanager
-def in_background(command, shown):
-    """Run a command for the duration of the block, which begins once it has printed `shown`."""
-    with tempfile.NamedTemporaryFile() as log:
-        process = start(f"exec {command}", log)
-        try:
-            deadline = time.monotonic() + TIMEOUT_SECONDS
-            while not matches(shown, output := Path(log.name).read_text()):
-                if process.poll() is not None or time.monotonic() > deadline:
-                    sys.exit(f"{output}\nthe tutorial shows:\n{shown}")
-                time.sleep(0.05)
-            print(output, end="", flush=True)
-            yield
-        finally:
-            process.send_signal(signal.SIGINT)
-            process.wait(TIMEOUT_SECONDS)
-        if process.returncode != 0:
-            sys.exit(f"{command} did not stop cleanly:\n{Path(log.name).read_text()}")
+    def run(self, command, shown="", stdin=""):
+        """Run a command that must succeed and print `shown`, and return its output."""
+        with tempfile.NamedTemporaryFile() as log:
+            process = self._start(command, log, subprocess.PIPE)
+            process.communicate(stdin.encode(), TIMEOUT_SECONDS)
+            output = Path(log.name).read_text()
+        print(output, end="", flush=True)
+        if process.returncode != 0 or not matches(shown, output):
+            sys.exit(f"the command exited with status {process.returncode}; expected:\n{shown}")
+        if command.startswith(("cd ", "export ")):
+            self._preamble.append(command)
+        return output
+
+    @contextlib.contextmanager
+    def in_background(self, command, shown):
+        """Run a command during the block, which begins once it has printed `shown`."""
+        with tempfile.NamedTemporaryFile() as log:
+            process = self._start(f"exec {command}", log)
+            try:
+                deadline = time.monotonic() + TIMEOUT_SECONDS
+                while not matches(shown, output := Path(log.name).read_text()):
+                    if process.poll() is not None or time.monotonic() > deadline:
+                        sys.exit(f"{output}\nexpected:\n{shown}")
+                    time.sleep(0.05)
+                print(output, end="", flush=True)
+                yield
+            finally:
+                process.send_signal(signal.SIGINT)
+                process.wait(TIMEOUT_SECONDS)
+            if process.returncode != 0:
+                sys.exit(f"{command} did not stop cleanly:\n{Path(log.name).read_text()}")
 
 
 class Bucket:
-    """An S3 bucket that takes the place of the tutorial's directory."""
+    """An empty S3 bucket, which becomes the default of the programs that are started later."""
 
-    URL = "s3://bucket"
+    NAME = "my-bucket"
 
-    def __init__(self, stack, program):
+    def __init__(self, stack, program, host="127.0.0.1"):
+        command = [program, "-writable", "-bucket", self.NAME, "-listen", f"{host}:0"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        server = stack.enter_context(subprocess.Popen([program, "-writable"], **pipes))
+        server = stack.enter_context(subprocess.Popen(command, **pipes))
         self._endpoint = server.stdout.readline().strip()
         self._copied = set()
         os.environ.update(
@@ -88,20 +108,44 @@ class Bucket:
             AWS_SECRET_ACCESS_KEY="tutorial",
         )
 
-    def sync(self):
+    def sync(self, directory):
         """Upload new images and download the checkpoints, as a user would with `aws s3 sync`."""
-        for path in set(Path("bucket/shapes").rglob("*.png")) - self._copied:
-            self._request("PUT", path, path.read_bytes())
+        for path in set(directory.glob("shapes/**/*.png")) - self._copied:
+            self.request("PUT", f"/{path.relative_to(directory)}", path.read_bytes())
             self._copied.add(path)
-        listing = self._request("GET", "bucket?list-type=2&prefix=runs/").decode()
+        listing = self.request("GET", "?list-type=2&prefix=runs/").decode()
         for key in re.findall(r"<Key>(.*?)</Key>", listing):
-            path = Path("bucket", key)
+            path = directory / key
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(self._request("GET", path))
+            path.write_bytes(self.request("GET", f"/{key}"))
 
-    def _request(self, method, path, body=None):
-        with urlopen(Request(f"{self._endpoint}/{path}", body, method=method)) as response:
-            return response.read()
+    def request(self, method, target, body=None):
+        """Send a request for `target`, which follows the bucket's name in the URL."""
+        with urlopen(
+            Request(f"{self._endpoint}/{self.NAME}{target}", body, method=method)
+        ) as reply:
+            return reply.read()
+
+
+def tutorial_steps(fuse=True):
+    """Return the arguments of Terminal.run for each step of the tutorial."""
+    found = []
+    for marker, language, block in BLOCK.findall(TUTORIAL.read_text()):
+        if marker.startswith("file: "):
+            found.append((f"cat >{marker.removeprefix('file: ')}", "", block))
+        elif language == "console" and (fuse or marker != "test: needs FUSE"):
+            found += [(command, shown, "") for command, shown in steps(block)]
+    # Otherwise a change of the tutorial's form could leave nothing to run, or no use for --s3.
+    if not any(command == SET_BUCKET for command, _, _ in found):
+        sys.exit(f"{TUTORIAL} lacks the command {SET_BUCKET}")
+    return found
+
+
+def forget_settings():
+    """Remove the variables that a new user would not have."""
+    for name in list(os.environ):
+        if name.startswith(("KVD_", "AWS_", "XDG_")) or name.upper().endswith("_PROXY"):
+            del os.environ[name]
 
 
 def main():
@@ -109,31 +153,19 @@ def main():
     parser.add_argument("--s3", metavar="PROGRAM", help="use a bucket served by this s3test")
     parser.add_argument("--no-fuse", action="store_true", help="skip the steps that need FUSE")
     args = parser.parse_args()
-    blocks = BLOCK.findall(TUTORIAL.read_text())
-    # Otherwise a change of the tutorial's form could leave nothing to run, or no use for --s3.
-    if not any(SET_BUCKET in block for _, _, block in blocks):
-        sys.exit(f"{TUTORIAL} has no block with the line {SET_BUCKET}")
-    for name in list(os.environ):
-        if name.startswith(("KVD_", "AWS_", "XDG_")) or name.upper().endswith("_PROXY"):
-            del os.environ[name]
-
-    with tempfile.TemporaryDirectory(prefix="kvd-") as home, contextlib.ExitStack() as stack:
-        os.environ["HOME"] = home
-        os.chdir(home)
+    forget_settings()
+    with contextlib.ExitStack() as stack:
+        # The cache's process may still be writing there.
+        scratch = tempfile.TemporaryDirectory(prefix="kvd-", ignore_cleanup_errors=True)
+        home = stack.enter_context(scratch)
+        os.environ.update(HOME=home, KVD_CACHE_DIR=home)
         bucket = Bucket(stack, args.s3) if args.s3 else None
-        os.environ["BUCKET"] = bucket.URL if bucket else f"file://{home}/bucket"
-        for marker, language, block in blocks:
-            if marker.startswith("file: "):
-                Path(marker.removeprefix("file: ")).write_text(block)
-            if language != "console" or (args.no_fuse and marker == "test: needs FUSE"):
-                continue
-            for command, shown in steps(block):
-                if bucket:
-                    bucket.sync()
-                if marker == "test: background":
-                    stack.enter_context(in_background(command, shown))
-                else:
-                    run(command, shown)
+        terminal = Terminal()
+        for command, shown, stdin in tutorial_steps(fuse=not args.no_fuse):
+            if bucket:
+                bucket.sync(Path(home, "kvd-tutorial/bucket"))
+                command = command.replace(SET_BUCKET, f"export BUCKET=s3://{bucket.NAME}")
+            terminal.run(command, shown, stdin)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,12 @@
 // Command s3test runs the S3 server of package s3test for tests and benchmarks in other languages.
-// It prints its endpoint, and serves one bucket, named "bucket", until its standard input is closed.
+// It prints its endpoint, and serves one bucket until its standard input is closed.
 package main
 
 import (
 	"flag"
 	"fmt"
 	"io"
+	"net"
 	"os"
 
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -15,6 +16,7 @@ func main() {
 	var generated s3test.Generated
 	var faults s3test.Faults
 	name := flag.String("bucket", "bucket", "name of the bucket")
+	listen := flag.String("listen", "127.0.0.1:0", "address to listen on")
 	dir := flag.String("dir", "", "serve the files in this directory instead of generated objects")
 	writable := flag.Bool("writable", false, "serve a bucket in memory that is empty and accepts writes")
 	flag.IntVar(&generated.Count, "count", 1, "number of generated objects")
@@ -31,7 +33,12 @@ func main() {
 	if *writable {
 		bucket = &s3test.Memory{}
 	}
-	server := s3test.Start(map[string]s3test.Bucket{*name: bucket})
+	l, err := net.Listen("tcp", *listen)
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+	server := s3test.Serve(l, map[string]s3test.Bucket{*name: bucket})
 	server.SetFaults(faults)
 	fmt.Println(server.URL)
 	_, _ = io.Copy(io.Discard, os.Stdin)

@@ -1,4 +1,4 @@
-"""Runs the commands of the tutorial. That needs root, for FUSE and for namespaces."""
+"""Runs the README and the tutorial. That needs root, for FUSE and for namespaces."""
 
 import os
 import subprocess
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import shared_home
 import tutorial
 from cluster import BIN
 
@@ -15,12 +16,21 @@ ISOLATE = "unshare", "--net", "--pid", "--mount-proc", "--kill-child"
 WITH_LOOPBACK = "sh", "-c", 'ip link set lo up && "$@"', "sh"
 
 
+def run_isolated(script, *flags):
+    path = os.pathsep.join(map(str, [BIN, Path(sys.executable).parent, os.environ["PATH"]]))
+    command = *ISOLATE, *WITH_LOOPBACK, sys.executable, script.__file__, *flags
+    subprocess.run(command, env={**os.environ, "PATH": path}, check=True)
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("flags", [[], ["--s3", BIN / "s3test"]], ids=["directory", "bucket"])
 def test_tutorial(flags):
-    path = os.pathsep.join(map(str, [BIN, Path(sys.executable).parent, os.environ["PATH"]]))
-    command = *ISOLATE, *WITH_LOOPBACK, sys.executable, tutorial.__file__, *flags
-    subprocess.run(command, env={**os.environ, "PATH": path}, check=True)
+    run_isolated(tutorial, *flags)
+
+
+@pytest.mark.timeout(900)
+def test_two_users_on_two_hosts():
+    run_isolated(shared_home, "--s3", BIN / "s3test")
 
 
 @pytest.mark.parametrize(

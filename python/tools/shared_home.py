@@ -1,0 +1,167 @@
+"""Follows the README and the tutorial on machines like a university's.
+
+Two unprivileged users, ada and bob, each log in to two hosts. The hosts share a /home with a small
+quota, and have their own names, networks, mounts and temporary directories. On the first host,
+bob also runs `kvd dev`, which his programs there must use and ada's must not. The sessions take
+turns at each step, so that all their mounts and caches exist at once.
+
+Run this as root, in network, mount and PID namespaces of its own, with the programs on PATH.
+"""
+
+import argparse
+import contextlib
+import io
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from PIL import Image
+
+from tutorial import BLOCK, ROOT, Bucket, Terminal, forget_settings, tutorial_steps
+
+USERS = {"ada": 2001, "bob": 2002}
+QUOTA = "32m"
+GATEWAY = "10.0.0.1"
+DATASET = f"s3://{Bucket.NAME}/imagenet"
+IMAGES = 40
+# The README's Python block leaves the transform and the loop to its reader.
+TRANSFORM = "import numpy\ntransform = numpy.array\n"
+EPOCH = "print(sum(len(labels) for _, labels in loader), 'images')\n"
+
+
+def sh(script, prefix=()):
+    subprocess.run([*prefix, "sh", "-ec", script], check=True)
+
+
+def replace_directories(options, programs, prefix=()):
+    """Mount a tmpfs on each directory in `options`, and keep the directories in `programs`.
+
+    That also lets every user run programs that are installed in root's home.
+    """
+    lines = ["mount -t tmpfs tmpfs /mnt"]
+    lines += [f"mount --rbind -m {path} /mnt/{i}" for i, path in enumerate(programs)]
+    lines += [f"mount -t tmpfs -o {option} tmpfs {path}" for path, option in options.items()]
+    lines += [f"mount --rbind -m /mnt/{i} {path}" for i, path in enumerate(programs)]
+    sh("\n".join(lines), prefix)
+
+
+def prepare_site(programs):
+    """Set up what the hosts have in common: users, their homes, FUSE and a network."""
+    replace_directories({"/root": "mode=755", "/home": f"mode=755,size={QUOTA}"}, programs)
+    accounts = "".join(f"{n}:x:{uid}:{uid}::/home/{n}:/bin/bash\n" for n, uid in USERS.items())
+    Path("/mnt/passwd").write_text(Path("/etc/passwd").read_text() + accounts)
+    for name, uid in USERS.items():
+        sh(f"install -d -m 700 -o {uid} -g {uid} /home/{name}")
+    sh(f"""
+        mount --bind /mnt/passwd /etc/passwd
+        mknod -m 666 /mnt/fuse c 10 229
+        mount --bind /mnt/fuse /dev/fuse
+        ip link add site type bridge
+        ip address add {GATEWAY}/24 dev site
+        ip link set site up
+    """)
+
+
+class Host:
+    """A set of namespaces, which a sleeping process keeps alive."""
+
+    def __init__(self, stack, number, programs):
+        self._name = f"host{number}"
+        command = "unshare", "--uts", "--net", "--mount", "--ipc", "sh", "-c", "echo; exec cat"
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        keeper = stack.enter_context(subprocess.Popen(command, **pipes))
+        keeper.stdout.readline()
+        self._enter = "nsenter", f"--target={keeper.pid}", "--uts", "--net", "--mount", "--ipc"
+        sh(f"""
+            ip link add {self._name} type veth peer name eth0 netns {keeper.pid}
+            ip link set {self._name} master site up
+        """)
+        address = f"10.0.0.{10 + number}"
+        hosts = f"127.0.0.1 localhost\\n{address} {self._name}\\n"
+        scratch = dict.fromkeys(["/tmp", "/var/tmp", "/dev/shm"], "mode=1777")
+        replace_directories(scratch, programs, self._enter)
+        script = f"""
+            hostname {self._name}
+            printf '{hosts}' >/mnt/hosts
+            mount --bind /mnt/hosts /etc/hosts
+            ip address add {address}/24 dev eth0
+            ip link set eth0 up
+            ip link set lo up
+        """
+        sh(script, self._enter)
+
+    def login(self, user):
+        uid = USERS[user]
+        become = "setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups"
+        environment = "env", f"HOME=/home/{user}", f"USER={user}", f"LOGNAME={user}"
+        return Terminal(f"{user}@{self._name}", (*self._enter, *become, *environment))
+
+
+def fill(bucket):
+    for number in range(IMAGES):
+        image = io.BytesIO()
+        Image.new("L", (8, 8), number).save(image, "png")
+        label = ["cat", "dog"][number % 2]
+        bucket.request("PUT", f"/imagenet/train/{label}/{number}.png", image.getvalue())
+
+
+def follow_readme(stack, terminals, with_cluster):
+    readers = {"test: run": terminals, "test: run with a cluster": [with_cluster]}
+    for marker, language, block in BLOCK.findall((ROOT / "README.md").read_text()):
+        if language == "python":
+            steps = [("python -", f"{IMAGES} images", TRANSFORM + block + EPOCH)]
+        else:
+            steps = [(command, "", "") for command in block.splitlines()]
+        for command, shown, stdin in steps:
+            for terminal in readers.get(marker, []):
+                if command.endswith(" &"):
+                    stack.enter_context(terminal.in_background(command[:-2], "AWS_ENDPOINT_URL"))
+                else:
+                    terminal.run(command, shown, stdin)
+
+
+def check_one_cache(terminal, *, is_cluster):
+    """Check that the README's mount, job and commands have all used one cache of the dataset."""
+    terminal.run(f"kvctl revisions {DATASET}", "v1")
+    overview = terminal.run("kvctl namespace list" if is_cluster else "kvd status")
+    if overview.count(DATASET) != 1:
+        sys.exit(f"expected one cache of {DATASET}")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--s3", metavar="PROGRAM", required=True, help="the path of s3test")
+    args = parser.parse_args()
+    forget_settings()
+    os.environ.pop("TMPDIR", None)
+    aws = Path(shutil.which("aws") or sys.exit("the README needs the AWS CLI"))
+    installed = ROOT, Path(sys.prefix), Path(sys.base_prefix), aws.parents[1]
+    programs = sorted({path.resolve() for path in installed})
+    prepare_site(programs)
+    with contextlib.ExitStack() as stack:
+        bucket = Bucket(stack, args.s3, GATEWAY)
+        fill(bucket)
+        first, second = (Host(stack, number, programs) for number in (1, 2))
+        dev = "kvd dev --nodes 1 --memory 512MiB --dir /var/tmp/dev"
+        stack.enter_context(first.login("bob").in_background(dev, "The cluster is up"))
+
+        with_cluster = first.login("bob")
+        terminals = [first.login("ada"), second.login("ada"), second.login("bob"), with_cluster]
+        follow_readme(stack, terminals, with_cluster)
+        for terminal in terminals:
+            check_one_cache(terminal, is_cluster=terminal is with_cluster)
+        if bucket.request("GET", "/runs/classes.txt") != b"cat\ndog\n":
+            sys.exit("the bucket lacks the file that the README writes")
+
+        terminals = [first.login("ada"), second.login("bob")]
+        for step in tutorial_steps():
+            for terminal in terminals:
+                terminal.run(*step)
+        for terminal in terminals:
+            terminal.run("kvd clean")
+
+
+if __name__ == "__main__":
+    main()
