@@ -125,6 +125,12 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 	if err != nil {
 		return fmt.Errorf("start the writer in %s: %w", w.home.Path, err)
 	}
+	// A write-back writer that continues may have found its file system unmounted.
+	if !cfg.WriteBack || w.isUnused() {
+		if err := createDirectory(store.URL); err != nil {
+			return fmt.Errorf("write to %s: %w", cfg.URL, err)
+		}
+	}
 	if err := w.prepare(ctx, cfg, store.URL); err != nil {
 		return err
 	}
@@ -226,6 +232,19 @@ func (w *Writer) prepare(ctx context.Context, cfg WriterConfig, origin string) e
 		log.Info("discarded the writes that an earlier process never acknowledged", "changes", discarded)
 	}
 	return nil
+}
+
+// createDirectory creates the directory that a file:// URL names, as a cluster would, because a writable prefix
+// of a bucket need not exist either. It creates no parents, whose absence suggests a misspelling.
+func createDirectory(url string) error {
+	dir, isDir := strings.CutPrefix(url, "file://")
+	if !isDir {
+		return nil
+	}
+	if os.Mkdir(dir, 0o777) != nil {
+		return nil // it exists, or else the check of the origin explains what is wrong
+	}
+	return fsutil.SyncDir(vfs.Default, filepath.Dir(filepath.Clean(dir)))
 }
 
 // isUnused reports whether no writer has ever accepted a write in the home directory.
