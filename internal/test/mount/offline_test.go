@@ -80,6 +80,7 @@ func TestLocalCacheNeedsNoOrigin(t *testing.T) {
 
 	hub.Close()
 	b.server.Close()
+	stopCaches(t, syscall.SIGTERM)
 	readAllAndStop(t, mount(commit))
 	readAllAndStop(t, mount(commit, "--snapshot"))
 	for _, url := range changing {
