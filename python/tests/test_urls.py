@@ -10,6 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import fsspec
 import pytest
 
 import kvd
@@ -188,3 +189,43 @@ def test_each_job_lists_its_dataset_again(no_cluster, origin, key, write):
             assert client._open_listing(b"", client._scope)["length"] == size
             agent = client.stats().agent_pid
         eventually(lambda agent=agent: has_exited(agent))
+
+
+def test_fsspec_takes_urls(origin, key, write):
+    write({"train/a/1": b"1", "train/b/2": b"2", "runs/old": b"old"})
+    top = f"kvd://file://{origin}/{key}"
+    listed = f"file:{origin}/{key}"
+    fs = fsspec.filesystem("kvd", skip_instance_cache=True)
+    assert fs.cat(f"{top}/train/*/*") == {f"{listed}/train/a/1": b"1", f"{listed}/train/b/2": b"2"}
+    assert not fs.exists(f"{top}/missing/file")
+    with pytest.raises(kvd.InvalidError, match="the option writable"):
+        fs.pipe_file(f"{top}/runs/new", b"")
+    assert fs.cat_file(f"{top}/runs/old") == b"old"
+
+    with fsspec.open(f"{top}/runs/1/tmp", "wb", writable=f"file://{origin}/{key}/runs") as file:
+        file.write(b"new")
+    with pytest.raises(kvd.InvalidError, match=f"{key}/runs/ is writable"):
+        fs.exists(f"{top}/runs/1/tmp")
+    # The error has made the file system look for the namespace again.
+    fs.mv(f"{top}/runs/1/tmp", f"{top}/runs/old")
+    fresh = fsspec.filesystem("kvd", skip_instance_cache=True)
+    assert fresh.ls(top) == [f"{listed}/runs", f"{listed}/train"]
+    assert fresh.cat_file(f"{top}/runs/old") == b"new"
+
+
+def test_fsspec_needs_no_cluster(no_cluster, origin, key, write):
+    write({f"data/{i}/file": b"%d" % i for i in range(12)})
+    top = f"kvd://file://{origin}/{key}"
+    fs = fsspec.filesystem("kvd", writable=f"file://{origin}/{key}/out", skip_instance_cache=True)
+    assert [fs.cat_file(f"{top}/data/{i}/file") for i in range(12)] == [
+        b"%d" % i for i in range(12)
+    ]
+    assert not fs.exists(f"{top}/missing/file")
+    fs.copy(f"{top}/data/1/file", f"{top}/out/copy")
+    assert (origin / key / "out/copy").read_bytes() == b"1"
+
+
+@pytest.mark.parametrize(("url", "mistake"), [("b/x", "lacks a scheme"), ("s3:/b/x", "with s3://")])
+def test_mistaken_url(no_cluster, url, mistake):
+    with pytest.raises(kvd.InvalidError, match=mistake):
+        kvd.Client(url)
