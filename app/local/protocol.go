@@ -67,7 +67,7 @@ type Failure struct {
 }
 
 var failureClasses = []error{
-	client.ErrOriginDenied, client.ErrOriginFull, client.ErrOriginUnavailable,
+	client.ErrOriginDenied, client.ErrOriginFull, client.ErrOriginUnavailable, client.ErrOrigin,
 	client.ErrInvalid, client.ErrUnavailable,
 }
 

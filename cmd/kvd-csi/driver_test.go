@@ -372,3 +372,18 @@ func TestFileMode(t *testing.T) {
 	p := h.runPod(trainer, attributes{"namespace": "runs", "fileMode": "0755"})
 	require.Equal(t, "ran\n", p.run(`printf '#!/bin/sh\necho ran\n' >script && ./script`))
 }
+
+func TestVolumesOfURLs(t *testing.T) {
+	h := startHost(t, 1)
+	const account = "team/urls"
+	writeFile(t, h.path("origin/t=0%3A0#1/a"), "literal")
+	data := "file://" + h.path("origin/t=0%3A0#1")
+	runs := "file://" + h.path("states/runs")
+	require.ErrorContains(t, h.newPod(account, attributes{"url": data}).publish(), "kvctl grant "+account+" "+data)
+
+	h.kvctl("grant", account, data+":read", runs+":read,write")
+	require.Equal(t, "literal", h.runPod(account, attributes{"url": data}).run("cat a"))
+	h.runPod(account, attributes{"url": runs + "/1", "writable": "true"}).run("printf weights >model")
+	h.kvctl("flush", runs)
+	require.EqualValues(t, "weights", readFile(t, h.path("states/runs/1/model")))
+}

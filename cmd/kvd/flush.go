@@ -94,7 +94,7 @@ func flushNamespace(
 		left = b
 		if b.Changes > 0 && time.Since(reported) >= flushReportInterval {
 			reported = time.Now()
-			fmt.Fprintf(out, "uploading to the origin: %s left; %s stops waiting and keeps the data\n",
+			fmt.Fprintf(out, "uploading to the bucket: %s left; %s stops waiting and keeps the data\n",
 				backlogText(b), interrupt)
 			if b.Err != nil {
 				fmt.Fprintf(out, "the upload is failing: %v\n", b.Err)

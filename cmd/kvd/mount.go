@@ -62,8 +62,8 @@ outage, and while kvd replaces the process that serves them: after a crash, or o
 On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
 until you mount again or run kvd unmount, so that a job cannot write to the local disk by mistake.
 
-Without a cluster, the mount shows changes in the origin once --ttl has passed. With --writable, opening a file
-always asks the origin, and closing one waits until the origin has it. With --write-back, files are uploaded
+Without a cluster, the mount shows changes in the bucket once --ttl has passed. With --writable, opening a file
+always asks the bucket, and closing one waits until the bucket has it. With --write-back, files are uploaded
 in the background, and kvd exits only once all are. kvd unmount waits for that; umount does not.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
@@ -113,9 +113,9 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.revision, "revision", "",
 			"show this revision of a cache namespace, by ID or tag; the mount then never changes")
 		fs.BoolVar(&s.snapshot, "snapshot", false,
-			"like --revision with the current revision, listing the origin first if necessary")
+			"like --revision with the current revision, listing the bucket first if necessary")
 		fs.BoolVar(&s.writable, "writable", false,
-			"accept writes to a URL; without a cluster, closing a file waits until the origin has it")
+			"accept writes to a URL; without a cluster, closing a file waits until the bucket has it")
 		fs.BoolVar(&s.writeBack, "write-back", false, "like --writable, but upload in the background; for jobs on one host")
 		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
 		fs.DurationVar(&s.fs.TTL, "ttl", 0,
@@ -130,7 +130,7 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 			"directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
 		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space to use in --spool-dir")
 		fs.DurationVar(&s.fs.Timeout, "timeout", 0,
-			"fail a call that has waited this long for the cluster or the origin (default: wait indefinitely)")
+			"fail a call that has waited this long for the cluster or the bucket (default: wait indefinitely)")
 	})
 	cliflags.Group(fs, "Process", func() {
 		fs.BoolVar(&s.background, "background", false, "return once the mount is ready, and serve it from a new process")
@@ -275,6 +275,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		dial.Timeline = p.session.Timeline()
 	}
 	c, err := b.dial(ctx, dial)
+	if cfg.Prefix != "" && (errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrUnknownNamespace)) {
+		return fmt.Errorf("%w\nif %q is in a bucket, it lacks a scheme, as in s3://bucket/prefix", err, cfg.Source)
+	}
 	if err != nil {
 		return err
 	}
@@ -344,7 +347,7 @@ func (s *mountSettings) errEmpty(source string) error {
 		return fmt.Errorf("%s has no objects; check the spelling", source)
 	}
 	return fmt.Errorf("%s has no objects; check the spelling, or run kvctl refresh if they were added "+
-		"after the origin was listed", source)
+		"after the bucket was listed", source)
 }
 
 // explainRevision replaces the error for an unknown --revision of a Hub repository, whose own libraries
