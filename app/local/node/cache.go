@@ -175,6 +175,13 @@ func (c *cache) start(ctx context.Context, store *local.Store) (err error) {
 	memory.WatchHeap(ctx, heapLimit, c.node.ShedLoad)
 	go disk.run(ctx)
 	c.admin, err = admin.Dial(clientConfig(c.dir))
+	if err != nil {
+		return err
+	}
+	// Until the node has replayed its log, it would take a cached URL for a new one, and check the origin.
+	ctx, cancel := context.WithTimeout(ctx, local.StartTimeout)
+	defer cancel()
+	_, err = c.admin.Namespaces(ctx)
 	return err
 }
 

@@ -206,9 +206,13 @@ func (w *Writer) prepare(ctx context.Context, cfg WriterConfig, origin string) e
 		return err
 	}
 	defer func() { _ = a.Close() }()
-	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: local.WriterNamespace, Origin: origin, Writable: true})
-	existed := errors.Is(err, client.ErrAlreadyExists)
-	if err != nil && !existed {
+	// A node that is still replaying its log would take the creation for a new one, and check the origin.
+	_, err = a.Namespace(ctx, local.WriterNamespace)
+	existed := err == nil
+	if errors.Is(err, client.ErrUnknownNamespace) {
+		_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: local.WriterNamespace, Origin: origin, Writable: true})
+	}
+	if err != nil {
 		return local.ExplainOrigin(err, "write to", cfg.URL)
 	}
 	if cfg.WriteBack {
