@@ -163,12 +163,17 @@ func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d destinat
 }
 
 // splitRuns divides chunks into sequences of consecutive chunks of one object or written value.
+// Each is loaded into one buffer or with one request to another node, so it has at most
+// layout.MaxFetchBytes. The chunks of a request for small ranges can add up to more.
 func splitRuns(chunks []*chunk) (runs [][]*chunk) {
 	first := 0
+	size := 0
 	for i, c := range chunks {
-		if i+1 == len(chunks) || !chunks[i+1].follows(c) {
+		size += c.size
+		if i+1 == len(chunks) || !chunks[i+1].follows(c) || size+chunks[i+1].size > layout.MaxFetchBytes {
 			runs = append(runs, chunks[first:i+1])
 			first = i + 1
+			size = 0
 		}
 	}
 	return runs

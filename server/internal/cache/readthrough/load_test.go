@@ -142,3 +142,15 @@ func TestPanicEndsFlights(t *testing.T) {
 		})
 	}
 }
+
+func TestRunsFitIntoOneRequest(t *testing.T) {
+	var chunks []*chunk
+	for index := range int64(2*layout.RunChunks + 1) {
+		chunks = append(chunks, &chunk{index: index, size: layout.ChunkSize, length: 1})
+	}
+	var lengths []int
+	for _, run := range splitRuns(chunks) {
+		lengths = append(lengths, len(run))
+	}
+	require.Equal(t, []int{layout.RunChunks, layout.RunChunks, 1}, lengths)
+}
