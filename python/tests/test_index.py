@@ -47,6 +47,8 @@ def test_bad_files_are_named_and_the_others_indexed(write, index):
         "pax.tar": (long_name[:512] + b"9" + long_name[513:], "header at byte 512 is damaged"),
         "zeroed.tar": (GOOD[:2048] + bytes(512) + GOOD[2560:], "ends at byte 2048, but data"),
         "joined.tar": (GOOD + GOOD, "concatenated"),
+        "preallocated.tar": (GOOD[:2600] + bytes(5 << 20), "not copied completely"),
+        "named.tar.gz": (GOOD, "compressed"),
         "in-member.tar": (GOOD[:2600], "truncated"),
         "at-member.tar": (GOOD[:2048], "truncated"),
         "empty.tar": (b"", "truncated"),
@@ -55,6 +57,7 @@ def test_bad_files_are_named_and_the_others_indexed(write, index):
         "sparse.tar": (tar_of([(sparse, b"")]), "sparse"),
         "cut.jsonl": (b'{"a": 1}\n{"a"', "line 2 is truncated"),
         "text.jsonl": (b"{}\n\xff\n{}\n", "line 2 is not valid JSON"),
+        "deep.jsonl": (b"[" * 200_000 + b"\n", "line 1 is not valid JSON"),
         "gzip.jsonl": (gzip.compress(b"{}\n"), "compressed"),
     }
     write({"good.tar": GOOD} | {name: data for name, (data, _) in cases.items()})

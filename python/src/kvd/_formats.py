@@ -23,7 +23,8 @@ OFFSET_SIZE = 8
 INDEX_PREFIX = "offsets/"
 
 TOKEN_SUFFIXES = ".bin", ".npy"
-_COMPRESSED_SUFFIX = re.compile(r"\.(gz|bz2|xz|zst|zstd|lz4)$")
+_COMPRESSED_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|lz|lz4|lzo|zst|zstd|br|snappy|zip|z)$")
+_COMPRESSED_TAR_SUFFIX = re.compile(r"\.(tgz|tbz|tbz2|txz|tzst)$")
 _COMPRESSED_DATA = re.compile(rb"\x1f\x8b\x08|BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
 _INDEX_NAME = re.compile(rf"{INDEX_PREFIX}([0-9a-f]{{32}})-([0-9]+)")
 
@@ -45,7 +46,7 @@ def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
             continue
         try:
             json.loads(line)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             problem = "is not valid JSON" if line.endswith(b"\n") else "is truncated"
             raise ValueError(f"line {number} {problem}: {getattr(error, 'msg', error)}") from None
         yield start
@@ -57,27 +58,22 @@ JSON_LINES = Format((".jsonl", ".ndjson"), _scan_lines)
 
 
 def select_files(files: Iterable[Info], suffixes: tuple[str, ...]) -> list[Info]:
-    """Return the files that have one of `suffixes`, or raise `FormatError` for a compressed one."""
-    selected = []
-    for file in files:
-        name = re.sub(r"\.tgz$", ".tar.gz", file.key.lower())
-        if name.endswith(suffixes):
-            selected.append(file)
-        elif _COMPRESSED_SUFFIX.sub("", name).endswith(suffixes):
-            raise _compressed(file.key)
-    return selected
+    """Return the files that have one of `suffixes`, including compressed ones."""
+    return [file for file in files if _uncompressed_name(file.key).endswith(suffixes)]
 
 
-def check_uncompressed(key: str, start: bytes) -> None:
-    if _COMPRESSED_DATA.match(start):
-        raise _compressed(key)
+def check_uncompressed(key: str, start: bytes | memoryview = b"") -> None:
+    """Raise `FormatError` if a file's name or first bytes show that it is compressed."""
+    if _uncompressed_name(key) != key.lower() or _COMPRESSED_DATA.match(start):
+        raise FormatError(
+            f"{key!r} is compressed, so a sample cannot be read without all that precede it; "
+            "store it uncompressed"
+        )
 
 
-def _compressed(key: str) -> FormatError:
-    return FormatError(
-        f"{key!r} is compressed, so a sample cannot be read without all that precede it; "
-        "store it uncompressed"
-    )
+def _uncompressed_name(key: str) -> str:
+    name = _COMPRESSED_TAR_SUFFIX.sub(".tar", key.lower())
+    return _COMPRESSED_SUFFIX.sub("", name)
 
 
 def index_id(file: Info) -> str:

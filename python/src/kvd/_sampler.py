@@ -22,9 +22,10 @@ from ._client import Client
 from ._errors import InvalidError
 from ._job import Roster
 from ._locality import Indices, Numbers, Owner, OwnerMap, OwnerTable
+from ._log import log
 from ._order import Index, Order, Version
 from ._permutation import Permutation, Windows
-from ._ranges import EncodedRange
+from ._ranges import CHUNK_SIZE, EncodedRange
 from ._samples import FileSamples
 from ._windows import WindowHints
 
@@ -166,6 +167,8 @@ class Sampler(DistributedSampler[int]):
             if window < 1 or not shuffle:
                 raise InvalidError("window must be a positive number of bytes, and needs shuffle")
             _windowed_samples(dataset)
+            if window < CHUNK_SIZE:
+                log.warning("window=%d hardly shuffles, because it counts bytes", window)
         self.dataset: Any = dataset
         self.shuffle = shuffle
         self.seed = seed

@@ -286,4 +286,6 @@ def _find_files(source: Source, suffixes: tuple[str, ...]) -> list[Info]:
         raise NotFoundError(
             f"no file {where} in {client.namespace!r} ends in {' or '.join(suffixes)}"
         )
+    for file in files:
+        check_uncompressed(file.key)
     return files

@@ -17,6 +17,7 @@ _HEADER = struct.Struct("100s24x12s20xc188x155s12x")  # name, size, type and pre
 _CHECKSUM = slice(148, 156)
 _END = bytes(_BLOCK)
 _READ_SIZE = 16 << 20
+_MAX_PADDING = 4 << 20  # tar pads an archive to a whole record, of 10 KiB by default
 
 _REGULAR = b"0\x007"
 _WITHOUT_DATA = b"123456"  # links, devices, directories and pipes, whatever their size field says
@@ -151,13 +152,17 @@ def _unsupported(offset: int) -> ValueError:
 
 
 def _check_padding(data: memoryview | _FileSlices, end: int, length: int) -> None:
-    """Refuse data after the end marker, because samples there would silently be missing."""
-    for offset in range(end, length, _READ_SIZE):
-        if bytes(data[offset : offset + _READ_SIZE]).strip(b"\0"):
-            raise ValueError(
-                f"the archive ends at byte {end}, but data follows; "
-                "a header is damaged, or archives were concatenated"
-            )
+    """Refuse more than padding after the end marker, where samples would silently be missing."""
+    if bytes(data[end : end + _MAX_PADDING]).strip(b"\0"):
+        raise ValueError(
+            f"the archive ends at byte {end}, but data follows; "
+            "a header is damaged, or archives were concatenated"
+        )
+    if length - end > _MAX_PADDING:
+        raise ValueError(
+            f"the archive ends at byte {end} of {length}, and zeros follow; "
+            "it is damaged, or was not copied completely"
+        )
 
 
 class _FileSlices:

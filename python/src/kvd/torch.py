@@ -29,7 +29,7 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 from . import _tar
 from ._client import Client, warn_of_skipped_names
 from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
-from ._formats import JSON_LINES, TAR, Format
+from ._formats import JSON_LINES, TAR, Format, check_uncompressed
 from ._images import Images
 from ._job import Claim, common_revision
 from ._locality import Owner, OwnerTable
@@ -644,4 +644,6 @@ class TokenDataset(_FileDataset[T]):
         return TokenSamples(source, self._length, self._stride, self._dtype)
 
     def _decode(self, where: EncodedRange, view: memoryview) -> torch.Tensor:
+        if where[1] == 0:  # reading the start of every file in advance would delay the job
+            check_uncompressed(decode_key(where[0]), view)
         return torch.from_numpy(np.frombuffer(view, self._source.dtype).astype(np.int64))
