@@ -65,11 +65,15 @@ func (d *dataset) verify(i int, data []byte) error {
 	return nil
 }
 
+func (d *dataset) appendSample(b []byte, i int) []byte {
+	return append(binary.LittleEndian.AppendUint64(b, uint64(i)), d.body(i)...)
+}
+
 // each calls put for every file. data is valid only during the call.
 func (d *dataset) each(put func(key string, data []byte) error) (err error) {
 	var data []byte
 	for i := 0; i < d.Files && err == nil; i++ {
-		data = append(binary.LittleEndian.AppendUint64(data[:0], uint64(i)), d.body(i)...)
+		data = d.appendSample(data[:0], i)
 		err = put(d.key(i), data)
 	}
 	return err

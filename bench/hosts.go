@@ -30,13 +30,14 @@ type hostsBench struct {
 	nodeFlags
 	scenarios, systems, buckets []string
 	hosts, ranks, rate, shards  int
-	samples                     int // per host
+	samples, tarSamples         int // per host
 	modelSize, checkpointSize   byteSize
 	python                      string
 
 	*benchRun
 	rclone  string // path of the program
 	dataset *dataset
+	tars    *dataset // the one in tar files
 	model   largeFile
 	trials  map[trialKey][]usage // those that succeeded, with one usage per phase
 }
@@ -84,11 +85,12 @@ Needs root, ip and tc. rclone needs FUSE, and is taken from PATH or installed fr
 	fs.IntVar(&o.ranks, "ranks", 4, "number of client processes per host")
 	fs.IntVar(&o.rate, "rate", 200, "rate of each host's link in Mbit/s, in each direction")
 	fs.IntVar(&o.samples, "samples", samplesPerStep, "number of samples per host, of 55-165 KiB each")
+	fs.IntVar(&o.tarSamples, "tar-samples", 16*samplesPerStep, "number of samples per host in tar files")
 	fs.Var(&o.modelSize, "model", "size of the model")
 	fs.Var(&o.checkpointSize, "checkpoint", "size of each host's part of the checkpoint")
 	fs.IntVar(&o.shards, "shards", 32, "number of shards")
 	fs.StringVar(&o.python, "python", "python/.venv/bin/python",
-		"interpreter with the packages kvd and torch, for the local-epoch scenario")
+		"interpreter with the packages kvd and torch, for the local sampler")
 	o.define(cmd)
 	return cmd
 }
@@ -97,8 +99,8 @@ func (o *hostsBench) validate(scenarios []string) error {
 	switch {
 	case o.hosts < 4 || o.hosts > maxHosts:
 		return fmt.Errorf("--hosts %d: want 4 to %d, so that three remain without one", o.hosts, maxHosts)
-	case min(o.ranks, o.rate, o.samples, o.shards) < 1:
-		return errors.New("--ranks, --rate, --samples and --shards must be positive")
+	case min(o.ranks, o.rate, o.samples, o.tarSamples, o.shards) < 1:
+		return errors.New("--ranks, --rate, --samples, --tar-samples and --shards must be positive")
 	case len(o.buckets) == 0:
 		return errors.New("--buckets must name a link")
 	case min(o.modelSize, o.checkpointSize) < mib:
@@ -117,13 +119,14 @@ func (o *hostsBench) batchSize() int { return max(samplesPerStep/o.ranks, 1) }
 
 func (o *hostsBench) settings() map[string]string {
 	settings := map[string]string{
-		"hosts":               fmt.Sprint(o.hosts),
-		"ranks per host":      fmt.Sprint(o.ranks),
-		"host link":           fmt.Sprint(o.rate, " Mbit/s"),
-		"samples":             fmt.Sprint(o.samples * o.hosts),
-		"model":               o.modelSize.String(),
-		"checkpoint per host": o.checkpointSize.String(),
-		"shards":              fmt.Sprint(o.shards),
+		"hosts":                fmt.Sprint(o.hosts),
+		"ranks per host":       fmt.Sprint(o.ranks),
+		"host link":            fmt.Sprint(o.rate, " Mbit/s"),
+		"samples":              fmt.Sprint(o.samples * o.hosts),
+		"samples in tar files": fmt.Sprint(o.tarSamples * o.hosts),
+		"model":                o.modelSize.String(),
+		"checkpoint per host":  o.checkpointSize.String(),
+		"shards":               fmt.Sprint(o.shards),
 	}
 	if name, err := os.ReadFile("/proc/sys/net/ipv4/tcp_congestion_control"); err == nil {
 		settings["congestion control"] = strings.TrimSpace(string(name))
@@ -146,6 +149,8 @@ func (o *hostsBench) measure(ctx context.Context, r *benchRun) (err error) {
 		Seed:    o.seed,
 	}
 	o.dataset.init()
+	o.tars = new(*o.dataset)
+	o.tars.Files = o.tarSamples * o.hosts
 	r.report.Columns = hostsColumns
 	if err := o.findPrograms(ctx); err != nil {
 		return err
@@ -160,6 +165,9 @@ func (o *hostsBench) measure(ctx context.Context, r *benchRun) (err error) {
 		}
 		for _, bucket := range buckets {
 			for _, system := range o.systems {
+				if s.tar && system != systemKVD {
+					continue
+				}
 				key := trialKey{s.name, bucket, system}
 				o.recordFailure(key.String(), o.ensureTrial(ctx, s, key))
 				if ctx.Err() != nil {
@@ -170,6 +178,13 @@ func (o *hostsBench) measure(ctx context.Context, r *benchRun) (err error) {
 		o.reportScenario(s)
 	}
 	return nil
+}
+
+func (o *hostsBench) datasetOf(s hostsScenario) *dataset {
+	if s.tar {
+		return o.tars
+	}
+	return o.dataset
 }
 
 func (o *hostsBench) findPrograms(ctx context.Context) (err error) {
@@ -227,6 +242,7 @@ var hostsColumns = []string{
 var baselineNames = map[string]string{systemS3: "direct S3", systemRclone: "rclone mount"}
 
 func (o *hostsBench) reportScenario(s hostsScenario) {
+	sizes := o.sizes(o.datasetOf(s))
 	for i, p := range s.phases {
 		for _, bucket := range o.buckets {
 			name := fmt.Sprintf("%s, %s bucket", p.name, bucket)
@@ -237,14 +253,14 @@ func (o *hostsBench) reportScenario(s hostsScenario) {
 					continue
 				}
 				u := usages[i]
-				o.addRow(p, bucket, system, u)
+				o.addRow(p, sizes, bucket, system, u)
 				o.report.Links = append(o.report.Links, linkReport{name + ", " + system, u.bucket, u.hosts})
 				if kvd != nil && system != systemKVD {
 					o.add(measured(name, u.took.Seconds()/kvd[i].took.Seconds(), "of "+baselineNames[system]))
 				}
 			}
 			if kvd != nil && p.costs != nil {
-				for _, c := range p.costs(kvd[i], o.sizes()) {
+				for _, c := range p.costs(kvd[i], sizes) {
 					c.Name = name + ": " + c.Name
 					o.add(c)
 				}
@@ -253,8 +269,8 @@ func (o *hostsBench) reportScenario(s hostsScenario) {
 	}
 }
 
-func (o *hostsBench) addRow(p hostsPhase, bucket, system string, u usage) {
-	least := p.minimum(o.sizes())
+func (o *hostsBench) addRow(p hostsPhase, sizes workSizes, bucket, system string, u usage) {
+	least := p.minimum(sizes)
 	allowed := max(transferTime(least.busiestHost, o.rate), transferTime(least.bucket, o.bucketRate(bucket)))
 	busiest := transferTime(busierDirection(u.bucket), o.bucketRate(bucket))
 	for _, link := range u.hosts {

@@ -6,6 +6,7 @@ import (
 	_ "embed"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"math"
 	"os"
 	"os/exec"
@@ -26,11 +27,11 @@ func (t *trial) planLocalEpoch(ctx context.Context) error {
 		t.plan = t.shuffle()
 		return nil
 	}
-	keys := make([][][]string, len(t.hosts)) // by host and rank
+	indices := make([][][]int, len(t.hosts)) // by host and rank
 	g, ctx := errgroup.WithContext(ctx)
 	for i := range t.hosts {
 		g.Go(func() (err error) {
-			keys[i], err = t.runSampler(ctx, i, cluster.endpoints)
+			indices[i], err = t.runSampler(ctx, i, cluster.endpoints)
 			return err
 		})
 	}
@@ -38,16 +39,13 @@ func (t *trial) planLocalEpoch(ctx context.Context) error {
 		return fmt.Errorf("%w; --python needs the packages kvd and torch", err)
 	}
 
-	undealt := map[string]int{}
-	for i := range t.bench.dataset.Files {
-		undealt[t.bench.dataset.key(i)] = i
-	}
-	for _, rankKeys := range slices.Concat(keys...) {
+	undealt := t.samplesByIndex()
+	for _, rankIndices := range slices.Concat(indices...) {
 		var share []int
-		for _, key := range rankKeys {
-			if i, ok := undealt[key]; ok { // the sampler repeats a few to fill the last step
+		for _, index := range rankIndices {
+			if i, ok := undealt[index]; ok { // the sampler repeats a few to fill the last step
 				share = append(share, i)
-				delete(undealt, key)
+				delete(undealt, index)
 			}
 		}
 		t.plan = append(t.plan, share)
@@ -58,11 +56,27 @@ func (t *trial) planLocalEpoch(ctx context.Context) error {
 	return nil
 }
 
-// runSampler returns the keys of each rank of a host. It waits for the calls for all other hosts.
-func (t *trial) runSampler(ctx context.Context, host int, endpoints []string) (keys [][]string, err error) {
+// samplesByIndex returns the sample at each index of the Python dataset.
+func (t *trial) samplesByIndex() map[int]int {
+	samples := make([]int, t.data.Files)
+	for i := range samples {
+		samples[i] = i
+	}
+	if !t.readsTars() {
+		slices.SortFunc(samples, func(a, b int) int { return strings.Compare(t.data.key(a), t.data.key(b)) })
+	}
+	return maps.Collect(slices.All(samples))
+}
+
+// runSampler returns the indices of each rank of a host. It waits for the calls for all other hosts.
+func (t *trial) runSampler(ctx context.Context, host int, endpoints []string) (indices [][]int, err error) {
 	o := t.bench
 	rendezvous := filepath.Join(filepath.Dir(t.hosts[host].dir), "rendezvous")
-	cmd := exec.CommandContext(ctx, o.python, "-c", samplerScript, epochNamespace, o.dataset.Name+"/", rendezvous,
+	kind := "objects"
+	if t.readsTars() {
+		kind = "tar"
+	}
+	cmd := exec.CommandContext(ctx, o.python, "-c", samplerScript, epochNamespace, kind, rendezvous,
 		fmt.Sprint(host), fmt.Sprint(o.hosts), fmt.Sprint(o.ranks), fmt.Sprint(o.batchSize()))
 	cmd.Env = []string{
 		"KVD_ENDPOINTS=" + strings.Join(endpoints, ","),
@@ -79,8 +93,8 @@ func (t *trial) runSampler(ctx context.Context, host int, endpoints []string) (k
 	if err := cmd.Wait(); err != nil {
 		return nil, fmt.Errorf("run the sampler on %s: %w: %s", hostName(host), err, stderr.Bytes())
 	}
-	err = json.Unmarshal(stdout.Bytes(), &keys)
-	return keys, err
+	err = json.Unmarshal(stdout.Bytes(), &indices)
+	return indices, err
 }
 
 func (t *trial) readPlannedEpoch(context.Context) error { return t.readShares(t.plan) }

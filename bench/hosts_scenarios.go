@@ -27,7 +27,10 @@ type hostsScenario struct {
 	sameAs map[string]string
 	// oneLink saves time by running the scenario only with the first of the selected bucket links.
 	oneLink bool
-	phases  []hostsPhase
+	// tar selects the dataset in tar files, which only kvd reads.
+	tar      bool
+	nodeArgs func(*hostsBench) []string // further flags of kvd's nodes; may be nil
+	phases   []hostsPhase
 }
 
 // A hostsPhase is one measurement.
@@ -80,6 +83,65 @@ var hostsScenarios = []hostsScenario{
 			run:     []step{(*trial).readPlannedEpoch},
 			minimum: workSizes.localEpoch,
 		}},
+	},
+	{
+		name:    "tar-epochs",
+		summary: "the epochs above with the samples in tar files, and a first epoch with the local sampler",
+		oneLink: true,
+		tar:     true,
+		bucket:  tarBucket,
+		phases: []hostsPhase{
+			{
+				name:    "first epoch of tar files",
+				prepare: []step{(*trial).startAll},
+				run:     []step{(*trial).readEpoch},
+				minimum: workSizes.firstEpoch,
+				costs:   bucketCosts,
+			},
+			{
+				name:    "later epoch of tar files",
+				run:     []step{(*trial).readEpoch},
+				minimum: workSizes.laterEpoch,
+				costs:   shuffleCosts,
+			},
+			{
+				name:    "later epoch of tar files with the local sampler",
+				prepare: []step{(*trial).liftLimits, (*trial).planLocalEpoch},
+				run:     []step{(*trial).readPlannedEpoch},
+				minimum: workSizes.localEpoch,
+				costs:   localCosts,
+			},
+			{
+				name:    "first epoch of tar files with the local sampler",
+				prepare: []step{(*trial).evict},
+				run:     []step{(*trial).readPlannedEpoch},
+				minimum: workSizes.firstEpoch,
+				costs:   localCosts,
+			},
+		},
+	},
+	{
+		name:     "tar-windows",
+		summary:  "two epochs in windows, of tar files that are four times as large as all memory and drives",
+		oneLink:  true,
+		tar:      true,
+		nodeArgs: smallCache,
+		bucket:   tarBucket,
+		phases: []hostsPhase{
+			{
+				name:    "first epoch in windows",
+				prepare: []step{(*trial).startAll},
+				run:     []step{(*trial).readWindows},
+				minimum: workSizes.firstEpoch,
+				costs:   bucketCosts,
+			},
+			{
+				name:    "later epoch in windows",
+				run:     []step{(*trial).readWindows},
+				minimum: workSizes.firstEpoch,
+				costs:   bucketCosts,
+			},
+		},
 	},
 	{
 		name:    "cold-model",
@@ -195,10 +257,13 @@ func modelBucket(o *hostsBench) (s3test.Bucket, error) {
 func (t *trial) readEpoch(context.Context) error { return t.readShares(t.shuffle()) }
 
 // shuffle deals the dataset to the ranks, regardless of where the samples are.
-func (t *trial) shuffle() [][]int { return split(t.rng.Perm(t.bench.dataset.Files), len(t.ranks())) }
+func (t *trial) shuffle() [][]int { return split(t.rng.Perm(t.data.Files), len(t.ranks())) }
 
 func (t *trial) readShares(shares [][]int) error {
 	ranks := t.ranks()
+	if t.readsTars() {
+		return ranks.doEach(func(i int) task { return readTarSamples{shares[i]} })
+	}
 	return ranks.doEach(func(i int) task { return readSamples{shares[i]} })
 }
 
@@ -323,11 +388,11 @@ type minimum struct {
 // workSizes holds the number of hosts and the total bytes of each kind of data.
 type workSizes struct{ hosts, dataset, model, checkpoint float64 }
 
-func (o *hostsBench) sizes() workSizes {
+func (o *hostsBench) sizes(data *dataset) workSizes {
 	s := workSizes{hosts: float64(o.hosts), model: float64(o.modelSize)}
 	s.checkpoint = s.hosts * float64(o.checkpointSize)
-	for i := range o.dataset.Files {
-		s.dataset += float64(o.dataset.size(i))
+	for i := range data.Files {
+		s.dataset += float64(data.size(i))
 	}
 	return s
 }

@@ -44,10 +44,14 @@ type hostsSystem interface {
 	close()
 }
 
-func (o *hostsBench) newSystem(name string, bucket *s3test.Server, writable bool) hostsSystem {
+func (o *hostsBench) newSystem(name string, s hostsScenario, bucket *s3test.Server, writable bool) hostsSystem {
 	switch name {
 	case systemKVD:
-		return &kvdHosts{flags: &o.nodeFlags, shards: o.shards, store: bucket.BucketURL(originBucket), writable: writable}
+		flags := o.nodeFlags
+		if s.nodeArgs != nil {
+			flags.args = slices.Concat(s.nodeArgs(o), flags.args)
+		}
+		return &kvdHosts{flags: &flags, shards: o.shards, store: bucket.BucketURL(originBucket), writable: writable}
 	case systemRclone:
 		return rcloneHosts{program: o.rclone, endpoint: bucket.URL}
 	default:

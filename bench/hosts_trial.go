@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/netns"
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -80,6 +81,7 @@ type trial struct {
 	bench      *hostsBench
 	bucketRate int
 	rng        *rand.Rand
+	data       *dataset
 
 	hosts      []*host
 	bucketHost *netns.Host
@@ -87,7 +89,8 @@ type trial struct {
 	bucket     *s3test.Server
 	system     hostsSystem
 	plan       [][]int // the samples of each rank, from planLocalEpoch
-	saves      int     // the checkpoints so far
+	lastWindow []client.Range
+	saves      int // the checkpoints so far
 }
 
 // runTrial returns the usage of each phase of a scenario.
@@ -95,6 +98,7 @@ func runTrial(ctx context.Context, o *hostsBench, s hostsScenario, key trialKey,
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
 	t := &trial{bench: o, bucketRate: o.bucketRate(key.bucket), rng: rand.New(rand.NewPCG(o.seed, 0))}
+	t.data = o.datasetOf(s)
 	if t.contents, err = s.bucket(o); err != nil {
 		return nil, err
 	}
@@ -111,7 +115,7 @@ func runTrial(ctx context.Context, o *hostsBench, s hostsScenario, key trialKey,
 	}
 	defer t.bucket.Close()
 	_, writable := t.contents.(*s3test.Memory)
-	t.system = o.newSystem(key.system, t.bucket, writable)
+	t.system = o.newSystem(key.system, s, t.bucket, writable)
 	defer func() {
 		t.system.close()
 		for _, h := range t.hosts {
@@ -279,7 +283,7 @@ func (t *trial) startRanks(ctx context.Context, hosts []*host) error {
 	var g errgroup.Group
 	for _, h := range hosts {
 		cfg := t.system.readers(h)
-		cfg.Data = t.bench.dataset
+		cfg.Data = t.data
 		cfg.Batch = t.bench.batchSize()
 		g.Go(func() error {
 			h.ranks.stop()

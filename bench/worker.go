@@ -31,7 +31,7 @@ type task interface {
 
 func init() {
 	tasks := []any{readerConfig{}, readSamples{}, readFile{}, writeFile{}, awaitNodes{}, prepareLoad{}, round{}}
-	for _, v := range append(tasks, readCounts{}, sample{}) {
+	for _, v := range append(tasks, readTarSamples{}, readCounts{}, sample{}) {
 		gob.Register(v)
 	}
 }
