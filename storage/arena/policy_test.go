@@ -112,6 +112,18 @@ func forSizes(t *testing.T, f func(t *testing.T, r *fixture, limit, size int)) {
 	}
 }
 
+func TestReleasedKeysMakeRoom(t *testing.T) {
+	const limit, size = 8 << 20, 4 << 10
+	r := newFixture(t, Config{Shards: 4, LimitBytes: limit})
+	previous := r.dataset("a", 2*limit, size, 0)
+	previous.epochs(3)
+	next := r.dataset("b", limit/4, size, 0)
+	for _, it := range previous.items {
+		r.shard(string(it.Key)).Release(it.Key)
+	}
+	require.Greater(t, next.epochs(2), 0.99)
+}
+
 func TestShuffledEpochs(t *testing.T) {
 	testutil.Slow(t)
 	for name, tc := range map[string]struct {
