@@ -38,7 +38,7 @@ const (
 const wrongSecret = "wrong-secret-key"
 
 // s3Fixture is a cluster that reaches SeaweedFS through a proxy, which counts response bytes and
-// can inject faults. The namespace "images" caches the store of that name. The other stores are unusable.
+// can inject faults. The namespace "images" caches imagesURL. The other stores are unusable.
 type s3Fixture struct {
 	*cluster
 	s3     *seaweed.Server
@@ -238,8 +238,9 @@ func (f *s3Fixture) testFaults(t *testing.T) {
 }
 
 func (f *s3Fixture) testFullDiskTier(t *testing.T) {
-	f.mustRun(t, "namespace", "create", "tight", "--origin", "images", "--storage-quota", "1MiB")
-	wantObject(t, f.open(t, "tight"), "big", f.upload(t, "big", 8<<20))
+	data := f.upload(t, "tight/big", 8<<20)
+	f.mustRun(t, "namespace", "create", "tight", "--origin", imagesURL+"/tight", "--storage-quota", "1MiB")
+	wantObject(t, f.open(t, "tight"), "big", data)
 }
 
 func (f *s3Fixture) testRestarts(t *testing.T) {

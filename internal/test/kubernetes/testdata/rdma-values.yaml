@@ -1,7 +1,7 @@
 image: kvd
 imagePullSecrets: [{ name: registry }]
 credentialsSecret: credentials
-stores: { datasets: "s3://bucket/prefix?region=us-east-1" }
+stores: ["s3://bucket/prefix?region=us-east-1"]
 storeSecret: aws
 serviceAccountName: default
 grants: {}
