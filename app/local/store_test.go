@@ -71,6 +71,7 @@ func TestLocationIgnoresSpelling(t *testing.T) {
 	link := filepath.Join(t.TempDir(), "link")
 	require.NoError(t, os.Symlink(dir, link))
 	require.Equal(t, LocationOf("file://"+dir), LocationOf("file://"+link+"/?strict=true"))
+	require.Equal(t, LocationOf("file://"+dir+"/missing"), LocationOf("file://"+link+"/missing"))
 	require.Equal(t, LocationOf("s3://b/p?endpoint=http://h"), LocationOf("s3://b/p/?region=r&endpoint=http://H/"))
 	require.True(t, LocationOf("s3://b").overlaps(LocationOf("s3://b/runs")))
 	require.False(t, LocationOf("s3://b/runs-2").overlaps(LocationOf("s3://b/runs")))

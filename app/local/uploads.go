@@ -31,9 +31,7 @@ func LocationOf(rawURL string) Location {
 		return Location{Path: rawURL} // opening the URL reports it
 	}
 	if u.Scheme == "file" {
-		if resolved, err := filepath.EvalSymlinks(u.Path + "/"); err == nil { // the directory may not exist yet
-			u.Path = strings.TrimSuffix(resolved, "/")
-		}
+		u.Path = strings.TrimSuffix(resolveLinks(cmp.Or(u.Path, "/")), "/")
 		return Location{Path: u.Dir()}
 	}
 	query, _ := url.ParseQuery(u.Query)
@@ -42,6 +40,18 @@ func LocationOf(rawURL string) Location {
 		endpoint = cmp.Or(endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
 	}
 	return Location{Path: u.Dir(), Endpoint: strings.ToLower(strings.TrimRight(endpoint, "/"))}
+}
+
+// resolveLinks follows the symbolic links in as much of a clean, absolute path as exists. A writer creates a missing
+// directory, and the next writer must arrive at the same location to find the uploads of the first.
+func resolveLinks(path string) string {
+	if resolved, err := filepath.EvalSymlinks(path); err == nil {
+		return resolved
+	}
+	if path == "/" {
+		return path
+	}
+	return filepath.Join(resolveLinks(filepath.Dir(path)), filepath.Base(path))
 }
 
 // overlaps reports whether the locations may share objects. One store can have many endpoints.
