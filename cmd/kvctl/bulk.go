@@ -57,6 +57,7 @@ type job struct {
 	ctx      context.Context // canceled by the first fatal error
 	stop     context.CancelCauseFunc
 	client   *client.Client
+	barrier  func() error // see settings.barrier
 	progress *progress
 	window   *semaphore.Weighted
 	tasks    sync.WaitGroup
@@ -71,7 +72,12 @@ type job struct {
 // prints a summary, even after an error. The summary begins with the given verb, such as "loaded".
 func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) error) error {
 	return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-		j := &job{client: c, progress: newProgress(cmd.ErrOrStderr(), cmd.Name()), window: semaphore.NewWeighted(windowBytes)}
+		j := &job{
+			client:   c,
+			barrier:  s.barrier,
+			progress: newProgress(cmd.ErrOrStderr(), cmd.Name()),
+			window:   semaphore.NewWeighted(windowBytes),
+		}
 		j.ctx, j.stop = context.WithCancelCause(ctx)
 		defer j.stop(nil)
 		start := time.Now()

@@ -73,7 +73,13 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		}
 		if !*prefix {
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, sdk *client.Client) error {
-				info, err := c.copy(ctx, sdk, []byte(src), []byte(dst))
+				var info client.Info
+				var err error
+				if rename && s.flushWriter != nil && src != dst {
+					info, err = c.renameInSteps(ctx, sdk, []byte(src), []byte(dst), s.barrier)
+				} else {
+					info, err = c.copy(ctx, sdk, []byte(src), []byte(dst))
+				}
 				if err != nil {
 					return fmt.Errorf("%s %q %q: %w", cmd.Name(), src, dst, err)
 				}
@@ -133,6 +139,28 @@ func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (
 	return sdk.Copy(ctx, src, dst, c.opts...)
 }
 
+// renameInSteps renames a key with a barrier before the deletion, so that src stays if the origin refuses dst.
+func (c copier) renameInSteps(
+	ctx context.Context, sdk *client.Client, src, dst []byte, barrier func() error,
+) (client.Info, error) {
+	source, err := sdk.Stat(ctx, src)
+	if err != nil {
+		return client.Info{}, err
+	}
+	opts := append(slices.Clip(c.opts), client.ModTime(source.ModTime))
+	info, err := sdk.Copy(ctx, src, dst, opts...)
+	if err != nil {
+		return client.Info{}, err
+	}
+	if err := barrier(); err != nil {
+		return client.Info{}, err
+	}
+	if _, err := sdk.Delete(ctx, src, client.IfUnchanged(source.Version)); err != nil {
+		return info, fmt.Errorf("%w: %w", client.ErrSourceRemains, err)
+	}
+	return info, nil
+}
+
 // listSources lists the keys with a prefix in the order of their writes. A rename fails if that
 // omits any names, because it would split the directory in two.
 func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
@@ -164,6 +192,9 @@ func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
 		}
 		err := one.resume(j.ctx, j.client, it.Key, append([]byte(dst), it.Key[len(src):]...))
 		if err != nil && !errors.Is(err, errUnchanged) {
+			return fmt.Errorf("%q: %w", it.Key, err)
+		}
+		if err := j.barrier(); err != nil {
 			return fmt.Errorf("%q: %w", it.Key, err)
 		}
 		if !c.rename {

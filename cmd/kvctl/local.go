@@ -96,18 +96,33 @@ func (s *settings) withWriter(ctx context.Context, f func(context.Context, *clie
 		out := s.command.OutOrStdout()
 		var result bytes.Buffer // which would claim success too early
 		s.command.SetOut(&result)
+		s.flushWriter = func() error {
+			flushing, cancel := s.waitContext(s.command)
+			defer cancel()
+			defer context.AfterFunc(handle.Lost(), cancel)()
+			if err := c.Flush(flushing, nil, nil); err != nil {
+				return fmt.Errorf("upload to the origin: %w; kvd does not try again, so run the command again", err)
+			}
+			return nil
+		}
 		if err := f(ctx, c); err != nil {
 			return err
 		}
-		flushing, cancel := s.waitContext(s.command)
-		defer cancel()
-		defer context.AfterFunc(handle.Lost(), cancel)()
-		if err := c.Flush(flushing, nil, nil); err != nil {
-			return fmt.Errorf("upload to the origin: %w; kvd does not try again, so run the command again", err)
+		if err := s.flushWriter(); err != nil {
+			return err
 		}
 		_, err := result.WriteTo(out)
 		return err
 	})
+}
+
+// barrier keeps the command's later changes from reaching the origin before its earlier ones. A cluster uploads
+// them in that order by itself. A local writer does not, because it expects its client to wait for each.
+func (s *settings) barrier() error {
+	if s.flushWriter == nil {
+		return nil
+	}
+	return s.flushWriter()
 }
 
 // withWriteBackMounts calls f for each write-back mount that has a part of the URL. No other writer acknowledges a
