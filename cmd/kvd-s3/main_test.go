@@ -56,10 +56,10 @@ func start(t *testing.T, args ...string) (string, error) {
 
 func TestListenRequiresAuthentication(t *testing.T) {
 	_, err := start(t, "--listen=:0")
-	require.ErrorContains(t, err, "--allow-anonymous")
-	_, err = start(t, "--listen=:0", "--token-file", writeFile(t, "\n"), "--allow-anonymous")
+	require.ErrorContains(t, err, "--insecure")
+	_, err = start(t, "--listen=:0", "--token-file", writeFile(t, "\n"), "--insecure")
 	require.ErrorContains(t, err, "is empty")
-	for _, flag := range []string{"--allow-anonymous", "--gateway-key-file=" + writeFile(t, strings.Repeat("k", 32))} {
+	for _, flag := range []string{"--insecure", "--gateway-key-file=" + writeFile(t, strings.Repeat("k", 32))} {
 		_, err = start(t, "--listen=:0", flag)
 		require.NoError(t, err)
 	}

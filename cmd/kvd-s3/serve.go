@@ -27,6 +27,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/cmd/internal/ownuser"
 )
 
 const (
@@ -37,11 +38,15 @@ const (
 	ballastBytes = 32 << 20
 )
 
+// refusal answers other users of a gateway that has no authentication.
+const refusal = "this kvd-s3 belongs to another user and admits nobody else; " +
+	"run your own, or ask its owner to start it with --token-file or --gateway-key-file"
+
 type settings struct {
 	listen, metricsListen string
 	tlsCert, tlsKey       string
 	exportFile            string
-	allowAnonymous        bool
+	insecure              bool
 	allowedHosts          []string
 	maxRequests           int
 	gatewayKeyFile        string
@@ -62,8 +67,7 @@ func (s *settings) addFlags(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Access", func() {
 		fs.StringVar(&s.gatewayKeyFile, "gateway-key-file", "",
 			"file containing the key with which a shared gateway accepts credentials for any token")
-		fs.BoolVar(&s.allowAnonymous, "allow-anonymous", false,
-			"listen beyond loopback although there is neither a token nor a gateway key")
+		fs.BoolVar(&s.insecure, "insecure", false, "without a token or a gateway key, admit anyone")
 		fs.StringSliceVar(&s.allowedHosts, "allowed-hosts", nil,
 			`further DNS names under which to serve requests without authentication, or "*"`)
 	})
@@ -196,12 +200,18 @@ func (s *settings) openListener(keyring *s3gateway.Keyring) (net.Listener, strin
 	if err != nil {
 		return nil, "", fmt.Errorf("invalid --listen: %w", err)
 	}
-	if keyring.Open() && !addr.IP.IsLoopback() && !s.allowAnonymous {
+	private := keyring.Open() && !s.insecure
+	if private && !addr.IP.IsLoopback() {
 		return nil, "", fmt.Errorf(
 			"refusing to listen on %s without authentication: anyone who can connect could read and write "+
-				"every namespace; pass --token-file, --gateway-key-file or --allow-anonymous", s.listen)
+				"every namespace; pass --token-file, --gateway-key-file or --insecure", s.listen)
 	}
-	l, err := net.ListenTCP("tcp", addr)
+	var l net.Listener
+	if private {
+		l, err = ownuser.Listen("tcp", addr.String(), refusal)
+	} else {
+		l, err = net.ListenTCP("tcp", addr)
+	}
 	if err != nil {
 		return nil, "", fmt.Errorf("%w; choose another --listen", err)
 	}
