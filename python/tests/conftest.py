@@ -53,9 +53,9 @@ def write(origin, key):
 def cluster(origin, s3_origin, writable_s3):
     (origin / "removed").mkdir()
     files = f"file://{origin}"
-    with dev_cluster(
-        *(f"--store={url}" for url in (files, s3_origin.url, writable_s3.url))
-    ) as cluster:
+    stores = (f"--store={url}" for url in (files, s3_origin.url, writable_s3.url))
+    # A cluster that admits other users follows no links that leave an origin.
+    with dev_cluster("--insecure", *stores) as cluster:
         for name, url in ("cache", files), ("broken", f"{files}/removed"), ("s3", "s3://bucket"):
             cluster.kvctl("namespace", "create", name, "--origin", url)
         (origin / "removed").rmdir()
