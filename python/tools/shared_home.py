@@ -26,9 +26,8 @@ QUOTA = "32m"
 GATEWAY = "10.0.0.1"
 DATASET = f"s3://{Bucket.NAME}/imagenet"
 IMAGES = 40
-# The README's Python block leaves the transform and the loop to its reader.
-TRANSFORM = "import numpy\ntransform = numpy.array\n"
-EPOCH = "print(sum(len(labels) for _, labels in loader), 'images')\n"
+# This follows the README's Python block, which prints nothing. Its last batch has all the images.
+PRINT_BATCH = "print(len(labels), 'images')\n"
 
 
 def sh(script, prefix=()):
@@ -111,7 +110,7 @@ def follow_readme(stack, terminals, with_cluster):
     readers = {"test: run": terminals, "test: run with a cluster": [with_cluster]}
     for marker, language, block in BLOCK.findall((ROOT / "README.md").read_text()):
         if language == "python":
-            steps = [("python -", f"{IMAGES} images", TRANSFORM + block + EPOCH)]
+            steps = [("python -", f"{IMAGES} images", block + PRINT_BATCH)]
         else:
             steps = [(command, "", "") for command in block.splitlines()]
         for command, shown, stdin in steps:
