@@ -99,7 +99,10 @@ def mounted(url, point, *flags):
     point.mkdir()
     with running(BIN / "kvd", "mount", url, point, *flags, stop=signal.SIGTERM):
         eventually(point.is_mount)
-        yield point
+        try:
+            yield point
+        finally:
+            run(BIN / "kvd", "unmount", point)
 
 
 def test_reads(place, job, tmp_path):
@@ -148,7 +151,8 @@ def test_writes(place, job, tmp_path):
         client.put(f"Client {name}", b"Client")
     fs = fsspec.filesystem("kvd", writable=out)
     fs.pipe_file(f"kvd://{out}/temporary {name}", b"fsspec")
-    fs.mv(glob_escape(f"kvd://{out}/temporary {name}"), f"kvd://{out}/fsspec {name}")
+    fs.cp_file(f"kvd://{out}/temporary {name}", f"kvd://{out}/fsspec {name}")
+    fs.rm_file(f"kvd://{out}/temporary {name}")
     with mounted(out, tmp_path / "mount", "--writable") as mount:
         (mount / f"mount {name}").write_text("mount")
     if job:
@@ -169,11 +173,6 @@ def test_writes(place, job, tmp_path):
     run("aws", "s3", "sync", out, tmp_path / "bucket")
     found = {path.name: path.read_text() for path in (tmp_path / "bucket").glob("[!.]*")}
     assert found == {f"{writer} {name}": writer for writer in written}
-
-
-def glob_escape(path):
-    """Keep fsspec from taking a bracket for a pattern."""
-    return path.replace("[", "[[]")
 
 
 def test_name_keeps_the_tags_and_serves_s3_clients(place, operator):

@@ -242,7 +242,9 @@ func (fs *FS) find(caller fuseconn.Thread, key string, lookup func(path string) 
 	if errors.Is(err, client.ErrInvalidKey) && fs.logLimiter.Allow() {
 		fs.cfg.Logger.Warn("hiding a name that the mount cannot serve", "key", key, "err", err)
 	}
-	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrInvalid) {
+	// A name in a writable part may well exist, so that error must reach the program.
+	cannotExist := errors.Is(err, client.ErrInvalid) && !errors.Is(err, client.ErrWritablePart)
+	if errors.Is(err, client.ErrNotFound) || cannotExist {
 		return nil, nil
 	}
 	return &found, err

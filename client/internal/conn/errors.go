@@ -174,6 +174,7 @@ func Join(errs []error) *Error {
 	joined := &Error{Class: ErrUnavailable}
 	for _, class := range []error{
 		ErrUnknownNamespace, ErrWrongCluster, ErrDenied, ErrInvalid, ErrIncompatible, ErrNoLeader,
+		ErrOriginUnavailable, ErrOriginDenied, ErrOriginFull, ErrOrigin, // of the first use of a URL
 	} {
 		if errors.Is(errors.Join(errs...), class) {
 			joined.Class = class

@@ -114,6 +114,7 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 	}
 	around := start(t, tempDir(t), nil, "file://"+c.origin)
 	require.FileExists(t, around.path("README"))
+	require.DirExists(t, around.dir)
 	_, err = os.ReadFile(around.path("runs/1/config"))
 	require.ErrorIs(t, err, syscall.EREMOTE)
 	require.Contains(t, around.log(), url+"/ is writable")

@@ -158,7 +158,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _probe(self, url: str) -> Client:
         """Return a new client, to learn which namespace serves a URL."""
-        return Client(url, **{**self._options, "revision": None})
+        options = {name: value for name, value in self._options.items() if name != "revision"}
+        return Client(url, **options)
 
     def _connect(self, namespace: str, writable: bool = False) -> Client:
         timeline = self._timelines.get(namespace, "")
