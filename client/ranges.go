@@ -25,8 +25,8 @@ func (c *Client) GetRanges(ctx context.Context, ranges []Range, dst []byte, opts
 }
 
 // Prefetch makes the nodes of a cache namespace fetch the ranges that they lack, in order, and waits until they
-// have. It stops at the first error. A job whose data exceeds the cache calls it for what it will read next,
-// after a [Client.Release] of what it has read.
+// have. It continues after a range has failed, and returns the first error. A job whose data exceeds the cache
+// calls it for what it will read next, after a [Client.Release] of what it has read.
 //
 // Unlike a read, Prefetch evicts chunks of the namespace that are in use if there is no other room. Unlike
 // [Client.Warm], it takes no more from other namespaces than a read would, so a read-only token suffices.

@@ -229,6 +229,18 @@ func TestGetRangesOfReplacedObject(t *testing.T) {
 	})
 }
 
+func TestHintContinuesAfterError(t *testing.T) {
+	const size = 2 * client.RunSize // more than one request may fetch
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("shard.tar", size)
+		c.refresh("")
+		ranges := []client.Range{{Key: []byte("missing.tar"), Length: 1}, {Key: key, Length: size}}
+		require.ErrorIs(t, c.sdk.Prefetch(c.ctx, ranges), client.ErrNotFound)
+		require.GreaterOrEqual(t, c.driver.bytesRead.Load(), int64(size))
+		require.NoError(t, c.sdk.Release(c.ctx, ranges[1:]))
+	})
+}
+
 // With hints, data that is several times as large as the cache leaves the origin once per epoch.
 func TestPrefetchedWindows(t *testing.T) {
 	const window, windows, sample = client.RunSize, 12, 110 << 10

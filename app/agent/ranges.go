@@ -3,16 +3,22 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 )
 
 // rangeSize is the size of an encoded range: the length of its key, its offset and its length.
 const rangeSize = 3 * 8
+
+// releaseHeadStart limits how long a prefetch waits for the release that makes room for it. A job's first
+// release covers nearly all of its data, and can take much longer.
+const releaseHeadStart = time.Second
 
 // ranges decodes two fields, starting with the given one. The first holds the ranges, and the second their
 // concatenated keys.
@@ -52,7 +58,7 @@ func (c *conn) getRanges(ctx context.Context) error {
 	return nil
 }
 
-// prefetch releases the request's first list of ranges, and then prefetches its second.
+// prefetch releases the request's first list of ranges, and prefetches its second.
 func (c *conn) prefetch(ctx context.Context) error {
 	finished, err := c.req.ranges(0)
 	if err != nil {
@@ -62,10 +68,19 @@ func (c *conn) prefetch(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := c.client.Release(ctx, finished); err != nil {
-		return err
+	var releaseErr error
+	released := make(chan struct{})
+	go func() {
+		defer close(released)
+		releaseErr = c.client.Release(ctx, finished)
+	}()
+	select {
+	case <-released:
+	case <-time.After(releaseHeadStart):
 	}
-	return c.client.Prefetch(ctx, wanted)
+	prefetchErr := c.client.Prefetch(ctx, wanted)
+	<-released
+	return cmp.Or(prefetchErr, releaseErr)
 }
 
 // runOwners responds with an index into the given owners, in 16 bits, for each run that each range overlaps.

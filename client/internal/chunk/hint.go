@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"math"
 
 	"golang.org/x/sync/errgroup"
 
@@ -19,25 +20,34 @@ type Hint struct {
 	Offset, Length int64
 }
 
+// releaseBatch is the number of chunks that are divided among their owners at a time for a release.
+const releaseBatch = 16 * layout.MaxCacheBatch
+
 // SendHints sends the chunks that the hints overlap to their owners, with MODE_PREFETCH or MODE_RELEASE. It
-// sends one run per request and starts them in order, so the first hints take effect first and its memory does
-// not depend on their size. It stops at the first error.
+// starts the requests in order, so the first hints take effect first and its memory does not depend on their
+// size. A failure affects only its own chunks, so SendHints continues until ctx is done, and then returns the
+// first error.
 func (r *Reader) SendHints(ctx context.Context, mode kvdv1.FetchRequest_Mode, hints []Hint) error {
 	call := func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
 		r.fetchInline(ctx, n, mode, parts, waiting)
 	}
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(waitingFactor * r.Parallelism())
-	for run := range hintedRuns(hints) {
+	batchSize, maxBytes, concurrency := layout.RunChunks, layout.MaxFetchBytes, waitingFactor*r.Parallelism()
+	if mode == kvdv1.FetchRequest_MODE_RELEASE {
+		// A release moves no data, so only the number of chunks limits a request.
+		batchSize, maxBytes, concurrency = releaseBatch, math.MaxInt, 2
+	}
+	var g errgroup.Group
+	g.SetLimit(concurrency)
+	for parts := range hintedChunks(hints, batchSize) {
 		if err := ctx.Err(); err != nil {
 			g.Go(func() error { return err })
 			break
 		}
 		g.Go(func() error {
-			r.callNodes(ctx, run, layout.MaxFetchBytes, call)
-			for i := range run {
-				if run[i].Err != nil {
-					return fmt.Errorf("key %q: %w", run[i].valueKey, run[i].Err)
+			r.callNodes(ctx, parts, maxBytes, call)
+			for i := range parts {
+				if parts[i].Err != nil {
+					return fmt.Errorf("key %q: %w", parts[i].valueKey, parts[i].Err)
 				}
 			}
 			return nil
@@ -46,23 +56,27 @@ func (r *Reader) SendHints(ctx context.Context, mode kvdv1.FetchRequest_Mode, hi
 	return g.Wait()
 }
 
-// hintedRuns yields the chunks that each hint overlaps, divided into runs.
-func hintedRuns(hints []Hint) iter.Seq[[]part] {
+// hintedChunks yields the chunks that the hints overlap. It ends a batch at the first boundary between runs at
+// which another whole run would take it over size chunks.
+func hintedChunks(hints []Hint, size int) iter.Seq[[]part] {
 	return func(yield func([]part) bool) {
+		var parts []part
 		for _, h := range hints {
-			var run []part
+			isFirst := true
 			for span := range h.Manifest.Spans(h.Offset, h.Length) {
-				if len(run) > 0 && span.Index%layout.RunChunks == 0 {
-					if !yield(run) {
+				startsRun := isFirst || span.Index%layout.RunChunks == 0
+				isFirst = false
+				if startsRun && len(parts)+layout.RunChunks > size {
+					if !yield(parts) {
 						return
 					}
-					run = nil
+					parts = nil
 				}
-				run = append(run, part{Span: span, valueKey: h.Key, manifest: h.Manifest})
+				parts = append(parts, part{Span: span, valueKey: h.Key, manifest: h.Manifest})
 			}
-			if len(run) > 0 && !yield(run) {
-				return
-			}
+		}
+		if len(parts) > 0 {
+			yield(parts)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package object
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -114,14 +115,17 @@ func (ns *Namespace) readRanges(
 // SendHints is like chunk.Reader.SendHints. It ignores the values that are not read from the origin.
 func (o Origin) SendHints(ctx context.Context, mode kvdv1.FetchRequest_Mode, ranges []Range, opts read.Options) error {
 	var hints []chunk.Hint
+	var firstErr error
 	for i, value := range o.ns.lookupRanges(ctx, ranges, opts) {
 		rg := ranges[i]
 		if err := rg.check(value); err != nil {
-			return err
+			firstErr = cmp.Or(firstErr, err)
+			continue
 		}
 		if value.Manifest != nil && value.Manifest.Cached() {
 			hints = append(hints, chunk.Hint{Key: rg.Key, Manifest: value.Manifest, Offset: rg.Offset, Length: rg.Length})
 		}
 	}
-	return o.ns.layers.Chunks.SendHints(ctx, mode, hints)
+	err := o.ns.layers.Chunks.SendHints(ctx, mode, hints)
+	return cmp.Or(firstErr, err)
 }

@@ -222,7 +222,9 @@ func parseChunks(
 			c.skip = int(part.GetOffset())
 			c.length = int(part.GetLength())
 		}
-		if mode := req.GetMode(); mode != kvdv1.FetchRequest_MODE_LOCATE && mode != kvdv1.FetchRequest_MODE_DROP {
+		switch req.GetMode() {
+		case kvdv1.FetchRequest_MODE_LOCATE, kvdv1.FetchRequest_MODE_DROP, kvdv1.FetchRequest_MODE_RELEASE:
+		default:
 			size += layout.FetchSize(c.size, c.skip, c.length)
 		}
 		chunks[i] = c

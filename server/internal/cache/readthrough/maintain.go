@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 
+	"google.golang.org/grpc/status"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -78,11 +80,28 @@ func (s *Service) maintain(
 	case kvdv1.FetchRequest_MODE_WARM:
 		st.warm(ctx, wanted, diskcache.EvictAny)
 	case kvdv1.FetchRequest_MODE_PREFETCH:
-		st.warm(ctx, wanted, diskcache.EvictOwn)
+		if err := st.prefetch(ctx, wanted); err != nil {
+			return nil, err
+		}
 	case kvdv1.FetchRequest_MODE_RELEASE:
 		st.release(wanted)
 	}
 	return resp, nil
+}
+
+// maxPrefetches limits the prefetch requests of a namespace that a node serves at a time. Each holds
+// buffers of up to layout.MaxFetchBytes.
+const maxPrefetches = 64
+
+// prefetch loads chunks for a client. Admission control does not count a request that waits for an
+// origin, so prefetches take turns within their namespace instead.
+func (st *store) prefetch(ctx context.Context, wanted []*chunk) error {
+	if err := st.prefetches.Acquire(ctx, 1); err != nil {
+		return status.FromContextError(err).Err()
+	}
+	defer st.prefetches.Release(1)
+	st.warm(ctx, wanted, diskcache.EvictOwn)
+	return nil
 }
 
 // maintainAt sends a request to locate, warm or drop cached chunks to a node, which may be this

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
@@ -140,6 +141,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,
 		recentMisses:      &s.recentMisses,
+		prefetches:        semaphore.NewWeighted(maxPrefetches),
 		tagged:            taggedRevisions{catalogs: s.cfg.Catalogs},
 	}
 	s.applyQuota(ns)

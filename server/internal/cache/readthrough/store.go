@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"golang.org/x/sync/semaphore"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -51,6 +53,9 @@ type store struct {
 	// awaitedBytes is the total size of the chunks that are being loaded and will need buffers for
 	// clients to read.
 	awaitedBytes atomic.Int64
+
+	// prefetches has a unit for each request with MODE_PREFETCH that may be loading chunks.
+	prefetches *semaphore.Weighted
 
 	// invalidations is the highest value of the catalog's invalidation counter that this node has
 	// seen. Object sizes and versions that were cached under a lower value are out of date.
