@@ -50,11 +50,13 @@ def prepare_site(programs):
     """Set up what the hosts have in common: users, their homes, FUSE and a network."""
     replace_directories({"/root": "mode=755", "/home": f"mode=755,size={QUOTA}"}, programs)
     accounts = "".join(f"{n}:x:{uid}:{uid}::/home/{n}:/bin/bash\n" for n, uid in USERS.items())
-    Path("/mnt/passwd").write_text(Path("/etc/passwd").read_text() + accounts)
+    # A mount on the file alone would vanish if the machine replaced it, as useradd does.
+    sh("cp -a /etc /mnt/etc && mount --bind /mnt/etc /etc")
+    with open("/etc/passwd", "a") as passwd:
+        passwd.write(accounts)
     for name, uid in USERS.items():
         sh(f"install -d -m 700 -o {uid} -g {uid} /home/{name}")
     sh(f"""
-        mount --bind /mnt/passwd /etc/passwd
         mknod -m 666 /mnt/fuse c 10 229
         mount --bind /mnt/fuse /dev/fuse
         ip link add site type bridge
