@@ -114,8 +114,9 @@ class Loaders:
 
     def litdata(self):
         import litdata
-        from litdata.streaming import Cache
+        from litdata.streaming import Cache, downloader
 
+        downloader._OBSTORE_CLIENT_OPTIONS["allow_http"] = True  # it has no setting for this
         writer = Cache(str(self._bucket / "litdata"), chunk_size=self._per_file)
         for number in range(self._samples):
             writer[number] = make_sample(number)
@@ -214,7 +215,6 @@ def measure_loaders(directory, args):
         os.environ.update(
             AWS_ENDPOINT_URL=s3.endpoint,
             S3_ENDPOINT_URL=s3.endpoint,
-            AWS_ALLOW_HTTP="true",
             AWS_REGION="us-east-1",
             AWS_ACCESS_KEY_ID="bench",
             AWS_SECRET_ACCESS_KEY="bench",

@@ -109,8 +109,9 @@ class Bucket:
         )
 
     def sync(self, directory):
-        """Upload new images and download the checkpoints, as a user would with `aws s3 sync`."""
-        for path in set(directory.glob("shapes/**/*.png")) - self._copied:
+        """Upload new data and download the checkpoints, as a user would with `aws s3 sync`."""
+        data = {*directory.glob("shapes/**/*.png"), *directory.glob("packed/*.tar")}
+        for path in data - self._copied:
             self.request("PUT", f"/{path.relative_to(directory)}", path.read_bytes())
             self._copied.add(path)
         listing = self.request("GET", "?list-type=2&prefix=runs/").decode()
