@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import functools
 import hashlib
+import math
 import operator
 import os
 import traceback
@@ -424,7 +425,7 @@ class _Plan:
 
     def segment(self, offset: int) -> Order:
         shard, dataset = self.shard, self.dataset
-        turns = range(offset, min(offset + self.segment_size, len(shard)))
+        turns = range(offset, self._segment_end(offset))
         if self.where is None:
             indices = self.permutation(shard.positions(turns))
         else:
@@ -433,6 +434,18 @@ class _Plan:
             indices = self.where.deal(everyone, owners, shard.batch_size, shard.rank)
         version = dataset._version() if isinstance(dataset, Revisioned) else None
         return Order(indices.data, offset, shard.size, version, self.window)
+
+    def _segment_end(self, offset: int) -> int:
+        shard = self.shard
+        end = min(offset + self.segment_size, len(shard))
+        if not isinstance(self.permutation, Windows):
+            return end
+        # Stop with the window's last step, or workers would read ahead into uncached windows.
+        starts = self.permutation.starts
+        position = shard.start + offset * shard.ranks
+        window_end = int(starts[starts.searchsorted(position, "right")])
+        steps = math.ceil((window_end - shard.start) / (shard.batch_size * shard.ranks))
+        return min(end, steps * shard.batch_size)
 
     def send_hint(self, offset: int) -> None:
         position = self.shard.start + offset * self.shard.ranks
