@@ -51,7 +51,7 @@ def check_resumes(model, urls, directory, rank_counts, meanwhile):
     assert epochs[0] != epochs[1]
     for epoch in epochs:
         assert sorted(i for step in epoch for i in step) == list(range(SAMPLES))
-    assert losses[-1] < 0.9 * losses[0]
+    assert mean(losses[EPOCH_STEPS:]) < mean(losses[:EPOCH_STEPS])
 
     before, _ = train(model, urls, directory / "killed", 2, KILL_STEP)
     meanwhile()
