@@ -138,6 +138,8 @@ class Loaders:
                 writer.write(make_sample(number))
         places = {"remote": f"{BUCKET}/mds", "local": str(self._local / "mds")}
         dataset = streaming.StreamingDataset(**places, shuffle=True, batch_size=BATCH_SIZE)
+        # The workers would otherwise share the connection that has read the dataset's index.
+        dataset.streams[0]._downloader.clean_up()
         return load(dataset, numbers_of)
 
 
