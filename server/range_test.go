@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -241,13 +242,19 @@ func TestHintContinuesAfterError(t *testing.T) {
 	})
 }
 
-// With hints, data that is several times as large as the cache leaves the origin once per epoch.
+// With the hints of a read-only token, data several times as large as the cache leaves the origin once per epoch.
 func TestPrefetchedWindows(t *testing.T) {
 	const window, windows, sample = client.RunSize, 12, 110 << 10
+	rootFile := secretFile(t, admin.NewRootToken())
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key, value := c.write("shard.tar", windows*window), randomValue(windows*window)
 		c.refresh("")
 		rng := rand.New(rand.NewPCG(1, 2))
+		grants := []admin.Grant{{Namespace: "data", Read: true}}
+		token, _, err := c.admin.CreateToken(c.ctx, admin.TokenSpec{Name: "job", Grants: grants})
+		require.NoError(t, err)
+		c.cfg.TokenFile = secretFile(t, token)
+		c.sdk = c.dial("data")
 		var order []client.Range
 		for _, w := range slices.Concat(rng.Perm(windows), rng.Perm(windows)) {
 			order = append(order, client.Range{Key: key, Offset: int64(w) * window, Length: window})
@@ -266,5 +273,6 @@ func TestPrefetchedWindows(t *testing.T) {
 	}, func(cfg *Config) {
 		cfg.ArenaBytes = 8 << 20
 		cfg.DiskCacheBytes = 3 * window
+		cfg.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: rootFile, AllowPlaintext: true}
 	})
 }
