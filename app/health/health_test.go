@@ -667,6 +667,11 @@ func TestTooFewShards(t *testing.T) {
 	require.Len(t, r.Reasons, 1)
 	require.Equal(t, TooFewShards, r.Reasons[0].Code)
 	require.Contains(t, r.Reasons[0].Text, "--shards 20")
+
+	s.Members = s.Members[:4] // node 5 is still joining, and may be a cache node
+	for _, reason := range Check(s.ClusterReport, Limits{}).Reasons {
+		require.NotEqual(t, TooFewShards, reason.Code)
+	}
 }
 
 func TestLimitsAndCounts(t *testing.T) {

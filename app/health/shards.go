@@ -62,8 +62,15 @@ func (c *checker) checkShards() {
 // checkShardCount reports a cluster in which some nodes cannot lead any shard. Only leaders keep
 // large replicated values in memory.
 func (c *checker) checkShardCount() {
-	nodes, shards := c.report.Servers, c.report.Shards
-	if shards == 0 || shards >= nodes {
+	// A node that is not a member yet may be a cache node.
+	servers := 0
+	for id, m := range c.members {
+		if !c.caches[id] && m.GetNode().GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
+			servers++
+		}
+	}
+	shards := c.report.Shards
+	if shards == 0 || shards >= servers {
 		return
 	}
 	c.add(Info, TooFewShards, nil, fmt.Sprintf(
@@ -71,7 +78,7 @@ func (c *checker) checkShardCount() {
 			"so some lead no shard and serve no large replicated values; "+
 			"cache namespaces are not affected; "+
 			"to use all servers, restore a backup into a new cluster started with --shards %d",
-		nodes, shards, 4*nodes))
+		servers, shards, 4*servers))
 }
 
 // outageImpact returns the severity and effect of a group's outage. Data remains available without
