@@ -18,7 +18,7 @@ import (
 // These errors say that a node has stopped, but that an origin may lack acknowledged writes.
 var (
 	// ErrNotUploaded means that the writes may depend on this node's disks.
-	ErrNotUploaded = errors.New("keep the data directories; the uploads continue whenever a quorum is running")
+	ErrNotUploaded = errors.New("keep the data directories, and start the nodes again to upload or copy out these writes")
 	// ErrLossPending means that they may have been lost earlier.
 	ErrLossPending = errors.New("nodes stop with status 5 until the loss is acknowledged")
 )
