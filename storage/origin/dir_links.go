@@ -26,7 +26,7 @@ var (
 	errEscapes = fmt.Errorf("%w: a symbolic link does not lead to a file inside the origin; "+
 		"remove it, or use an origin that also contains its target", ErrInvalidKey)
 	errWriteThroughLink = fmt.Errorf("%w: its directory is behind a symbolic link that is absolute or leaves the "+
-		"origin, which kvd follows only for reading; write to the link's target instead", ErrInvalidKey)
+		"origin, which kvd follows only for reading, if at all; write to the link's target instead", ErrInvalidKey)
 	errBrokenLink = fmt.Errorf("%w: the target of the symbolic link does not exist; restore it, or remove the link",
 		ErrInvalidKey)
 	errDeniedLink = fmt.Errorf("%w: the user that runs kvd may not reach the target of the symbolic link; "+
@@ -160,16 +160,16 @@ func checkDelete(root *os.Root, key string) error {
 	return nil
 }
 
-// isReadOnlyDir reports whether a link lets the driver read the directory dir but not write to it.
-func (d *dirDriver) isReadOnlyDir(root *os.Root, dir string) bool {
+// linkForbidsWrites reports whether a link keeps the driver from writing to the directory dir.
+func (d *dirDriver) linkForbidsWrites(root *os.Root, dir string) bool {
 	if _, err := root.Stat(dir); !errors.Is(classifyFileError(err), errEscapes) {
 		return false
 	}
+	// A link to a file can be deleted, and an earlier change that is not yet uploaded may do that.
 	if !d.unconfined {
 		target, err := follow(root, dir, root.Stat)
-		return err == nil && target.IsDir()
+		return errors.Is(err, errEscapes) || (err == nil && target.IsDir())
 	}
-	// A link to a file can be deleted, and an earlier change that is not yet uploaded may do that.
 	_, err := os.Stat(d.dir() + "/" + dir + "/.")
 	return !errors.Is(err, unix.ENOTDIR)
 }
@@ -186,7 +186,7 @@ const (
 const linkCheckTimeout = time.Second
 
 // CheckLinks returns [ErrInvalidKey] if a symbolic link forbids a change of key: a delete below a
-// link to a directory, or any change in a directory that the origin can only read. It lets a
+// link to a directory, or any change below one that is absolute or leads outside. It lets a
 // cluster refuse a change that it could never upload.
 //
 // Changes are accepted during an outage, so CheckLinks returns nil if the file system does not answer.
@@ -203,7 +203,7 @@ func (o *Origin) CheckLinks(ctx context.Context, key string, kind ChangeKind) er
 		if kind == DeleteChange && errors.Is(checkDelete(root, key), errDeleteThroughLink) {
 			return struct{}{}, errDeleteThroughLink
 		}
-		if d.isReadOnlyDir(root, dir) {
+		if d.linkForbidsWrites(root, dir) {
 			return struct{}{}, errWriteThroughLink
 		}
 		return struct{}{}, nil

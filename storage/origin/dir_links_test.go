@@ -20,12 +20,14 @@ func TestUnconfinedDir(t *testing.T) {
 	require.Equal(t, []string{"a", "!broken", "class/b", "!class/back", "file"}, listKeys(t, o, "", ""))
 	require.Equal(t, []string{"class/b", "!class/back"}, listKeys(t, o, "class/", ""))
 
+	confined := open(t, DirStore(dir), "")
 	anyVersion := func(Object, string) error { return nil }
 	for _, key := range []string{"class/b", "class/new", "class/new/"} {
 		w := Write{Key: key, ID: "1", Approve: anyVersion}
 		_, err := o.Put(t.Context(), w, nil)
 		require.ErrorIs(t, err, ErrInvalidKey, key)
 		require.ErrorIs(t, o.CheckLinks(t.Context(), key, PutChange), ErrInvalidKey, key)
+		require.ErrorIs(t, confined.CheckLinks(t.Context(), key, PutChange), ErrInvalidKey, key)
 	}
 	require.ErrorIs(t, o.Delete(t.Context(), Write{Key: "class/b", Approve: anyVersion}), ErrInvalidKey)
 	for _, key := range []string{"a", "a/", "a/new", "file/new", "new/new"} {

@@ -91,17 +91,10 @@ func checkWriteBackKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	return nil
 }
 
-// checkLinks refuses a change of a write-back key that a symbolic link in the origin forbids. Reads
-// show the link's directory like any other, but the change would block all later uploads.
-//
-// A confined origin hides the directories outside it, so its puts of files do not wait for a file
-// system. Directory markers are checked, since a mount puts one before it deletes a last file.
+// checkLinks refuses a change of a write-back key that a symbolic link in the origin forbids, because
+// the change would block all later uploads.
 func (s *Service) checkLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, kind origin.ChangeKind) error {
 	name := string(layout.WriteBackName(key))
-	putsFile := kind == origin.PutChange && !origin.IsMarker(name)
-	if putsFile && !origin.IsUnconfined(s.cfg.Stores, ns.GetOrigin()) {
-		return nil
-	}
 	if err := s.cfg.WriteBack.CheckLinks(ctx, ns, name, kind); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"%s cannot change %.256q: %v", ns.GetOrigin(), name, err)
