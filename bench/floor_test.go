@@ -10,9 +10,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestFloorWritesBothLogs(t *testing.T) {
+	testutil.Slow(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	freePorts, err := ports.Take("127.0.0.1", floorNodes)
 	require.NoError(t, err)

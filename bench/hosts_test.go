@@ -10,10 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/netns"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // Without a cache, the bytes on each link are known.
 func TestHostsCountsBytesOnEachLink(t *testing.T) {
+	testutil.Slow(t)
 	network, err := netns.New()
 	if err != nil {
 		t.Skipf("no network namespaces: %v", err)

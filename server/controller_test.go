@@ -354,6 +354,7 @@ func TestDecommissionWaitsForAllReplicas(t *testing.T) {
 }
 
 func TestRebalance(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 6, func(cfg *Config) { cfg.ReplaceAfter = 8 * time.Second })
 		rebalance := func(dryRun bool) *kvdv1.RebalanceResponse {
@@ -409,6 +410,7 @@ func (c *testCluster) requireMetaCommits(i int) {
 
 // After a dead voter is replaced, the meta group survives the loss of another.
 func TestDeadMetaVoterIsReplaced(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 4, 1, withFastReplace)
 		c.awaitVoterIDs(1, 2, 3)

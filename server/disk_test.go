@@ -144,6 +144,7 @@ func TestFullDiskDoesNotBlockDrain(t *testing.T) {
 
 // Leadership moves away from a read-only node so that writes can continue.
 func TestFullDiskShedsLeadership(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		disks := map[uint64]*fakeDisk{}
 		c := startCluster(t, 3, 3, func(cfg *Config) { disks[founderID(cfg)] = withFakeDisk(cfg, 1<<40) })
@@ -195,6 +196,7 @@ func TestPutOutlastsFullLeader(t *testing.T) {
 // Because deletes reclaim disk space, a node accepts them until its free space falls to half of
 // MinFreeDisk.
 func TestFullDiskAllowsDeletes(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	var disk *fakeDisk
 	c := startCluster(t, 1, 1, func(cfg *Config) { disk = withFakeDisk(cfg, 1<<40) })

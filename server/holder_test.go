@@ -96,6 +96,7 @@ func (w placedFixture) awaitNoGarbage() {
 func longPieces(cfg *Config) { cfg.PieceChunks = 12 }
 
 func TestSavesAvoidABadDrive(t *testing.T) {
+	testutil.Slow(t)
 	withDrives(t, 3, func(t *testing.T, w placedFixture, drives []*faultfs.FS) {
 		faults := []faultfs.Fault{faultfs.Full, faultfs.Slow, faultfs.Hung, faultfs.Broken, faultfs.Unsyncing}
 		for i, fault := range faults {
@@ -114,6 +115,7 @@ func TestSavesAvoidABadDrive(t *testing.T) {
 }
 
 func TestSaveFailsClearlyWithoutDrives(t *testing.T) {
+	testutil.Slow(t)
 	withDrives(t, 3, func(t *testing.T, w placedFixture, drives []*faultfs.FS) {
 		value := randomValue(4 * smallPiece)
 		err := w.saveWith("k", value, func() { setFault(faultfs.Full, drives[1:]...) })
@@ -161,6 +163,7 @@ func TestDeadWriterLeavesNothing(t *testing.T) {
 }
 
 func TestRestoreReadsTheHostsCopies(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
 		const chunks = 2*layout.PieceChunks + 1 // so that there are several owners
 		value := randomValue(chunks * smallChunk)
@@ -276,6 +279,7 @@ func TestOnlyTheWriterAddsChunks(t *testing.T) {
 
 // Each buffer has room for one batch, which both partners fill at the same time.
 func TestPartnersWithFullBuffers(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 2, func(t *testing.T, w placedFixture) {
 		value := randomValue(8 * smallPiece)
 		var writers sync.WaitGroup
@@ -330,6 +334,7 @@ func receivedOver(t *testing.T, n *Node) string {
 }
 
 func TestSaveAvoidsGRPC(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	ca := testutil.NewCA(t, "nodes")
 	rootFile := secretFile(t, tokenOf(meta.RootTokenID, "root"))

@@ -145,6 +145,7 @@ func (c *hostileClient) attack(
 
 // A writer that sends no chunks gets no piece confirmed, whatever it claims, and leaves no files behind.
 func TestHostileWriterOfPieces(t *testing.T) {
+	testutil.Slow(t)
 	seed := testutil.Seed(t)
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
 		namespace := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
@@ -167,6 +168,7 @@ func TestHostileWriterOfPieces(t *testing.T) {
 
 // No request crashes a node, damages a shard or touches a namespace that the token has no right to.
 func TestHostileRequests(t *testing.T) {
+	testutil.Slow(t)
 	seed := testutil.Seed(t)
 	virtual(t, func(t *testing.T) {
 		g := startAuthCluster(t, 1, 1, func(cfg *Config) {

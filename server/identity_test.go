@@ -139,6 +139,7 @@ func TestSourceChangesBeforeTheCopy(t *testing.T) {
 }
 
 func TestRenameOfAnEvictedValueAsksTheOrigin(t *testing.T) {
+	testutil.Slow(t)
 	const size = 2 << 20
 	for name, test := range map[string]struct{ cached, replaced bool }{
 		"deleted":          {},

@@ -301,6 +301,7 @@ func (c damageFixture) stopWhenDamaged(i int) {
 
 // One node is damaged while another is being rebuilt, so the third holds the only intact copy.
 func TestDamagedNodeStepsAside(t *testing.T) {
+	testutil.Slow(t)
 	// The damage keeps a leader from sending a snapshot, or a restarted node from replaying its log.
 	for _, crash := range []bool{false, true} {
 		withDamage(t, func(t *testing.T, f damageFixture) {

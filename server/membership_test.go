@@ -162,6 +162,7 @@ func TestJoinRaisesReplication(t *testing.T) {
 }
 
 func TestJoinConcurrently(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		for range 3 {
 			c := startAlone(t, 1)
@@ -353,6 +354,7 @@ func TestMetaGroupSurvivesAZone(t *testing.T) {
 
 // After a partition, a node must accept a meta group leader that joined in the meantime.
 func TestPartitionedNodeAcceptsNewMembers(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 1).addNodes(2).awaitMetaVoters(3)
 		c.leadMeta(0)
@@ -368,6 +370,7 @@ func TestPartitionedNodeAcceptsNewMembers(t *testing.T) {
 // A removed node receives no more updates, including token revocations, so it must stop and stay
 // down.
 func TestRemovedNodeStops(t *testing.T) {
+	testutil.Slow(t)
 	for name, partitioned := range map[string]bool{"connected": false, "partitioned": true} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {

@@ -175,6 +175,7 @@ func TestStopDuringWrites(t *testing.T) {
 
 // Stop must return even if an RPC handler is waiting for a failed Raft host to remove a group.
 func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	c := startCluster(t, 2, 4) // with one replica per shard, node 2 has shards 2 and 4
 	n := c.nodes[1]

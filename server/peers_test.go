@@ -177,6 +177,7 @@ func peerChunks(t *testing.T, n *Node, transport string) (chunks int) {
 }
 
 func TestRanksShareOneTransfer(t *testing.T) {
+	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		c.onOrigin(func(string) error { time.Sleep(3 * time.Second); return nil })
 		var ranks sync.WaitGroup
@@ -287,6 +288,7 @@ func (c *hostsFixture) damageMemory() {
 }
 
 func TestDamagedMemoryIsNotServed(t *testing.T) {
+	testutil.Slow(t)
 	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) { // so that the client reads from the owners
 		c.warm(client.WarmOptions{})
 		c.damageMemory()
@@ -368,6 +370,7 @@ func TestReadThroughKeepsTheBytesOfATag(t *testing.T) {
 }
 
 func TestReadThroughReportsErrorsAndSurvivesItsNode(t *testing.T) {
+	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		c.failOrigin(origin.ErrDenied)
 		require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{c.model}, nil)[0].Err, client.ErrOriginDenied)
@@ -383,6 +386,7 @@ func TestReadThroughReportsErrorsAndSurvivesItsNode(t *testing.T) {
 }
 
 func TestOverloadedHostsNodeIsBypassed(t *testing.T) {
+	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		file := c.writeOwnedBy(2, 1, 2*layout.ChunkSize)[0]
 		c.nodes[0].access.Limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
@@ -433,6 +437,7 @@ func (c *cacheFixture) readThrough(node int, item client.Item) *kvdv1.FetchRespo
 }
 
 func TestJoinersAskThePreviousOwners(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(80)
 		c.warm(client.WarmOptions{})

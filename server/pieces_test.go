@@ -110,6 +110,7 @@ func (w placedFixture) copyFiles(i int) (paths []string) {
 }
 
 func TestPiecesStayWithTheWriterAndItsPartner(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
 		value := randomValue(3*smallPiece - 1)
 		w.writeFrom(1, "a", value)
@@ -190,6 +191,7 @@ func TestValueCannotShareMissingChunks(t *testing.T) {
 }
 
 func TestFullNodeEvictsOnlyWhatItHolds(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
 		value := randomValue(smallPiece)
 		w.refusal.Store(nil)
@@ -372,6 +374,7 @@ func TestThirdCopies(t *testing.T) {
 }
 
 func TestCopiesMoveToDifferentHosts(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		w.stopNode(2)
 		w.writeFrom(0, "a", randomValue(smallPiece))

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -175,6 +176,7 @@ func TestCacheNodeGetsCatalogsFromItsPeers(t *testing.T) {
 }
 
 func TestTokensAreTrustedForADayWithoutQuorum(t *testing.T) {
+	testutil.Slow(t)
 	for name, survivor := range map[string]int{"server": 0, "cache node": 3} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -22,6 +23,7 @@ const defaultNamespaceID = 1
 // A client that meets a region for the first time loads it within the read, without a retry or a
 // fallback to gRPC.
 func TestReadsLoadRegions(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	providers := []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
 	node := startCluster(t, 1, 2, func(cfg *Config) {

@@ -17,6 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // portForward simulates a network in which the client can reach the cluster only through one
@@ -54,6 +55,7 @@ func (f *portForward) Write(line []byte) (int, error) {
 }
 
 func TestRelay(t *testing.T) {
+	testutil.Slow(t)
 	for name, drop := range map[string]bool{"refused": false, "dropped": true} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {

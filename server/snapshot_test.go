@@ -166,6 +166,7 @@ func TestSnapshotCatchUp(t *testing.T) {
 }
 
 func TestSnapshotResumesAfterDisconnect(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startLagging(t, 6)
 		c.cuts.Store(3)

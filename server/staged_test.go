@@ -191,6 +191,7 @@ func TestStagedTiers(t *testing.T) {
 }
 
 func TestStagedReplicatedChunks(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		c.sdk = c.dial("default")
 		const values = 2 * twoSlotArena / layout.ChunkSize / 2
@@ -296,6 +297,7 @@ func (c mutedConn) Write(p []byte) (int, error) {
 }
 
 func TestStagedSlotIsKeptWhileItIsRead(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		others := []client.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
@@ -336,6 +338,7 @@ func TestStagedSlotIsOverwritten(t *testing.T) {
 }
 
 func TestStagedChunkIsEvicted(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		c.cfg.Transport = client.TransportGRPC
@@ -384,6 +387,7 @@ func damageFiles(t *testing.T, dir, extension string) {
 }
 
 func TestStagedSegmentIsCorrupt(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		damageFiles(t, c.cfgs[0].DataDir, ".data")
@@ -427,6 +431,7 @@ func TestStagedMissWaitsForOrigin(t *testing.T) {
 }
 
 func TestHungOriginHoldsNoSlots(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		var missing [][]byte
@@ -676,6 +681,7 @@ func (c laggingConn) Read(p []byte) (int, error) {
 }
 
 func TestSlowNodeIsLastResort(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(20)
 		c.warm(client.WarmOptions{})

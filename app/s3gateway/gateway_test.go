@@ -351,6 +351,7 @@ func requireRetryable(t *testing.T, code string, err error) {
 }
 
 func TestOriginOutage(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	c := startCluster(t, false)
 	e := c.serve(t, Config{StallTimeout: 300 * time.Millisecond})
@@ -421,6 +422,7 @@ func TestClusterUnreachable(t *testing.T) {
 
 // The pages of a prefix that takes long to record come from the origin.
 func TestListSlowOrigin(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	c := startCluster(t, false)
 	var want []string

@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/rdmatest"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -120,6 +121,7 @@ func queryExample(tb testing.TB) (region, query, want []byte) {
 func TestConformance(t *testing.T) { rdmatest.Run(t, conformanceFactory(t, Provider{})) }
 
 func TestConformanceTLS(t *testing.T) {
+	testutil.Slow(t)
 	f := conformanceFactory(t, mutualTLS(t))
 	f.MaxAllocs = 2 // crypto/tls allocates once per record read, on both client and server
 	rdmatest.Run(t, f)

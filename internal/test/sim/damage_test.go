@@ -8,11 +8,13 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/check"
 )
 
 // TestDamage damages one node per seed. With -v, it prints the outcomes by kind of damage and file.
 func TestDamage(t *testing.T) {
+	testutil.Slow(t)
 	from, seeds := *fromFlag, max(*seedsFlag, len(damageKinds))
 	if *seedFlag != 0 {
 		from, seeds = *seedFlag, 1

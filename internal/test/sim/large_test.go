@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/jepsen/check"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
@@ -36,6 +37,7 @@ func TestLargeValues(t *testing.T) {
 // TestComposedValues races copies, renames, appends and deletes with faults and garbage collection.
 // It uses a quarter of the configured number of seeds.
 func TestComposedValues(t *testing.T) {
+	testutil.Slow(t)
 	succeeded := map[history.Kind]int{}
 	for i := range uint64(max(2, *seedsFlag/4)) {
 		t.Run(fmt.Sprint("seed=", *fromFlag+i), func(t *testing.T) {

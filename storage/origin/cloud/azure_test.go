@@ -23,6 +23,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -223,6 +224,7 @@ func (f *fakeAzure) list(w http.ResponseWriter, query url.Values) {
 }
 
 func TestAzureConformance(t *testing.T) {
+	testutil.Slow(t)
 	t.Run("versioned", func(t *testing.T) {
 		f := (&fakeAzure{versioned: true}).start(t)
 		s := f.subject()
