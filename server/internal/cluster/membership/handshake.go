@@ -14,10 +14,10 @@ import (
 // CONTRIBUTING.md.
 const (
 	// Protocol is the newest version of peer messages and log entries that this build supports.
-	Protocol = 13
+	Protocol = 14
 	// minProtocol is the oldest version that this build accepts from a peer. Nodes never fall back
 	// to an older version, so minProtocol must be raised whenever Protocol is.
-	minProtocol = 13
+	minProtocol = 14
 )
 
 // checkProtocol returns an error if either node's protocol version is older than the other node
