@@ -1,6 +1,8 @@
 package local
 
 import (
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -16,25 +18,73 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+const (
+	// firstOrdinaryUser is the lowest ID that Linux distributions give to people. See UID_MIN in login.defs(5).
+	firstOrdinaryUser = 1000
+	// probeTimeout limits the wait for another user's listener to answer.
+	probeTimeout = 2 * time.Second
+)
+
 // FindCluster reports whether a client that has been given no cluster should use one at the default address
-// instead of the local cache. That is so if this user runs it: any other user could listen there.
+// instead of the local cache. That is so if this user runs it, or if a system user does and it is not private.
 //
-// It returns an error if a "kvd dev" of this user and host has stopped before it had uploaded all writes, because the
-// local cache would not show them.
+// It returns an error if the local cache could miss writes that the origin lacks: if a "kvd dev" of this user and host
+// has stopped before it had uploaded them, or if another ordinary user runs a node that is not private. That node is
+// not used unasked, because anyone could listen there.
 func FindCluster(address string) (found bool, err error) {
-	if isOwnListener(address) {
+	user, listens := listenerUser(address)
+	if listens && user == os.Geteuid() {
 		return true, nil
 	}
+	if err := checkDevNotes(); err != nil || !listens {
+		return false, err
+	}
+	return considerListener(address, user)
+}
+
+func checkDevNotes() error {
 	home, err := DevNoteHome()
 	if err != nil {
-		return false, nil // nor could kvd dev have left a note
+		return nil // nor could kvd dev have left a note
 	}
 	for _, link := range Entries(home, "") {
 		if text, err := os.ReadFile(link); err == nil {
-			return false, &Failure{Message: string(text), Class: client.ErrUnavailable.Error()}
+			return &Failure{Message: string(text), Class: client.ErrUnavailable.Error()}
 		}
 	}
-	return false, nil
+	return nil
+}
+
+// considerListener is [FindCluster] for an address at which another user listens.
+func considerListener(address string, user int) (found bool, err error) {
+	isNode, timedOut := probe(address)
+	if user < firstOrdinaryUser {
+		return isNode || timedOut, nil // a node that hangs may still hold writes
+	}
+	if !isNode {
+		return false, nil
+	}
+	message := fmt.Sprintf("choose a cluster: user %d runs a node at %s, which may have files that the bucket lacks; "+
+		"set KVD_ENDPOINTS to that address if you trust it, or else to a cluster of your own", user, address)
+	return false, &Failure{Message: message, Class: client.ErrUnavailable.Error()}
+}
+
+// probe reports whether the listener at an address answers like a node that is open to other users. It begins a TLS
+// handshake, which a node with TLS answers with its certificate, and one without with the SETTINGS frame of HTTP/2.
+// A private node answers other users with HTTP/1, or closes the connection.
+func probe(address string) (isNode, timedOut bool) {
+	const frameTypeOffset, settingsFrame = 3, 0x4 // RFC 9113, sections 4.1 and 6.5
+	trustNobody := &tls.Config{RootCAs: x509.NewCertPool()}
+	c, err := tls.DialWithDialer(&net.Dialer{Timeout: probeTimeout}, "tcp", address, trustNobody)
+	if err == nil {
+		_ = c.Close()
+		return true, false
+	}
+	if plain, ok := errors.AsType[tls.RecordHeaderError](err); ok {
+		return plain.RecordHeader[frameTypeOffset] == settingsFrame, false
+	}
+	_, hasCertificate := errors.AsType[*tls.CertificateVerificationError](err)
+	return hasCertificate, os.IsTimeout(err)
 }
 
 // DevNoteHome returns the directory in which each "kvd dev" on this host links to a file that exists while it may hold
@@ -44,16 +94,16 @@ func DevNoteHome() (string, error) {
 	return filepath.Join(home, "kvd", "unflushed", Host()), err
 }
 
-// isOwnListener reports whether a process of this user listens at a local IPv4 address. Where the system does not
-// tell the user, any listener counts. See proc_net(5).
-func isOwnListener(address string) bool {
+// listenerUser returns the user who listens at a local IPv4 address. Where the system does not tell, any listener
+// counts as this user's. See proc_net(5).
+func listenerUser(address string) (user int, listens bool) {
 	const localField, stateField, userField = 1, 3, 7
 	const listening = "0A"
 	want, parseErr := netip.ParseAddrPort(address)
 	table, err := os.ReadFile("/proc/net/tcp")
 	if errors.Join(parseErr, err) != nil || !want.Addr().Is4() {
 		c, err := net.DialTimeout("tcp", address, time.Second)
-		return err == nil && c.Close() == nil
+		return os.Geteuid(), err == nil && c.Close() == nil
 	}
 	table6, _ := os.ReadFile("/proc/net/tcp6") // the kernel may lack IPv6
 	reachable := []string{
@@ -64,8 +114,9 @@ func isOwnListener(address string) bool {
 	for line := range strings.Lines(string(table) + string(table6)) {
 		f := strings.Fields(line)
 		if len(f) > userField && f[stateField] == listening && slices.Contains(reachable, f[localField]) {
-			return f[userField] == strconv.Itoa(os.Geteuid())
+			user, err := strconv.Atoi(f[userField])
+			return user, err == nil
 		}
 	}
-	return false
+	return 0, false
 }

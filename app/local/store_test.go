@@ -2,11 +2,14 @@ package local
 
 import (
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 )
 
 func TestIdentity(t *testing.T) {
@@ -86,6 +89,32 @@ func TestFindCluster(t *testing.T) {
 		found, err := FindCluster(address)
 		require.NoError(t, err)
 		require.Equal(t, want, found, address)
+	}
+}
+
+func TestOnlyPrivateNodesOfOtherUsersAreIgnored(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	open := grpc.NewServer()
+	go func() { _ = open.Serve(l) }()
+	defer open.Stop()
+	secured := httptest.NewTLSServer(http.NotFoundHandler())
+	defer secured.Close()
+	private := httptest.NewServer(http.NotFoundHandler())
+	defer private.Close()
+
+	for address, isNode := range map[net.Addr]bool{
+		l.Addr():                true,
+		secured.Listener.Addr(): true,
+		private.Listener.Addr(): false,
+	} {
+		found, err := considerListener(address.String(), firstOrdinaryUser-1)
+		require.NoError(t, err)
+		require.Equal(t, isNode, found)
+
+		found, err = considerListener(address.String(), firstOrdinaryUser)
+		require.False(t, found)
+		require.Equal(t, isNode, err != nil)
 	}
 }
 

@@ -5,6 +5,7 @@ package mount
 import (
 	"fmt"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -349,9 +350,10 @@ func TestUnprivilegedUserWithASharedHome(t *testing.T) {
 	}
 	const unmount = "kvd unmount 1; kvd unmount 2"
 
-	// Another user listens where kvd dev would.
+	// Another user listens where kvd dev would, and answers as a private node does.
 	if l, err := net.Listen("tcp", "127.0.0.1:7400"); err == nil {
 		defer func() { _ = l.Close() }()
+		go func() { _ = http.Serve(l, http.NotFoundHandler()) }()
 	}
 	m.run("a", mounts("--writable"))
 	m.run("a", mounts("--writable")+unmount)

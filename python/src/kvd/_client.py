@@ -74,7 +74,7 @@ class Client:
     Args:
         namespace: A URL such as "s3://bucket/prefix", to which keys are then relative, or the name
             of a namespace. A cluster serves a URL through the namespace that covers it, and creates
-            one if the token allows that. Without endpoints, credentials or your own `kvd dev`, the
+            one if the token allows that. Without endpoints, credentials or a node on this host, the
             client reads through this host's local cache, and each write waits for the bucket.
         writable: Fail unless the URL can be written, and create its namespace as writable.
         endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS, or else 127.0.0.1:7400).
