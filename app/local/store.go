@@ -3,6 +3,7 @@ package local
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -147,45 +148,76 @@ func hasAnyPrefix(s string, prefixes []string) bool {
 	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(s, prefix) })
 }
 
+func selectedProfile(query url.Values) string {
+	return cmp.Or(query.Get("profile"), os.Getenv("AWS_PROFILE"), os.Getenv("AWS_DEFAULT_PROFILE"), "default")
+}
+
+// awsSettings returns the settings of a profile, or of another section such as "services NAME".
+func awsSettings(section string) map[string]string {
+	config := contents(cmp.Or(os.Getenv("AWS_CONFIG_FILE"), inHome(".aws/config")))
+	credentials := contents(cmp.Or(os.Getenv("AWS_SHARED_CREDENTIALS_FILE"), inHome(".aws/credentials")))
+	settings := sectionSettings(config, section)
+	maps.Copy(settings, sectionSettings(credentials, section))
+	return settings
+}
+
 // awsProfile identifies the selected profile, and those from which it assumes a role. Other profiles do not count,
-// so adding one keeps the cache. Temporary keys are identified by their place, because tools renew them there,
-// and the driver then reads them again.
+// so adding one keeps the cache. Temporary keys count like any others, because nothing tells their renewal from
+// a change of role.
 func awsProfile(query url.Values) []string {
-	files := []string{
-		cmp.Or(os.Getenv("AWS_SHARED_CREDENTIALS_FILE"), inHome(".aws/credentials")),
-		cmp.Or(os.Getenv("AWS_CONFIG_FILE"), inHome(".aws/config")),
-	}
-	selected := cmp.Or(query.Get("profile"), os.Getenv("AWS_PROFILE"), os.Getenv("AWS_DEFAULT_PROFILE"), "default")
-	profiles := []string{selected}
-	var identity []string
-	for i := 0; i < len(profiles); i++ {
-		for _, file := range files {
-			settings := profileSettings(contents(file), profiles[i])
-			if source := settings["source_profile"]; source != "" && !slices.Contains(profiles, source) {
-				profiles = append(profiles, source)
-			}
-			if settings["aws_session_token"] != "" {
-				identity = append(identity, absolute(file))
-			} else if len(settings) > 0 {
-				identity = append(identity, fmt.Sprintf("%q", settings))
-			}
-		}
+	identity := []string{s3Endpoint(query)}
+	var seen []string
+	for profile := selectedProfile(query); profile != "" && !slices.Contains(seen, profile); {
+		seen = append(seen, profile)
+		settings := awsSettings(profile)
+		identity = append(identity, fmt.Sprintf("%q", settings))
+		profile = settings["source_profile"]
 	}
 	return identity
 }
 
-// profileSettings returns the settings of a profile in the text of an AWS configuration or credentials file.
-func profileSettings(text, profile string) map[string]string {
+// s3Endpoint returns the endpoint that the SDK chooses for a URL with these parameters, or "" for that of AWS.
+func s3Endpoint(query url.Values) string {
+	profile := awsSettings(selectedProfile(query))
+	ignore := cmp.Or(os.Getenv("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"), profile["ignore_configured_endpoint_urls"])
+	if strings.EqualFold(ignore, "true") {
+		return query.Get("endpoint")
+	}
+	services := awsSettings("services " + profile["services"])
+	return cmp.Or(query.Get("endpoint"), os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"),
+		services["s3.endpoint_url"], profile["endpoint_url"])
+}
+
+// sectionSettings returns the settings of a section in the text of an AWS configuration or credentials file. Those
+// that are indented under a setting without a value are named PARENT.NAME.
+func sectionSettings(text, section string) map[string]string {
 	settings := map[string]string{}
 	selected := false
+	parent := ""
 	for line := range strings.Lines(text) {
+		indented := line[0] == ' ' || line[0] == '\t'
 		line = strings.TrimSpace(line)
 		if header, isHeader := strings.CutPrefix(line, "["); isHeader {
 			header, _, _ = strings.Cut(header, "]")
-			selected = strings.Trim(strings.TrimPrefix(strings.TrimSpace(header), "profile "), ` "'`) == profile
-		} else if i := strings.IndexAny(line, "=:"); i > 0 && selected {
-			settings[strings.ToLower(strings.TrimSpace(line[:i]))] = strings.TrimSpace(line[i+1:])
+			selected = strings.Trim(strings.TrimPrefix(strings.TrimSpace(header), "profile "), ` "'`) == section
+			parent = ""
+			continue
 		}
+		i := strings.IndexAny(line, "=:")
+		if i <= 0 || !selected || line[0] == '#' || line[0] == ';' {
+			continue
+		}
+		name := strings.ToLower(strings.TrimSpace(line[:i]))
+		value := strings.TrimSpace(line[i+1:])
+		switch {
+		case indented && parent != "":
+			name = parent + "." + name
+		case value == "":
+			parent = name
+		default:
+			parent = ""
+		}
+		settings[name] = value
 	}
 	return settings
 }

@@ -33,7 +33,7 @@ func TestIdentity(t *testing.T) {
 		{"s3://b", "?", "region=r&profile=p", "profile=p&region=r", true},
 		{"s3://b", ".aws/credentials", keys, keys + "aws_secret_access_key = b\n", false},
 		{"s3://b", ".aws/credentials", keys, keys + "[other]\naws_access_key_id = B\n", true},
-		{"s3://b", ".aws/credentials", temporary + "A", temporary + "B", true},
+		{"s3://b", ".aws/credentials", temporary + "A", temporary + "B", false},
 		{"s3://b", ".aws/credentials", role + "A", role + "B", false},
 		{"s3://b?profile=p", ".aws/config", "[profile p]\nsso_role_name = a", "[profile p]\nsso_role_name = b", false},
 		{"gs://b", ".config/gcloud/application_default_credentials.json", "a", "b", false},
@@ -78,6 +78,33 @@ func TestLocationIgnoresSpelling(t *testing.T) {
 	require.Equal(t, LocationOf("s3://b/p?endpoint=http://h"), LocationOf("s3://b/p/?region=r&endpoint=http://H/"))
 	require.True(t, LocationOf("s3://b").overlaps(LocationOf("s3://b/runs")))
 	require.False(t, LocationOf("s3://b/runs-2").overlaps(LocationOf("s3://b/runs")))
+}
+
+func TestLocationHasTheEndpointOfTheProfile(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "config")
+	t.Setenv("AWS_CONFIG_FILE", file)
+	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", os.DevNull)
+	t.Setenv("AWS_ENDPOINT_URL", "")
+	t.Setenv("AWS_ENDPOINT_URL_S3", "")
+	require.NoError(t, os.WriteFile(file, []byte(`
+[profile plain]
+endpoint_url = http://a
+[profile ignored]
+endpoint_url = http://a
+ignore_configured_endpoint_urls = true
+[profile nested]
+endpoint_url = http://a
+services = mine
+[services mine]
+s3 =
+  endpoint_url = http://b
+sts =
+  endpoint_url = http://c
+`), 0o600))
+	for profile, want := range map[string]string{"plain": "http://a", "ignored": "", "nested": "http://b", "other": ""} {
+		t.Setenv("AWS_PROFILE", profile)
+		require.Equal(t, want, LocationOf("s3://b").Endpoint, profile)
+	}
 }
 
 func TestFindCluster(t *testing.T) {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net/url"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -37,7 +36,7 @@ func LocationOf(rawURL string) Location {
 	query, _ := url.ParseQuery(u.Query)
 	endpoint := cmp.Or(query.Get("endpoint"), query.Get("account_name"))
 	if u.Scheme == "s3" {
-		endpoint = cmp.Or(endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
+		endpoint = s3Endpoint(query)
 	}
 	return Location{Path: u.Dir(), Endpoint: strings.ToLower(strings.TrimRight(endpoint, "/"))}
 }
@@ -154,7 +153,11 @@ func (u Uploads) Open(rawURL string) *Handle {
 
 // Remedy says how to upload the writes of a mount that has ended.
 func (u Uploads) Remedy() string {
-	return fmt.Sprintf("run kvd mount %s %s --write-back", Quote(u.URL), Quote(u.Mount))
+	command := fmt.Sprintf("run kvd mount %s %s --write-back", Quote(u.URL), Quote(u.Mount))
+	if u.Location.Path != "" && u.Location.Endpoint != LocationOf(u.URL).Endpoint {
+		return fmt.Sprintf("select the endpoint %s again, and %s", cmp.Or(u.Location.Endpoint, "of AWS"), command)
+	}
+	return command
 }
 
 // Warning describes the writes in the directory to someone who does not read through its mount.
