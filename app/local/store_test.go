@@ -1,6 +1,7 @@
 package local
 
 import (
+	"encoding/json"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -143,6 +144,30 @@ func TestOnlyPrivateNodesOfOtherUsersAreIgnored(t *testing.T) {
 		require.False(t, found)
 		require.Equal(t, isNode, err != nil)
 	}
+}
+
+func TestUploadsOfMount(t *testing.T) {
+	t.Setenv("XDG_DATA_HOME", t.TempDir())
+	const url = "s3://b/old?region=r"
+	path, err := UploadsPath(LocationOf(url))
+	require.NoError(t, err)
+	require.NoError(t, os.MkdirAll(path, 0o700))
+	concerns := func(source string) bool {
+		_, found := UploadsOfMount("/mnt", func(url string) bool { return url == source })
+		return found
+	}
+	require.Empty(t, AllUploads(), "a mount accepts no writes before it has a record")
+
+	record, err := json.Marshal(Record{URL: url, Location: LocationOf(url), Mount: "/mnt"})
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(filepath.Join(path, RecordName), record, 0o600))
+	require.True(t, concerns("s3://b/old"))
+	require.False(t, concerns("s3://b/new"))
+
+	require.NoError(t, os.WriteFile(filepath.Join(path, RecordName), record[1:], 0o600))
+	require.True(t, concerns("s3://b/new"))
+	require.Len(t, UploadsTo("s3://b/new"), 1)
+	require.Contains(t, AllUploads()[0].Warning(), path)
 }
 
 func TestReaddress(t *testing.T) {

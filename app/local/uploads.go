@@ -6,11 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net/url"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/objecturl"
@@ -61,6 +63,8 @@ func (l Location) overlaps(other Location) bool { return objecturl.Overlap(l.Pat
 type Uploads struct {
 	Record
 	Path string
+	// Err is set if the record cannot be read. The writes may then be for any URL, and of any mount.
+	Err error
 }
 
 func uploadsHome() (string, error) {
@@ -83,18 +87,35 @@ func AllUploads() []Uploads {
 	}
 	var all []Uploads
 	for _, path := range Entries(home, "") {
-		if record, err := ReadRecord(path); err == nil {
-			all = append(all, Uploads{Record: record, Path: path})
+		record, err := ReadRecord(path)
+		if !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, syscall.ENOTDIR) {
+			all = append(all, Uploads{Record: record, Path: path, Err: err})
 		}
 	}
 	return all
+}
+
+// UploadsOfMount returns the one of [AllUploads] that may have the writes of a mount on this host. Earlier mounts on
+// the same directory may have left others, so serves reports whether the mount is one of a URL without parameters.
+func UploadsOfMount(point string, serves func(url string) bool) (Uploads, bool) {
+	var found []Uploads
+	for _, u := range AllUploads() {
+		url, _, _ := strings.Cut(u.URL, "?")
+		if u.OnThisHost() && (u.Err != nil || (u.Mount == point && serves(url))) {
+			found = append(found, u)
+		}
+	}
+	if len(found) == 0 {
+		return Uploads{}, false
+	}
+	return found[max(slices.IndexFunc(found, Uploads.Running), 0)], true
 }
 
 // UploadsTo returns those of [AllUploads] that may have writes under a URL.
 func UploadsTo(rawURL string) []Uploads {
 	var found []Uploads
 	for _, u := range AllUploads() {
-		if u.Location.overlaps(LocationOf(rawURL)) {
+		if u.Err != nil || u.Location.overlaps(LocationOf(rawURL)) {
 			found = append(found, u)
 		}
 	}
@@ -115,12 +136,12 @@ func HasWriter(rawURL string) bool {
 
 // OnThisHost reports whether the directory belongs to this host.
 func (u Uploads) OnThisHost() bool {
-	path, _ := UploadsPath(u.Location)
-	return path == u.Path
+	name := filepath.Base(u.Path)
+	return name[:max(strings.LastIndex(name, "-"), 0)] == Host()
 }
 
-// Running reports whether a mount on this host is using the directory.
-func (u Uploads) Running() bool { return u.OnThisHost() && IsLocked(u.Path) }
+// Running reports whether a mount on this host is known to be using the directory.
+func (u Uploads) Running() bool { return u.Err == nil && u.OnThisHost() && IsLocked(u.Path) }
 
 // IsLocked reports whether a process is using the directory at path.
 func IsLocked(path string) bool {
@@ -163,6 +184,9 @@ func (u Uploads) Remedy() string {
 // Warning describes the writes in the directory to someone who does not read through its mount.
 func (u Uploads) Warning() string {
 	switch {
+	case u.Err != nil:
+		return fmt.Sprintf("%s may hold files that await upload, but its record cannot be read: %v; to upload them, "+
+			"stop their mount with umount and mount its URL again with --write-back", u.Path, u.Err)
 	case u.Running():
 		return fmt.Sprintf("the mount of %s on %s uploads in the background; to wait for it, run kvctl flush %s",
 			u.Location.Path, u.Mount, Quote(u.URL))

@@ -273,17 +273,20 @@ func unmount(ctx context.Context, dir string, out io.Writer) error {
 	if err != nil {
 		return err
 	}
+	serves := func(string) bool { return true } // if nothing is mounted, report what any mount has left
 	for _, m := range mount.List() {
-		if m.Path == point.String() && m.User != os.Getuid() { // its uploads are in that user's home
+		if m.Path != point.String() {
+			continue
+		}
+		if m.User != os.Getuid() { // its uploads are in that user's home
 			return fmt.Errorf("user %d has mounted %s; run the command as that user", m.User, point)
 		}
+		serves = m.Serves
 	}
-	all := local.AllUploads()
-	i := slices.IndexFunc(all, func(u local.Uploads) bool { return u.OnThisHost() && u.Mount == point.String() })
-	if i < 0 {
+	uploads, found := local.UploadsOfMount(point.String(), serves)
+	if !found {
 		return point.Unmount()
 	}
-	uploads := all[i]
 	if !uploads.Running() {
 		return fmt.Errorf("not unmounted: %s", uploads.Warning())
 	}
@@ -299,7 +302,7 @@ func unmount(ctx context.Context, dir string, out io.Writer) error {
 			return errInterrupted
 		}
 	}
-	if _, err := local.ReadRecord(uploads.Path); err == nil {
+	if _, err := local.ReadRecord(uploads.Path); !errors.Is(err, os.ErrNotExist) {
 		return errors.New(uploads.Warning())
 	}
 	return nil

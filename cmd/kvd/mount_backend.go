@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/app/local"
@@ -82,7 +83,8 @@ func (s *mountSettings) openWriter(
 		Log:       out,
 	}
 	// The writes that a write-back mount has left could overtake those of a mount that writes through.
-	if _, err := local.ReadRecord(uploads); err == nil && !s.writeBack {
+	isEarlier := func(u local.Uploads) bool { return u.Path == uploads }
+	if !s.writeBack && slices.ContainsFunc(local.AllUploads(), isEarlier) {
 		earlier, err := node.StartWriter(ctx, writer)
 		if err == nil {
 			err = finishUploads(ctx, earlier, writer)
