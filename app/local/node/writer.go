@@ -260,7 +260,8 @@ func (w *Writer) isUnused() bool {
 	return errors.Is(err, os.ErrNotExist)
 }
 
-// watch reports a failure of the node. Deleting a write-back writer's scratch directory only costs its cached bytes.
+// watch reports a failure of the node, or the deletion of the directory that holds its writes. Deleting a write-back
+// writer's scratch directory only costs its cached bytes.
 func (w *Writer) watch(ctx context.Context) {
 	ticker := time.NewTicker(checkInterval)
 	defer ticker.Stop()
@@ -270,8 +271,8 @@ func (w *Writer) watch(ctx context.Context) {
 			w.failed <- err
 			return
 		case <-ticker.C:
-			if w.home == w.scratch && w.home.Removed() {
-				w.failed <- fmt.Errorf("%s has been deleted", w.home.Path)
+			if w.home.Removed() {
+				w.failed <- fmt.Errorf("%s has been deleted, with any files that awaited upload", w.home.Path)
 				return
 			}
 		case <-ctx.Done():

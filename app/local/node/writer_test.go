@@ -1,0 +1,26 @@
+package node
+
+import (
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/app/local"
+)
+
+func TestWriterFailsIfItsUploadsAreDeleted(t *testing.T) {
+	t.Setenv(local.DirVariable, t.TempDir())
+	t.Setenv("XDG_DATA_HOME", t.TempDir())
+	w, err := StartWriter(t.Context(), WriterConfig{URL: "file://" + t.TempDir(), WriteBack: true})
+	require.NoError(t, err)
+	defer func() { _ = w.Close() }()
+	require.NoError(t, os.Rename(w.Path(), w.Path()+".gone")) // unlike a removal, this cannot race with the node
+	select {
+	case err := <-w.Failed():
+		require.ErrorContains(t, err, "has been deleted")
+	case <-time.After(time.Minute):
+		t.Fatal("the writer goes on")
+	}
+}
