@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
@@ -15,6 +16,8 @@ import (
 var (
 	// writeCommands change objects.
 	writeCommands = []string{"put", "del", "cp", "mv", "load"}
+	// sourceCommands are those of writeCommands that need an object to exist.
+	sourceCommands = []string{"del", "cp", "mv"}
 	// uploadCommands act on changes that the origin lacks.
 	uploadCommands = []string{"flush", "resolve"}
 )
@@ -88,6 +91,13 @@ func (s *settings) withHandle(
 
 // withWriter calls f with a writer of its own, and waits until the origin has the changes.
 func (s *settings) withWriter(ctx context.Context, f func(context.Context, *client.Client) error) error {
+	// A writer would create a missing directory.
+	dir, isDir := strings.CutPrefix(local.LocationOf(s.namespace).Path, "file://")
+	if isDir && slices.Contains(sourceCommands, s.command.Name()) {
+		if _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) {
+			return fmt.Errorf("%s: %w: the directory %s does not exist", s.command.Name(), client.ErrNotFound, dir)
+		}
+	}
 	handle, err := local.OpenWriter(ctx, s.namespace)
 	if err != nil {
 		return err

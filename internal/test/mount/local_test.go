@@ -293,6 +293,8 @@ func TestKvctlWritesWithoutACluster(t *testing.T) {
 	for range 2 {
 		shell(t, "/", "rm -r "+dir+"; mkdir "+dir)
 		runLocal(t, kvctlBin, "put", "file://"+dir+"/a", "1")
+		refusedLocal(t, kvctlBin, "del", "file://"+dir+"/typo/a")
+		require.NoDirExists(t, dir+"/typo")
 		require.Equal(t, "1", readFile(t, dir+"/a"))
 	}
 }
