@@ -150,20 +150,5 @@ func (b *backend) rename(ctx context.Context, src, dst []byte, opts ...client.Wr
 	if b.node == nil || bytes.Equal(src, dst) {
 		return b.client.Rename(ctx, src, dst, opts...)
 	}
-	source, err := b.client.Stat(ctx, src)
-	if err != nil {
-		return client.Info{}, err
-	}
-	info, err := b.copy(ctx, src, dst, opts...)
-	if err != nil {
-		return client.Info{}, err
-	}
-	began := time.Now()
-	_, err = b.client.Delete(ctx, src, client.IfVersion(source.Version))
-	err = b.settle(ctx, src, began, err)
-	rewritten := errors.Is(err, client.ErrConflict) || errors.Is(err, client.ErrOriginConflict)
-	if err != nil && !rewritten && !errors.Is(err, client.ErrNotFound) {
-		return info, fmt.Errorf("%w: %w", client.ErrSourceRemains, err)
-	}
-	return info, nil
+	return writethrough.Rename(ctx, b.client, b.settle, src, dst, opts...)
 }

@@ -117,3 +117,32 @@ func (w *Waiter) discardRefused(ctx context.Context) error {
 	w.refused[b.BlockedKey] = refusal{b.Err, time.Now()}
 	return nil
 }
+
+// A Settler returns the outcome of a change of a key, given when it began and the error of making it. It returns nil
+// only once the origin has the change.
+type Settler func(ctx context.Context, key []byte, began time.Time, err error) error
+
+// Rename is like [client.Client.Rename], but settles the copy before it deletes src, so that src stays if the origin
+// refuses dst. The keys must differ.
+func Rename(
+	ctx context.Context, c *client.Client, settle Settler, src, dst []byte, opts ...client.WriteOption,
+) (client.Info, error) {
+	source, err := c.Stat(ctx, src)
+	if err != nil {
+		return client.Info{}, err
+	}
+	opts = append([]client.WriteOption{client.ModTime(source.ModTime)}, opts...)
+	began := time.Now()
+	info, err := c.Copy(ctx, src, dst, opts...)
+	if err := settle(ctx, dst, began, err); err != nil {
+		return client.Info{}, err
+	}
+	began = time.Now()
+	_, err = c.Delete(ctx, src, client.IfUnchanged(source.Version))
+	err = settle(ctx, src, began, err)
+	rewritten := errors.Is(err, client.ErrConflict) || errors.Is(err, client.ErrOriginConflict)
+	if err != nil && !rewritten && !errors.Is(err, client.ErrNotFound) {
+		return info, fmt.Errorf("%w: %w", client.ErrSourceRemains, err)
+	}
+	return info, nil
+}

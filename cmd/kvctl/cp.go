@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -76,7 +77,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 				var info client.Info
 				var err error
 				if rename && s.flushWriter != nil && src != dst {
-					info, err = c.renameInSteps(ctx, sdk, []byte(src), []byte(dst), s.barrier)
+					info, err = writethrough.Rename(ctx, sdk, s.settle, []byte(src), []byte(dst), c.opts...)
 				} else {
 					info, err = c.copy(ctx, sdk, []byte(src), []byte(dst))
 				}
@@ -137,28 +138,6 @@ func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (
 		return sdk.Rename(ctx, src, dst, c.opts...)
 	}
 	return sdk.Copy(ctx, src, dst, c.opts...)
-}
-
-// renameInSteps renames a key with a barrier before the deletion, so that src stays if the origin refuses dst.
-func (c copier) renameInSteps(
-	ctx context.Context, sdk *client.Client, src, dst []byte, barrier func() error,
-) (client.Info, error) {
-	source, err := sdk.Stat(ctx, src)
-	if err != nil {
-		return client.Info{}, err
-	}
-	opts := append(slices.Clip(c.opts), client.ModTime(source.ModTime))
-	info, err := sdk.Copy(ctx, src, dst, opts...)
-	if err != nil {
-		return client.Info{}, err
-	}
-	if err := barrier(); err != nil {
-		return client.Info{}, err
-	}
-	if _, err := sdk.Delete(ctx, src, client.IfUnchanged(source.Version)); err != nil {
-		return info, fmt.Errorf("%w: %w", client.ErrSourceRemains, err)
-	}
-	return info, nil
 }
 
 // listSources lists the keys with a prefix in the order of their writes. A rename fails if that

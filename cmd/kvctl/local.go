@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
@@ -133,6 +134,14 @@ func (s *settings) barrier() error {
 		return nil
 	}
 	return s.flushWriter()
+}
+
+// settle is the writethrough.Settler of a command that has a writer of its own.
+func (s *settings) settle(_ context.Context, _ []byte, _ time.Time, err error) error {
+	if err != nil {
+		return err
+	}
+	return s.barrier()
 }
 
 // withWriteBackMounts calls f for each write-back mount that has a part of the URL. No other writer acknowledges a
