@@ -32,8 +32,13 @@ func (r *run) originURL() string {
 	return "file://" + r.origin().MountPoint(1)
 }
 
-// mountOrigin gives each node, and the spare, its own view of a bucket. They share a directory, because it
-// has one URL.
+// sharesMount reports whether all nodes see the origin through the first one's mount. A directory has one URL, so
+// only S3 servers can give each node its own.
+func (r *run) sharesMount() bool {
+	return r.losesNodes() || !slices.ContainsFunc(r.kinds, nemesis.NeedsS3)
+}
+
+// mountOrigin makes the origin visible to each node, and to the spare.
 func (r *run) mountOrigin() error {
 	if r.origin() == "" {
 		return nil
@@ -41,7 +46,7 @@ func (r *run) mountOrigin() error {
 	r.origins = map[uint64]*s3test.Server{}
 	for _, n := range r.env.Nodes {
 		mount := n.ID
-		if r.losesNodes() || !slices.ContainsFunc(r.kinds, nemesis.NeedsS3) {
+		if r.sharesMount() {
 			mount = 1
 		}
 		dir, err := r.origin().Mount(mount)

@@ -95,7 +95,9 @@ func (f *flags) newRun(logf func(string, ...any)) (*run, error) {
 	if r.kinds, err = nemesis.ParseKinds(f.nemesis); err != nil {
 		return nil, err
 	}
-	if r.load, err = workload.New(f.workload, f.settings()); err != nil {
+	settings := f.settings()
+	settings.SharedMount = r.sharesMount()
+	if r.load, err = workload.New(f.workload, settings); err != nil {
 		return nil, err
 	}
 	return r, nil

@@ -24,7 +24,7 @@ const (
 
 // Origin is the directory that holds the origin of the cache workload.
 //
-// Each node sees the files through its own symbolic link, which stands for a mount: an Unmount points
+// A node sees the files through a symbolic link, which stands for a mount: an Unmount points
 // it at an empty directory. A file's modification time, in seconds, is the ID of its value, so a
 // listing shows which value it describes.
 type Origin string

@@ -12,7 +12,7 @@ const (
 	epochKeys = 4
 	// recentRevisions is the number of revisions that epochs return to.
 	recentRevisions = 16
-	// unmountEvery is the number of a process's operations from one unmount to the next.
+	// unmountEvery is the number of a process's operations from one unmount to the next, if each node has a mount.
 	unmountEvery = 10
 	// One in so many rewrites deletes its file, and one in so many writes a file of several chunks.
 	deleteEvery  = 8
@@ -36,10 +36,15 @@ func (w *Workload) cache(p *Process) *history.Op {
 	if n := int(w.created.Add(1)); n <= set.Keys {
 		return w.pool.store(p.Rng, history.Rewrite, file(n-1))
 	}
-	// Only one process unmounts, so that only one node at a time lacks the origin.
+	// Only one process unmounts, so that only one mount at a time is missing. Each mount is missing equally often,
+	// however many there are.
+	mounts := set.Nodes
+	if set.SharedMount {
+		mounts = 1
+	}
 	p.ops++
-	if p.ID == 0 && p.ops%unmountEvery == 1 {
-		return &history.Op{Kind: history.Unmount, Node: uint64(1 + p.Rng.IntN(set.Nodes))}
+	if p.ID == 0 && p.ops%(unmountEvery*set.Nodes/mounts) == 1 {
+		return &history.Op{Kind: history.Unmount, Node: uint64(1 + p.Rng.IntN(mounts))}
 	}
 	switch choose(p.Rng, cacheMix) {
 	case history.Epoch:

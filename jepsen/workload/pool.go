@@ -15,6 +15,8 @@ type Settings struct {
 	Processes        int // number of processes
 	Nodes            int // number of nodes
 	MinSize, MaxSize int // value size in bytes
+	// SharedMount says that all nodes see the origin through the mount of node 1.
+	SharedMount bool
 	// A key is replaced with a new one after OpsPerKey operations, or after UnknownsPerKey
 	// operations with an unknown outcome. The cost of checking its history grows steeply with both.
 	OpsPerKey, UnknownsPerKey int
