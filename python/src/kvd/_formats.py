@@ -3,6 +3,9 @@
 An index holds the offset of each sample of one file, and then the file's size, as little-endian
 64-bit integers. The first offset is zero, so the samples' ranges cover the file. A reader that
 finds exactly one sample in each range has therefore skipped nothing, wherever the index came from.
+
+The offsets are followed by one integer for each run of the file: the number of samples that have
+their middle before it. These tell a sampler which node owns a sample without all the offsets.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import BinaryIO, NamedTuple
 from . import _tar
 from ._client import Client
 from ._errors import DeniedError, FormatError
+from ._ranges import RUN_SIZE
 from ._types import Info, encode_key
 
 OFFSET_SIZE = 8
@@ -26,6 +30,18 @@ TOKEN_SUFFIXES = ".bin", ".npy"
 _COMPRESSED_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|lz|lz4|lzo|zst|zstd|br|snappy|zip|z)$")
 _COMPRESSED_TAR_SUFFIX = re.compile(r"\.(tgz|tbz|tbz2|txz|tzst)$")
 _COMPRESSED_DATA = re.compile(rb"\x1f\x8b\x08|BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
+# The first bytes of formats that are often named .bin, but hold more than tokens.
+_HEADERS = {
+    rb"(\x88\xd8|\xa1\xd9|\x8a\xd8)\x34\x01[\x01-\x0f]\0\0\0": (
+        "has the header of llm.c; remove its first 1024 bytes"
+    ),
+    rb"\x93NUMPY": "has the header of NumPy; rename it to end in .npy",
+    rb"MMIDIDX\0|TNTIDX\0\0": "is an index of Megatron or fairseq; leave it out",
+    rb"LITPKDS": "has the header of a LitGPT packed dataset; remove its first 24 bytes",
+    rb"PK\x03\x04": "is a zip archive, such as torch.save writes; use numpy.save instead",
+}
+MAGIC_SIZE = 16
+"""The bytes at the start of a file by which compression and headers are recognized."""
 _INDEX_NAME = re.compile(rf"{INDEX_PREFIX}([0-9a-f]{{32}})-([0-9]+)")
 
 
@@ -71,29 +87,50 @@ def check_uncompressed(key: str, start: bytes | memoryview = b"") -> None:
         )
 
 
+def check_only_tokens(key: str, start: bytes) -> None:
+    """Raise `FormatError` if the first bytes of a .bin file are known not to be tokens."""
+    check_uncompressed(key, start)
+    for magic, problem in _HEADERS.items():
+        if re.match(magic, start):
+            raise FormatError(f"a .bin file must hold only tokens, but {key!r} {problem}")
+
+
 def _uncompressed_name(key: str) -> str:
     name = _COMPRESSED_TAR_SUFFIX.sub(".tar", key.lower())
     return _COMPRESSED_SUFFIX.sub("", name)
 
 
-def index_id(file: Info) -> str:
-    """Identify a version of a file in any cluster, whatever URL its key is relative to."""
-    name = encode_key(file.key.rpartition("/")[2])
-    return hashlib.sha256(name + b"\0" + file.etag.encode()).hexdigest()[:32]
+def index_id(data: Client, file: Info) -> str:
+    """Identify a version of a file in any cluster, whatever URL its key is relative to.
+
+    The version alone does not. In a directory, it depends only on the file's size and mtime.
+    """
+    url = data.namespace if "/" in data.namespace else data.origin or data.namespace
+    root = url.split("://", 1)[-1].rstrip("/")  # a store may have several schemes
+    path = encode_key(f"{root}/{file.key}")
+    return hashlib.sha256(path + b"\0" + file.etag.encode()).hexdigest()[:32]
 
 
-def index_key(file: Info, samples: int) -> str:
-    return f"{INDEX_PREFIX}{index_id(file)}-{samples}"
+def index_key(data: Client, file: Info, samples: int) -> str:
+    return f"{INDEX_PREFIX}{index_id(data, file)}-{samples}"
 
 
-def list_indexes(client: Client) -> dict[str, int]:
-    """Return the number of samples by `index_id`, for the indexes that have the right size."""
+def run_starts(size: int) -> range:
+    """Return the offset of each run of a file of `size` bytes."""
+    return range(0, size, RUN_SIZE)
+
+
+def list_indexes(indexes: Client, data: Client, files: Iterable[Info]) -> dict[str, int]:
+    """Return the number of samples by key, for the files that have an index of the right size."""
+    by_id = {index_id(data, file): file for file in files}
     counts = {}
     # With a delimiter, the listing is not kept as a revision, which would hide later indexes.
-    for item in client.list(INDEX_PREFIX, delimiter="/"):
+    for item in indexes.list(INDEX_PREFIX, delimiter="/"):
         name = _INDEX_NAME.fullmatch(item.key)
-        if name and item.size == (int(name[2]) + 1) * OFFSET_SIZE:
-            counts[name[1]] = int(name[2])
+        if name and (file := by_id.get(name[1])):
+            samples = int(name[2])
+            if item.size == (samples + 1 + len(run_starts(file.size))) * OFFSET_SIZE:
+                counts[file.key] = samples
     return counts
 
 

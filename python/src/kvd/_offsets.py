@@ -8,10 +8,9 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from ._batch import batched
 from ._client import Client
 from ._errors import FormatError
-from ._formats import OFFSET_SIZE, index_key
+from ._formats import OFFSET_SIZE, run_starts
 from ._locality import Indices
 from ._ranges import EncodedRange, RangeFetcher
 from ._types import Info
@@ -29,8 +28,11 @@ class Offsets:
     offset and the tag that says which offset it is, so that the processes need no lock.
     """
 
-    def __init__(self, client: Client, files: Sequence[Info], counts: Sequence[int]) -> None:
+    def __init__(
+        self, client: Client, keys: Sequence[str], files: Sequence[Info], counts: Sequence[int]
+    ) -> None:
         self._client = client
+        self._keys = keys  # of the indexes
         self._files = files
         self._counts = counts
         self._fetcher = RangeFetcher(client._pool, client._scope)
@@ -39,7 +41,7 @@ class Offsets:
         self._cache = np.frombuffer(mmap.mmap(-1, entries * OFFSET_SIZE), np.int64)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return Offsets, (self._client, self._files, self._counts)
+        return Offsets, (self._client, self._keys, self._files, self._counts)
 
     def locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
         """Return the offsets and lengths of samples, given by file and number within the file."""
@@ -50,16 +52,17 @@ class Offsets:
             raise self.mismatch(file, "its offsets do not increase")
         return starts, lengths
 
-    def read_all(self) -> Iterator[Indices]:
-        """Yield the whole index of each file, without caching it."""
-        ranges = (self._range(file, 0, count + 1) for file, count in enumerate(self._counts))
-        for _, values in self._fetcher.prefetch(batched(ranges, 8), lambda: 4):
-            yield from (np.frombuffer(value, "<i8") for value in values)
+    def samples_before_runs(self) -> Iterator[Indices]:
+        """Yield the table that follows the offsets in each file's index."""
+        ranges = (
+            (key.encode(), (count + 1) * OFFSET_SIZE, len(run_starts(file.size)) * OFFSET_SIZE)
+            for key, file, count in zip(self._keys, self._files, self._counts, strict=True)
+        )
+        return (np.frombuffer(table, "<i8") for table in self._fetcher.fetch_all(ranges))
 
     def mismatch(self, file: int, reason: object) -> FormatError:
-        key = index_key(self._files[file], self._counts[file])
         return FormatError(
-            f"the index {key!r} in {self._client.namespace!r} does not fit "
+            f"the index {self._keys[file]!r} in {self._client.namespace!r} does not fit "
             f"{self._files[file].key!r}: {reason}; delete the index, and run python -m kvd.index"
         )
 
@@ -87,7 +90,7 @@ class Offsets:
 
     def _range(self, file: int, first: int, limit: int) -> EncodedRange:
         samples = self._counts[file]
-        key = index_key(self._files[file], samples).encode()
+        key = self._keys[file].encode()
         return key, first * OFFSET_SIZE, min(limit, samples + 1 - first) * OFFSET_SIZE
 
     def _check(self, file: int, first: int, block: Indices) -> None:

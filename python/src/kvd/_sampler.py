@@ -210,7 +210,10 @@ class Sampler(DistributedSampler[int]):
         """Select the order of an epoch. A restored position within that epoch is kept."""
         self._caller_sets_epoch = True
         self._needs_set_epoch = False
-        self._yielded = 0
+        # Selecting a finished epoch again repeats its order, so the next pass must still warn.
+        is_finished = self._latest is not None and self._yielded >= len(self._latest.shard)
+        if epoch != self.epoch or not is_finished:
+            self._yielded = 0
         if epoch not in self._restored:
             self._restored = {}
         if epoch != self.epoch:
@@ -346,10 +349,12 @@ class Sampler(DistributedSampler[int]):
             permutation = np.asarray
         elif self._window:
             samples = _windowed_samples(self.dataset)
-            permutation = Windows(samples.spans(self._window), self._window, key)
+            windows = functools.partial(Windows, samples.spans(self._window), self._window)
+            permutation = windows(key)
             job_rank, _ = placement() or (shard.rank, shard.ranks)
             if job_rank == 0:
-                hints = WindowHints(samples, permutation, shard.ranks, self._hinted)
+                following = functools.partial(windows, f"{self.seed}/{self.epoch + 1}")
+                hints = WindowHints(samples, permutation, following, shard.ranks, self._hinted)
         elif any(map(_file_samples, _parts(self.dataset))):
             permutation = Permutation(shard.size, key)
         else:
@@ -393,7 +398,8 @@ class Sampler(DistributedSampler[int]):
         if self.shuffle and self._yielded >= len(self._latest.shard) > 0:
             warnings.warn(
                 f"kvd.torch.Sampler is repeating the order of epoch {self.epoch}; call set_epoch "
-                "before each epoch, or pass shuffle=False if the order does not matter",
+                "with a new number before each epoch, or pass shuffle=False if the order does not "
+                "matter",
                 stacklevel=1,
             )
         return self._latest

@@ -16,12 +16,14 @@ from numpy.typing import DTypeLike
 
 from ._batch import batched
 from ._client import Client
-from ._errors import FormatError, InvalidError, NotFoundError
+from ._errors import Error, FormatError, InvalidError, NotFoundError
 from ._formats import (
+    MAGIC_SIZE,
     TOKEN_SUFFIXES,
     Format,
+    check_only_tokens,
     check_uncompressed,
-    index_id,
+    index_key,
     list_indexes,
     refresh_indexes,
     select_files,
@@ -154,20 +156,37 @@ class IndexedSamples(FileSamples):
 
     def __init__(self, source: Source, kind: Format, index: Client, revision: str | None) -> None:
         files = _find_files(source, kind.suffixes)
-        names = list(map(index_id, files))
-        counts = list_indexes(index)
-        if not counts.keys() >= set(names):
+        data = source.client
+        indexed = list_indexes(index, data, files)
+        if any(file.key not in indexed for file in files):
             refresh_indexes(index)
-            counts = list_indexes(index)
-        missing = [file for file, name in zip(files, names, strict=True) if name not in counts]
+            indexed = list_indexes(index, data, files)
+        missing = [file for file in files if file.key not in indexed]
         if missing:
             raise NotFoundError(
                 f"{len(missing)} of {len(files)} files, such as {missing[0].key!r}, have no "
                 f"complete index of their current version; run "
                 f"{_index_command(source, index, revision)}"
             )
-        self._offsets = Offsets(index, files, [counts[name] for name in names])
-        super().__init__(source, files, [counts[name] for name in names], kind.suffixes[0])
+        counts = [indexed[file.key] for file in files]
+        keys = [index_key(data, file, indexed[file.key]) for file in files]
+        self._offsets = Offsets(index, keys, files, counts)
+        super().__init__(source, files, counts, kind.suffixes[0])
+        for number, file in enumerate(files):
+            if not counts[number]:
+                self._check_empty(kind, number, file)
+
+    def _check_empty(self, kind: Format, number: int, file: Info) -> None:
+        """Verify an index without samples, which no read of a sample would."""
+        with self.client.open(file.key) as reader:
+            try:
+                first = next(kind.scan(reader, file.size), None)
+            except Error:
+                raise
+            except ValueError as error:
+                raise self._offsets.mismatch(number, error) from None
+        if first is not None:
+            raise self._offsets.mismatch(number, "it has no samples, but the file does")
 
     def mismatch(self, sample: EncodedRange, error: ValueError) -> FormatError:
         """Return the error for a range that does not hold exactly one sample."""
@@ -179,9 +198,7 @@ class IndexedSamples(FileSamples):
         return self._offsets.locate(files, samples)
 
     def _samples_before_runs(self) -> Iterator[Indices]:
-        for size, offsets in zip(self._sizes, self._offsets.read_all(), strict=True):
-            middles = (offsets[:-1] + offsets[1:]) // 2
-            yield middles.searchsorted(np.arange(0, size, RUN_SIZE))
+        return self._offsets.samples_before_runs()
 
 
 def _index_command(source: Source, index: Client, revision: str | None) -> str:
@@ -226,6 +243,21 @@ class TokenSamples(FileSamples):
         self._length = length * self.dtype.itemsize
         self._stride = stride * self.dtype.itemsize
         super().__init__(source, files, counts, (length, stride, self.dtype.str))
+        self._unchecked = {encode_key(f.key): f.size for f in files if f.key not in headers}
+
+    def check_files(self, keys: Iterable[bytes]) -> None:
+        """Raise `FormatError` if one of these files is compressed or has an unexpected header.
+
+        Each file is checked when it is first used, because fetching the start of every file in
+        advance would delay the job.
+        """
+        sizes = {key: size for key in keys if (size := self._unchecked.get(key))}
+        if not sizes:
+            return
+        ranges = [(key, 0, min(size, MAGIC_SIZE)) for key, size in sizes.items()]
+        for key, start in zip(sizes, self.client.get_ranges(ranges), strict=True):
+            check_only_tokens(decode_key(key), start)
+            self._unchecked.pop(key, None)
 
     def _locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
         return self._starts[files] + samples * self._stride, np.full(len(files), self._length)

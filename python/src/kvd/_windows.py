@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections.abc import Callable
 
 from ._errors import Error
 from ._log import log
@@ -21,15 +22,23 @@ _MAX_FETCHED_PER_USED = 3
 class WindowHints:
     """Tells the nodes to fetch the current window and the next, and to evict earlier ones first.
 
+    `following` returns the windows of the next epoch, the first of which follows this one's last.
+
     `held` is the set of ranges in the latest hint. It is updated in place, and outlives the epoch,
     so that the first hint of an epoch releases the last window of the previous one.
     """
 
     def __init__(
-        self, samples: FileSamples, windows: Windows, ranks: int, held: set[EncodedRange]
+        self,
+        samples: FileSamples,
+        windows: Windows,
+        following: Callable[[], Windows],
+        ranks: int,
+        held: set[EncodedRange],
     ) -> None:
         self._samples = samples
         self._windows = windows
+        self._following = following
         self._lag = _MAX_LAG * ranks
         self._held = held
         self._prefetcher = Prefetcher(samples.client)
@@ -40,6 +49,8 @@ class WindowHints:
         starts = self._windows.starts
         window = int(starts.searchsorted(position, "right")) - 1
         ranges = self._samples.ranges_of(self._windows.spans(window, 2))
+        if window == len(starts) - 2:
+            ranges += self._samples.ranges_of(self._following().spans(0, 1))
         # An earlier job may have filled the cache with any part of the files. Mixed with chunks
         # that are in use, that would outlast the next window, so the first hint releases it all.
         finished = self._held.difference(ranges) if self._held else self._samples.outside(ranges)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import array
+import bisect
 import multiprocessing
 import os
 import re
@@ -22,10 +23,10 @@ from ._formats import (
     JSON_LINES,
     TAR,
     check_uncompressed,
-    index_id,
     index_key,
     list_indexes,
     refresh_indexes,
+    run_starts,
     select_files,
 )
 from ._outage import OutagePolicy
@@ -47,14 +48,24 @@ def _scan(data: Client, file: Info) -> array.array[int]:
             raise FormatError(error) from None
 
 
+def _samples_before_runs(offsets: array.array[int]) -> list[int]:
+    def middle(sample: int) -> int:
+        return (offsets[sample] + offsets[sample + 1]) // 2
+
+    samples = range(len(offsets) - 1)
+    return [bisect.bisect_left(samples, start, key=middle) for start in run_starts(offsets[-1])]
+
+
 def _index_file(data: Client, indexes: Client, file: Info) -> int:
     """Store the index of a file, and return its number of samples."""
     offsets = OutagePolicy(data, _OUTAGE_SECONDS).run(_scan, data, file)
     samples = len(offsets)
     offsets.append(file.size)
+    offsets.extend(_samples_before_runs(offsets))
     if sys.byteorder == "big":
         offsets.byteswap()
-    OutagePolicy(indexes, _OUTAGE_SECONDS).run(indexes.put, index_key(file, samples), offsets)
+    key = index_key(data, file, samples)
+    OutagePolicy(indexes, _OUTAGE_SECONDS).run(indexes.put, key, offsets)
     return samples
 
 
@@ -91,14 +102,13 @@ def _run(args: argparse.Namespace) -> None:
 
         with Client(args.index, writable="://" in args.index) as indexes:
             refresh_indexes(indexes)
-            known = list_indexes(indexes)
-            counts = [known[name] for name in map(index_id, files) if name in known]
-            missing = [file for file in files if index_id(file) not in known]
+            counts = list_indexes(indexes, data, files)
+            missing = [file for file in files if file.key not in counts]
             built = _index_files(data, indexes, missing, args.jobs)
             indexes.flush(INDEX_PREFIX)
     if failed := [file.key for file in missing if file.key not in built]:
         raise Error(f"failed to index {len(failed)} of {len(files)} files, such as {failed[0]!r}")
-    samples = sum(counts) + sum(built.values())
+    samples = sum(counts.values()) + sum(built.values())
     print(f"{samples} samples; files: {len(built)} indexed, {len(counts)} already indexed")
 
 

@@ -29,7 +29,7 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 from . import _tar
 from ._client import Client, warn_of_skipped_names
 from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
-from ._formats import JSON_LINES, TAR, Format, check_uncompressed
+from ._formats import JSON_LINES, TAR, Format
 from ._images import Images
 from ._job import Claim, common_revision
 from ._locality import Owner, OwnerTable
@@ -614,7 +614,8 @@ class TokenDataset(_FileDataset[T]):
     Raises:
         NotFoundError: There are no such files.
         FormatError: A file is compressed, has a damaged header or another type, or is truncated.
-            A .bin file that ends after a whole token cannot be told from a shorter one.
+            A .bin file that ends after a whole token cannot be told from a shorter one. Its first
+            bytes are checked for compression and well-known headers when it is first read.
     """
 
     _source: TokenSamples
@@ -643,7 +644,10 @@ class TokenDataset(_FileDataset[T]):
     def _select(self, source: Source) -> Source:
         return TokenSamples(source, self._length, self._stride, self._dtype)
 
+    def _read(self, indices: Sequence[int]) -> list[Sample]:
+        samples = super()._read(indices)
+        self._outages.run(self._source.check_files, [where[0] for where, _ in samples])
+        return samples
+
     def _decode(self, where: EncodedRange, view: memoryview) -> torch.Tensor:
-        if where[1] == 0:  # reading the start of every file in advance would delay the job
-            check_uncompressed(decode_key(where[0]), view)
         return torch.from_numpy(np.frombuffer(view, self._source.dtype).astype(np.int64))

@@ -1,5 +1,6 @@
 """Datasets of tar, JSON Lines and token files."""
 
+import gzip
 import io
 import itertools
 import json
@@ -208,6 +209,26 @@ def test_bad_token_files_are_named(files, write, name, data, reason):
     assert repr(name) in str(raised.value)
 
 
+@pytest.mark.parametrize(
+    ("start", "reason"),
+    [
+        (np.array([20240520, 1, 9], "<i4").tobytes(), "llm.c"),
+        (np.array([20240801, 7, 9], "<i4").tobytes(), "llm.c"),
+        (b"MMIDIDX\0\0", "Megatron"),
+        (npy_of(np.zeros(9, np.uint16)), "NumPy"),
+        (gzip.compress(b"tokens"), "compressed"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_no_sample_comes_from_a_bin_file_with_a_header(files, write, start, reason):
+    write({"good.bin": bytes(4), "x.bin": start.ljust(2048, b"\0")})
+    dataset = TokenDataset(files, length=2, dtype="uint16")
+    assert dataset[0].tolist() == [0, 0]
+    for index in -1, -2:
+        with pytest.raises(kvd.FormatError, match=rf"'x\.bin'.*{reason}"):
+            dataset[index]
+
+
 def test_refusals(files, write, client, key, index_url):
     write({"a.bin": bytes(8), "b.txt": b"", "c.tgz": b""})
     options = {"length": 2, "dtype": "uint8"}
@@ -268,6 +289,19 @@ def test_indexes_from_elsewhere_are_found(files, indexed, origin, key, is_listed
     assert read_all(JsonLinesDataset(files, index=f"file://{copy}")) == [1]
 
 
+def test_files_with_one_name_size_and_mtime_have_their_own_indexes(
+    files, write, origin, key, index_url
+):
+    write({"a/x.jsonl": b"1\n2\n", "b/x.jsonl": b"345\n"})
+    for directory in "ab":
+        os.utime(origin / key / directory / "x.jsonl", (0, 0))
+        kvd.index.main([f"{files.namespace}/{directory}/", index_url, "--jobs=1"])
+    files.refresh()
+    assert read_all(JsonLinesDataset(files, index=index_url)) == [1, 2, 345]
+    with kvd.Client("cache") as by_name:
+        assert len(JsonLinesDataset(by_name, f"{key}/", index=index_url)) == 3
+
+
 def test_a_replaced_file_is_never_read(files, indexed, write):
     url = indexed({"a.jsonl": b"1\n2\n"})
     write({"b.bin": bytes(8)})
@@ -289,12 +323,13 @@ def test_an_index_that_does_not_fit_is_an_error(files, indexed, kind):
     url = indexed({name: data})
     with kvd.Client(url, writable=True) as indexes:
         (index_key,) = (item.key for item in indexes.list())
-        good = np.frombuffer(indexes.get(index_key), "<i8")
+        good, runs = np.split(np.frombuffer(indexes.get(index_key), "<i8"), [10])
         step = good[1]
         forgeries = [
             np.delete(good, 4),  # two samples in one range
             good[1:],
             good[:-1],
+            good[-1:],  # no samples
             np.insert(good, 4, good[4]),
             np.insert(good, 4, good[3] + step // 4),
             np.where(good == good[4], good[4] + step // 4, good),
@@ -304,7 +339,7 @@ def test_an_index_that_does_not_fit_is_an_error(files, indexed, kind):
         for offsets in forgeries:
             indexes.delete(index_key)
             index_key = f"{index_key.rpartition('-')[0]}-{len(offsets) - 1}"
-            indexes.put(index_key, offsets)
+            indexes.put(index_key, np.append(offsets, runs))
             with pytest.raises(kvd.FormatError, match=f"does not fit '{name}'"):
                 read_all(kind(files, index=indexes))
 
@@ -337,6 +372,22 @@ def test_each_sample_once_across_resumes(files, indexed, monkeypatch, window):
     assert seen[:103] == order, f"KVD_SEED={SEED}"
     with pytest.raises(kvd.InvalidError, match="window changed"):
         Sampler(dataset, seed=SEED, window=50_000).resume(state)
+
+
+def test_each_window_is_prefetched_during_the_previous_one(files, write, monkeypatch):
+    hints = []
+    monkeypatch.setattr(
+        "kvd._ranges.Prefetcher.start", lambda _, ranges, release: hints.append((ranges, release))
+    )
+    write({f"{i}.bin": bytes(100) for i in range(12)})
+    sampler = Sampler(TokenDataset(files, length=10, dtype="uint8"), window=300)
+    for epoch in range(2):
+        sampler.set_epoch(epoch)
+        list(sampler)
+    assert len(hints) == 8
+    for (before, _), (ranges, released) in itertools.pairwise(hints):
+        assert ranges[:3] == before[3:]
+        assert set(released) == set(before) - set(ranges)
 
 
 def test_workers_that_are_not_forked(files, indexed):

@@ -14,6 +14,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import kvd
 import kvd.torch
 from cluster import dev_cluster, eventually, s3_server
+from kvd._meter import IDLE, WAIT, Meter
 
 SAMPLES = 100_000
 PERIOD = 10  # seconds over which the page averages
@@ -119,6 +120,22 @@ def test_loader_without_workers_delays_the_loop_by_all_its_time(watched):
     job = Job(watched, workers=0, loader=StatefulDataLoader, wrap=lambda d: ConcatDataset([d]))
     job.transform.value, job.step = 0.05, 0.2
     assert job.train_until("Job resnet is limited by its own transform")["transform"] < 0.3
+
+
+@pytest.mark.parametrize("loader", [DataLoader, StatefulDataLoader])
+def test_starting_a_loader_is_a_wait(client, data, loader):
+    dataset = kvd.torch.Dataset(client, list(data))
+    meter = Meter.of_thread(client._pool, 0, loop=True)
+    phases = []
+
+    class Recorder(list):
+        def __iter__(self):
+            phases.append(meter._phase)
+            return super().__iter__()
+
+    iter(loader(dataset, batch_sampler=Recorder([[0]])))
+    assert set(phases) == {WAIT}
+    assert meter._phase == IDLE
 
 
 def test_page_admits_that_it_cannot_see_a_loop(watched):

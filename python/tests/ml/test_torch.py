@@ -138,6 +138,14 @@ def test_repeated_order_warns(steps):
             list(itertools.islice(loader, steps))
 
 
+def test_selecting_one_epoch_again_warns():
+    sampler = Sampler(range(101))
+    list(sampler)
+    sampler.set_epoch(0)
+    with pytest.warns(UserWarning, match="with a new number"):
+        list(sampler)
+
+
 @pytest.mark.filterwarnings("error")
 def test_intended_orders_do_not_warn():
     unshuffled = Sampler(range(101), shuffle=False)
@@ -146,7 +154,7 @@ def test_intended_orders_do_not_warn():
     sampler = Sampler(range(101))
     next(iter(sampler))  # a look at the first sample
     list(sampler)
-    for epoch in 1, 1:
+    for epoch in 1, 2:
         sampler.set_epoch(epoch)
         list(sampler)
     sampler.resume(sampler.state_after(32))
