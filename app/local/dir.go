@@ -199,6 +199,8 @@ type Record struct {
 	Location Location `json:"location,omitzero"`
 	Mount    string   `json:"mount,omitempty"`
 	Host     string   `json:"host,omitempty"`
+	// Lost means that the writer's own directory was deleted, and that this one only reports it.
+	Lost bool `json:"lost,omitempty"`
 }
 
 // A CachedURL is a URL of which a cache holds data.

@@ -108,6 +108,9 @@ func UploadsOfMount(point string, serves func(url string) bool) (Uploads, bool) 
 	if len(found) == 0 {
 		return Uploads{}, false
 	}
+	if i := slices.IndexFunc(found, func(u Uploads) bool { return u.Lost }); i >= 0 {
+		return found[i], true
+	}
 	return found[max(slices.IndexFunc(found, Uploads.Running), 0)], true
 }
 
@@ -187,6 +190,9 @@ func (u Uploads) Warning() string {
 	case u.Err != nil:
 		return fmt.Sprintf("%s may hold files that await upload, but its record cannot be read: %v; to upload them, "+
 			"stop their mount with umount and mount its URL again with --write-back", u.Path, u.Err)
+	case u.Lost:
+		return fmt.Sprintf("the files that awaited upload to %s on host %s were deleted; check what the bucket has, "+
+			"and then run rm -r %s", u.Location.Path, u.Host, Quote(u.Path))
 	case u.Running():
 		return fmt.Sprintf("the mount of %s on %s uploads in the background; to wait for it, run kvctl flush %s",
 			u.Location.Path, u.Mount, Quote(u.URL))

@@ -57,6 +57,7 @@ type Writer struct {
 	scratch *local.Dir // in local.Root
 	home    *local.Dir // holds the writes; the same as scratch unless the writer writes back
 	logFile *os.File   // nil unless it is the default
+	record  local.Record
 	node    *server.Node
 	cancel  context.CancelFunc // ends the background work
 	failed  chan error
@@ -134,13 +135,13 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 	if err := w.prepare(ctx, cfg, store.URL); err != nil {
 		return err
 	}
-	record := local.Record{
+	w.record = local.Record{
 		URL:      cfg.URL,
 		Location: location,
 		Mount:    cfg.Mount,
 		Host:     local.Host(),
 	}
-	err = errors.Join(writeRecord(w.home, record), fsutil.SyncDir(vfs.Default, filepath.Dir(w.home.Path)))
+	err = errors.Join(writeRecord(w.home, w.record), fsutil.SyncDir(vfs.Default, filepath.Dir(w.home.Path)))
 	if err != nil {
 		return fmt.Errorf("write to %s: %w", w.home.Path, err)
 	}
@@ -272,13 +273,29 @@ func (w *Writer) watch(ctx context.Context) {
 			return
 		case <-ticker.C:
 			if w.home.Removed() {
-				w.failed <- fmt.Errorf("%s has been deleted, with any files that awaited upload", w.home.Path)
+				err := fmt.Errorf("%s has been deleted, with any files that awaited upload", w.home.Path)
+				w.failed <- errors.Join(err, w.recordLoss())
 				return
 			}
 		case <-ctx.Done():
 			return
 		}
 	}
+}
+
+// recordLoss makes flushes and unmounts fail after the deletion of a write-back writer's home directory. They would
+// otherwise find nothing to upload, and succeed.
+func (w *Writer) recordLoss() error {
+	if w.home == w.scratch {
+		return nil // the origin has every acknowledged write
+	}
+	dir, err := local.CreateDir(w.home.Path + ".lost")
+	if err != nil {
+		return err
+	}
+	record := w.record
+	record.Lost = true
+	return errors.Join(writeRecord(dir, record), dir.Close())
 }
 
 // Config connects to the writer's namespace.

@@ -13,14 +13,18 @@ import (
 func TestWriterFailsIfItsUploadsAreDeleted(t *testing.T) {
 	t.Setenv(local.DirVariable, t.TempDir())
 	t.Setenv("XDG_DATA_HOME", t.TempDir())
-	w, err := StartWriter(t.Context(), WriterConfig{URL: "file://" + t.TempDir(), WriteBack: true})
+	w, err := StartWriter(t.Context(), WriterConfig{URL: "file://" + t.TempDir(), WriteBack: true, Mount: "/mnt"})
 	require.NoError(t, err)
 	defer func() { _ = w.Close() }()
-	require.NoError(t, os.Rename(w.Path(), w.Path()+".gone")) // unlike a removal, this cannot race with the node
+	require.NoError(t, os.Rename(w.Path(), t.TempDir()+"/gone")) // unlike a removal, this cannot race with the node
 	select {
 	case err := <-w.Failed():
 		require.ErrorContains(t, err, "has been deleted")
 	case <-time.After(time.Minute):
 		t.Fatal("the writer goes on")
 	}
+	uploads, found := local.UploadsOfMount("/mnt", func(string) bool { return true })
+	require.True(t, found)
+	require.False(t, uploads.Running(), "a flush or an unmount would succeed")
+	require.Contains(t, uploads.Warning(), "were deleted")
 }
