@@ -89,6 +89,7 @@ class Roots:
 
     def _open(self, directory: str) -> str:
         with self._connect(to_url(directory)) as client:
+            assert client.origin is not None  # it was opened by URL
             root = to_path(client.origin)
             if not _contains(root, directory):  # it is behind a symbolic link
                 if not any(client.list(delimiter="/", limit=1)):
