@@ -316,7 +316,7 @@ func TestRefreshWarnsIfItIsNotSaved(t *testing.T) {
 		s.write("data/train/new", "sample")
 		_, err = data.Refresh(c.ctx, nil, client.RefreshOptions{})
 		require.NoError(t, err)
-		require.Regexp(t, "WARN.*not saved.*state states/main does not have it", log.String())
+		require.Regexp(t, "WARN.*not saved.*state s3://states/main/ does not have it", log.String())
 		c.requireSamples("", 21)
 	})
 }

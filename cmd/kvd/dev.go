@@ -79,7 +79,8 @@ Before it stops, it waits for writable namespaces to reach their origins.`,
 	fs := cmd.Flags()
 	fs.SortFlags = false
 	fs.StringSliceVar(&s.stores, "store", nil, storeUsage)
-	fs.BoolVar(&s.insecure, "insecure", false, "let anyone who can reach the cluster use each --store with your credentials")
+	fs.BoolVar(&s.insecure, "insecure", false,
+		"let anyone who can reach the cluster use each --store with your credentials")
 	fs.StringVar(&s.dir, "dir", "", "directory that keeps the data (default: ~/.local/share/kvd/dev)")
 	fs.IntVar(&s.port, "port", defaultDevPort,
 		"port of the first node, or 0 for free ports; each further node's is 10 higher")

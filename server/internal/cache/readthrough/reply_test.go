@@ -55,25 +55,25 @@ func withReply(t *testing.T, f func(*testing.T, *reply)) {
 	})
 }
 
-// stageByte answers a request for one byte of a chunk that is in a new slot, and returns the slot.
-func stageByte(r *reply, size int) *buffer {
+// stageHalf answers a request for half of a chunk that is in a new slot, and returns the slot.
+func stageHalf(r *reply, size int) *buffer {
 	slot := r.newSlot(size)
-	r.deliver(&chunk{size: size, length: 1}, hashChunk(slot, 0, size))
+	r.deliver(&chunk{size: size, length: size / 2}, hashChunk(slot, 0, size))
 	return slot
 }
 
 func TestTokenPaysForWholeSlot(t *testing.T) {
 	withReply(t, func(t *testing.T, r *reply) {
-		stageByte(r, layout.ChunkSize)
+		stageHalf(r, layout.ChunkSize)
 		require.False(t, r.mayStage())
 	})
 }
 
 func TestLateSlotIsHeldInFull(t *testing.T) {
 	withReply(t, func(t *testing.T, r *reply) {
-		stageByte(r, layout.BlockSize)
+		stageHalf(r, layout.BlockSize)
 		time.Sleep(holdTime - time.Millisecond)
-		late := stageByte(r, layout.BlockSize)
+		late := stageHalf(r, layout.BlockSize)
 		time.Sleep(holdTime - time.Millisecond)
 		require.EqualValues(t, 1, late.refs.Load())
 		time.Sleep(2 * time.Millisecond)
@@ -84,7 +84,7 @@ func TestLateSlotIsHeldInFull(t *testing.T) {
 
 func TestRenewedSlotIsHeld(t *testing.T) {
 	withReply(t, func(t *testing.T, r *reply) {
-		slot := stageByte(r, layout.BlockSize)
+		slot := stageHalf(r, layout.BlockSize)
 		for range 5 {
 			time.Sleep(holdTime / 2)
 			r.held.renew()
