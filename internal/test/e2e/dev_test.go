@@ -93,7 +93,7 @@ func TestDevRestartsAfterItIsKilled(t *testing.T) {
 		return strings.Contains(kvctl(t, nil, "--endpoints", endpoint, "get", "k").text(), "kvd dev starts a local cluster")
 	})
 
-	require.Contains(t, startDev(t, args...).hints,
+	require.Contains(t, startDev(t, append(args, "--store=file://"+tempDir(t))...).hints,
 		"namespace runs cannot reach its origin; start kvd dev again with --store "+url)
 }
 
