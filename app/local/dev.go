@@ -36,23 +36,36 @@ func FindCluster(address string) (found bool, err error) {
 	if listens && user == os.Geteuid() {
 		return true, nil
 	}
-	if err := checkDevNotes(); err != nil || !listens {
-		return false, err
+	if notes := readDevNotes(); len(notes) > 0 {
+		return false, &Failure{Message: notes[0], Class: client.ErrUnavailable.Error()}
+	}
+	if !listens {
+		return false, nil
 	}
 	return considerListener(address, user)
 }
 
-func checkDevNotes() error {
+// StoppedDevWarnings describes each "kvd dev" of this user and host that has stopped before it had uploaded its writes.
+// The address is the default one, as for [FindCluster].
+func StoppedDevWarnings(address string) []string {
+	if user, listens := listenerUser(address); listens && user == os.Geteuid() {
+		return nil
+	}
+	return readDevNotes()
+}
+
+func readDevNotes() []string {
 	home, err := DevNoteHome()
 	if err != nil {
 		return nil // nor could kvd dev have left a note
 	}
+	var notes []string
 	for _, link := range Entries(home, "") {
 		if text, err := os.ReadFile(link); err == nil {
-			return &Failure{Message: string(text), Class: client.ErrUnavailable.Error()}
+			notes = append(notes, string(text))
 		}
 	}
-	return nil
+	return notes
 }
 
 // considerListener is [FindCluster] for an address at which another user listens.

@@ -100,6 +100,17 @@ func ExplainOrigin(err error, verb, rawURL string) error {
 	return failure
 }
 
+// MayBeOutage reports whether a read through the local cache may have failed because the origin is down or stalls.
+func MayBeOutage(err error) bool {
+	return errors.Is(err, client.ErrOriginUnavailable) || errors.Is(err, context.DeadlineExceeded)
+}
+
+// OutageRemedy says how to read a URL during an outage of its origin, which only reads of a revision never ask.
+func OutageRemedy(rawURL string) string {
+	return fmt.Sprintf("to read what is cached without the bucket, run kvctl revisions %s and pass one to --revision",
+		Quote(rawURL))
+}
+
 // Open returns a Handle for reading a URL through the local cache, which it starts if necessary. It does not contact
 // the origin.
 func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {

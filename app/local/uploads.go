@@ -127,14 +127,47 @@ func UploadsTo(rawURL string) []Uploads {
 
 // HasWriter reports whether a write-through writer on this host is running for a part of a URL.
 func HasWriter(rawURL string) bool {
+	_, found := findWriter(LocationOf(rawURL))
+	return found
+}
+
+// findWriter returns the record of a write-through writer on this host that is running for a part of a location.
+func findWriter(l Location) (Record, bool) {
 	root, err := Root()
 	if err != nil {
-		return false
+		return Record{}, false
 	}
-	return slices.ContainsFunc(Entries(root, WriterPrefix), func(path string) bool {
-		record, err := ReadRecord(path)
-		return err == nil && record.Location.overlaps(LocationOf(rawURL)) && IsLocked(path)
-	})
+	for _, path := range Entries(root, WriterPrefix) {
+		if record, err := ReadRecord(path); err == nil && record.Location.overlaps(l) && IsLocked(path) {
+			return record, true
+		}
+	}
+	return Record{}, false
+}
+
+// CheckOverlap returns [ErrLocked] if the writer whose record is in the directory at path would share objects with
+// another on this host, and either of them writes back. The other would not see the files that await upload, and
+// their uploads could replace its newer ones. A write-back mount that has ended counts until its files are uploaded.
+func CheckOverlap(path string, l Location, writeBack bool) error {
+	for _, u := range AllUploads() {
+		if u.Path == path || u.Err != nil || u.Lost || !u.OnThisHost() || !u.Location.overlaps(l) {
+			continue
+		}
+		if !u.Running() {
+			return fmt.Errorf("%w: %s, and unmount it", ErrLocked, u.Warning())
+		}
+		return fmt.Errorf("%w: a mount of %s with --write-back, whose files this writer would not see; "+
+			"use that mount, or run kvd unmount %s", ErrLocked, u.Location.Path, Quote(u.Mount))
+	}
+	if !writeBack {
+		return nil
+	}
+	if other, found := findWriter(l); found {
+		return fmt.Errorf("%w: %s writes to %s, and would not see the files that await upload; "+
+			"stop it, or use --writable instead of --write-back",
+			ErrLocked, cmp.Or(other.Mount, "a job"), other.Location.Path)
+	}
+	return nil
 }
 
 // OnThisHost reports whether the directory belongs to this host.
@@ -206,13 +239,22 @@ func (u Uploads) Warning() string {
 		u.Location.Path, u.Host, Quote(u.Path), Quote(here), u.Remedy())
 }
 
-// writerCommand matches the start of a kvctl command that a writer or its client suggests.
-var writerCommand = regexp.MustCompile(`\bkvctl (?:-n ` + WriterNamespace + ` )?(flush|resolve)\b`)
+// suggestedCommand matches the start of a kvctl command that needs a URL or a namespace. Its groups are the command's
+// name and, if a URL follows, the start of that. A URL takes the place of the placeholder PREFIX.
+var suggestedCommand = regexp.MustCompile(
+	`\bkvctl (?:-n ` + WriterNamespace + ` )?(flush|resolve|refresh|revisions|tag|jobs)\b(?: PREFIX\b|( '?\w+://))?`)
 
-// Readdress rewrites the kvctl commands in a message so that they reach the write-back mount of a URL. Nodes and
-// clients suggest commands for a cluster.
+// Readdress adds a URL to the kvctl commands in a message that lack one. Nodes and clients suggest commands without
+// knowing how the user has named the data.
 func Readdress(message, rawURL string) string {
-	return writerCommand.ReplaceAllString(message, "kvctl -n "+strings.ReplaceAll(Quote(rawURL), "$", "$$")+" $1")
+	return suggestedCommand.ReplaceAllStringFunc(message, func(command string) string {
+		groups := suggestedCommand.FindStringSubmatch(command)
+		name, hasURL := groups[1], groups[2] != ""
+		if hasURL {
+			return command
+		}
+		return fmt.Sprintf("kvctl -n %s %s", Quote(rawURL), name)
+	})
 }
 
 // Readdressing returns a writer that applies [Readdress] to each write.

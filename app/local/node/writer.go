@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -28,6 +29,8 @@ const (
 	prepareTimeout = time.Minute
 	// unlockTimeout gives an earlier mount time to stop its writer, which umount does not wait for.
 	unlockTimeout = 5 * time.Second
+	// overlapInterval is the time between looks at such a mount if it has another URL.
+	overlapInterval = 50 * time.Millisecond
 
 	uploadsRemedy = "set XDG_DATA_HOME to a directory with free space that outlasts the job, " +
 		"or use --writable, which keeps no files on this host"
@@ -64,7 +67,7 @@ type Writer struct {
 }
 
 // StartWriter starts a writer in this process. A write-back writer continues the uploads of an earlier one, and
-// fails with local.ErrLocked while that is running.
+// fails with local.ErrLocked while that is running. See local.CheckOverlap for the other writers that exclude one.
 func StartWriter(ctx context.Context, cfg WriterConfig) (*Writer, error) {
 	w := &Writer{failed: make(chan error, 1)}
 	background, cancel := context.WithCancel(context.WithoutCancel(ctx))
@@ -126,8 +129,9 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 	if err != nil {
 		return fmt.Errorf("start the writer in %s: %w", w.home.Path, err)
 	}
-	// A write-back writer that continues may have found its file system unmounted.
-	if !cfg.WriteBack || w.isUnused() {
+	continues := cfg.WriteBack && !w.isUnused()
+	// A writer that continues may have found its file system unmounted.
+	if !continues {
 		if err := createDirectory(store.URL); err != nil {
 			return fmt.Errorf("write to %s: %w", cfg.URL, err)
 		}
@@ -145,9 +149,28 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 	if err != nil {
 		return fmt.Errorf("write to %s: %w", w.home.Path, err)
 	}
+	// Each writer looks for the others after it has written its record, so two that start at once cannot both miss.
+	if !continues {
+		if err := w.awaitNoOverlap(ctx, cfg.WriteBack); err != nil {
+			err = fmt.Errorf("write to %s: %w", location.Path, err)
+			return errors.Join(err, os.Remove(w.home.Entry(local.RecordName)))
+		}
+	}
 	go disk.run(background)
 	memory.WatchHeap(background, nodeConfig.Memory.LimitHeap(), w.node.ShedLoad)
 	return nil
+}
+
+// awaitNoOverlap is like local.CheckOverlap, but waits for a writer that is just stopping.
+func (w *Writer) awaitNoOverlap(ctx context.Context, writeBack bool) error {
+	ctx, cancel := context.WithTimeout(ctx, unlockTimeout)
+	defer cancel()
+	for {
+		err := local.CheckOverlap(w.home.Path, w.record.Location, writeBack)
+		if err == nil || !syncutil.Sleep(ctx, overlapInterval) {
+			return err
+		}
+	}
 }
 
 // lockScratch locks the first free directory for writers with a name. Reusing one keeps its cached bytes, and spares
