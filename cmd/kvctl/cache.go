@@ -219,8 +219,9 @@ With a URL, the objects are also evicted from every read-only namespace that ove
 			return explainJob(r, err)
 		}
 		if total == 0 {
-			fmt.Fprintf(cmd.ErrOrStderr(), "no listed object starts with %q; to evict objects that were read "+
-				"without a listing, run kvctl refresh %[1]q and evict again\n", prefix)
+			hint := fmt.Sprintf("no listed object starts with %q; to evict objects that were read "+
+				"without a listing, run kvctl refresh %[1]q and evict again", prefix)
+			fmt.Fprintln(cmd.ErrOrStderr(), s.readdress(hint))
 		}
 		return s.printResult(cmd, r, "evicted %s", plural(uint64(r.Objects), "object"))
 	})

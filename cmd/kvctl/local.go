@@ -50,7 +50,12 @@ func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, 
 	if err != nil {
 		return err
 	}
-	return s.withHandle(ctx, handle, f)
+	err = s.withHandle(ctx, handle, f)
+	revision := s.command.Flags().Lookup("revision")
+	if revision != nil && !revision.Changed && s.command.Name() != "warm" && local.MayBeOutage(err) {
+		return fmt.Errorf("%w; %s", err, local.OutageRemedy(s.namespace))
+	}
+	return err
 }
 
 func (s *settings) openCache(ctx context.Context) (*local.Handle, error) {
@@ -181,7 +186,7 @@ func (s *settings) flushWithoutUploads() error {
 	return s.printResult(s.command, map[string]any{"changes": 0}, "no files under %s await upload on this host", url)
 }
 
-// readdressed is an error whose remedies reach the write-back mount of a URL.
+// readdressed is an error whose remedies name a URL.
 type readdressed struct {
 	error
 	url string

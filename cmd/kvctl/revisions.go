@@ -160,12 +160,16 @@ types or metadata. Requires write permission.`,
 					}
 					return s.printResult(cmd, map[string]any{"tag": name, "deleted": true}, "deleted tag %s", name)
 				}
-				id, err := c.Tag(ctx, name, optionalArg(args, 1))
+				revision, err := s.revisionToTag(ctx, c, optionalArg(args, 1))
+				if err != nil {
+					return fmt.Errorf("tag: %w", err)
+				}
+				id, err := c.Tag(ctx, name, revision)
 				if err != nil {
 					return err
 				}
 				if len(args) == 1 {
-					warnUnlistedWrites(ctx, cmd, c)
+					s.warnUnlistedWrites(ctx, cmd, c)
 				}
 				versioning, err := c.Versioning(ctx)
 				if err != nil { // the tag exists all the same
@@ -179,11 +183,29 @@ types or metadata. Requires write permission.`,
 	return cmd
 }
 
+// revisionToTag checks that a revision lists all of the command's URL, because jobs will read the tag with that URL.
+// It returns the revision's ID. The name of a namespace does not say what jobs will read, so any revision will do.
+func (s *settings) revisionToTag(ctx context.Context, c *client.Client, revision string) (string, error) {
+	if !client.IsURL(s.namespace) {
+		return revision, nil
+	}
+	view, err := c.At(ctx, revision, client.WithConsistency(client.Linearizable))
+	if err != nil {
+		return "", err
+	}
+	_, err = view.Listing(ctx, nil)
+	if errors.Is(err, client.ErrNotListed) {
+		return "", fmt.Errorf("%s is %w in full in revision %s; run kvctl refresh and tag the new revision",
+			withoutQuery(s.namespace), client.ErrNotListed, view.Revision())
+	}
+	return view.Revision(), err
+}
+
 // warnUnlistedWrites warns unless the current revision is known to have all writes.
-func warnUnlistedWrites(ctx context.Context, cmd *cobra.Command, c *client.Client) {
+func (s *settings) warnUnlistedWrites(ctx context.Context, cmd *cobra.Command, c *client.Client) {
 	if unlisted, err := c.HasUnlistedWrites(ctx); unlisted || err != nil {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning: the revision may lack what was written after its last refresh; "+
-			"to include that, run kvctl flush and kvctl refresh before you tag")
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning: the revision may lack what was written after its last refresh;",
+			s.readdress("to include that, run kvctl flush and kvctl refresh before you tag"))
 	}
 }
 
