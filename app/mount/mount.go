@@ -77,10 +77,12 @@ type Mount struct {
 
 // Start serves a namespace in the background. It also mounts the file system on point, unless an
 // earlier serving process has done so. The caller must call Stop or Leave, and only then close
-// cfg.Client.
-func Start(session *Session, point Point, cfg Config) (*Mount, error) {
+// cfg.Client. ctx can interrupt only the start.
+func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mount, error) {
+	ctx, cancelChecks := context.WithTimeout(ctx, min(cfg.Timeout, checkTimeout))
+	defer cancelChecks()
 	cfg.TTL = cmp.Or(cfg.TTL, DefaultTTL(cfg.Client.Writable()))
-	readOnly, err := isReadOnly(session, cfg)
+	readOnly, err := isReadOnly(ctx, session, cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -92,14 +94,14 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	}
 	fs := filesystem.New(cfg.Config, session.conn)
 	if !session.resumed {
-		if err := check(fs, point, cfg); err != nil {
+		if err := check(ctx, fs, point, cfg); err != nil {
 			return nil, err
 		}
 	}
 	if err := fs.Restore(session.state.fileSystem()); err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithCancel(context.Background())
+	background, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	m := &Mount{
 		fs:         fs,
 		conn:       session.conn,
@@ -112,8 +114,8 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 		return nil, err
 	}
 	m.conn.Serve(m.dispatcher)
-	fs.Start(ctx)
-	go reportUsage(ctx, m.conn, cfg.Client, cfg.Name)
+	fs.Start(background)
+	go reportUsage(background, m.conn, cfg.Client, cfg.Name)
 	session.send(message{Ready: true}, nil)
 	return m, nil
 }
@@ -122,15 +124,13 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 // permission is read-only, because writes would otherwise fail only at close, whose result many
 // programs ignore. The kernel is told whether a mount is read-only only when mounting, so a process
 // that takes over an existing mount keeps the original answer even if the token has changed.
-func isReadOnly(session *Session, cfg Config) (bool, error) {
+func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error) {
 	switch {
 	case cfg.ReadOnly, !cfg.Client.Writable(), cfg.Client.Revision() != "":
 		return true, nil
 	case session.resumed:
 		return session.state.readOnly, nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), min(cfg.Timeout, checkTimeout))
-	defer cancel()
 	// Probe for write permission by testing the lock of an arbitrary key. That request needs the
 	// permission but changes nothing.
 	_, err := cfg.Client.ConflictingLock(ctx, []byte("any"), client.Shared)
@@ -147,8 +147,8 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 // check verifies that a new mount can read its source and, if it is writable, use its spool
 // directory. Failing at startup gives the user an error message, whereas programs that hit the same
 // problem later would get only an errno.
-func check(fs *filesystem.FS, point Point, cfg Config) error {
-	if err := fs.CheckRead(checkTimeout); err != nil {
+func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) error {
+	if err := fs.CheckRead(ctx); err != nil {
 		return fmt.Errorf("read %s: %w", cfg.Source, err)
 	}
 	if cfg.ReadOnly {

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/kvd-io/kvd/app/local"
 )
@@ -22,6 +23,8 @@ const (
 	starterFD  = 3
 	// readyReport is what a process reports instead of an error message.
 	readyReport = "\n"
+	// warningInterval is the time between looks at the log of a process that is starting.
+	warningInterval = 250 * time.Millisecond
 )
 
 // startInBackground runs the current command again in its own session, and waits until that process is
@@ -53,32 +56,50 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 		return fmt.Errorf("start the background process: %w", err)
 	}
 	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(os.Interrupt) })()
-	report, _ := io.ReadAll(r) // a failure counts as no report
-	if string(report) == readyReport {
-		copyWarnings(out, log.Name(), logStart)
+	report := awaitReport(r, out, log.Name(), logStart)
+	if report == readyReport {
 		fmt.Fprintf(out, "mounted %s; process %d logs to %s\n", dir, cmd.Process.Pid, log.Name())
 		return nil
 	}
 	err = cmd.Wait()
-	if len(report) == 0 {
+	if report == "" {
 		return fmt.Errorf("the background process ended (%v); see %s", err, log.Name())
 	}
 	if logFile == "" && logStart == 0 {
 		_ = os.Remove(log.Name()) // the report says what the log would
 	}
-	return errors.New(string(report))
+	return errors.New(report)
 }
 
-// copyWarnings copies the warnings that follow an offset in a log, so that the user sees those of
-// the start as in the foreground. It copies nothing if the log cannot be read back.
-func copyWarnings(out io.Writer, logFile string, offset int64) {
+// awaitReport returns what a starting process writes to r. Meanwhile it copies the warnings that follow an
+// offset in the process's log, so that the user sees them as in the foreground.
+func awaitReport(r io.Reader, out io.Writer, logFile string, offset int64) string {
+	reported := make(chan string)
+	go func() {
+		report, _ := io.ReadAll(r) // a failure counts as no report
+		reported <- string(report)
+	}()
+	for {
+		select {
+		case report := <-reported:
+			copyWarnings(out, logFile, offset)
+			return report
+		case <-time.After(warningInterval):
+			offset = copyWarnings(out, logFile, offset)
+		}
+	}
+}
+
+// copyWarnings copies the warnings that follow an offset in a log, and returns the offset at which to
+// continue. It copies nothing if the log cannot be read back.
+func copyWarnings(out io.Writer, logFile string, offset int64) int64 {
 	info, err := os.Stat(logFile)
 	if err != nil || !info.Mode().IsRegular() {
-		return
+		return offset
 	}
 	log, err := os.Open(logFile)
 	if err != nil {
-		return
+		return offset
 	}
 	defer func() { _ = log.Close() }()
 	for lines := bufio.NewScanner(io.NewSectionReader(log, offset, info.Size()-offset)); lines.Scan(); {
@@ -86,6 +107,7 @@ func copyWarnings(out io.Writer, logFile string, offset int64) {
 			fmt.Fprintln(out, "warning:", warning)
 		}
 	}
+	return info.Size()
 }
 
 // openLog opens the named file, or by default one that is named after the mount point.

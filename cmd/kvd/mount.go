@@ -305,7 +305,15 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if isNew && cfg.Client.Revision() != "" {
 		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
 	}
-	return p.serve(ctx, point, cfg, b.failed)
+	remedy := ""
+	if s.local && !s.acceptsWrites() && cfg.Client.Revision() == "" {
+		remedy = local.OutageRemedy(source)
+	}
+	m, err := p.start(ctx, point, cfg, remedy)
+	if err != nil {
+		return err
+	}
+	return p.serve(ctx, m, point, cfg, b.failed)
 }
 
 // warnOfSkipped reports the names that c's revision lacks under prefix, before a job can miss them.

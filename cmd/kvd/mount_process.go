@@ -30,6 +30,8 @@ const (
 	reconnectInterval = time.Second
 	// revisionTimeout bounds an attempt to open a revision.
 	revisionTimeout = time.Minute
+	// startPatience is how long a new mount waits for its source before it says so.
+	startPatience = 3 * time.Second
 )
 
 func mountLogger() *slog.Logger { return mountLoggerTo(os.Stderr) }
@@ -184,15 +186,33 @@ func openRevision(ctx context.Context, c *client.Client, name string) (*client.C
 	return c.At(ctx, name)
 }
 
-// serve answers requests until ctx is done, the mount is unmounted, or another process should take
+// start is like mount.Start, but explains a long wait. remedy, which may be empty, says how to do without the origin.
+func (p *servingProcess) start(
+	ctx context.Context, point mount.Point, cfg mount.Config, remedy string,
+) (*mount.Mount, error) {
+	if p.session.Resumed() {
+		return mount.Start(ctx, p.session, point, cfg) // which does not read the source
+	}
+	if remedy != "" {
+		remedy = "; " + remedy
+	}
+	warning := time.AfterFunc(startPatience, func() { p.log.Warn("waiting for a listing of " + cfg.Source + remedy) })
+	defer warning.Stop()
+	m, err := mount.Start(ctx, p.session, point, cfg)
+	switch {
+	case err != nil && ctx.Err() != nil:
+		return nil, fmt.Errorf("read %s: %w", cfg.Source, errInterrupted)
+	case local.MayBeOutage(err):
+		return nil, fmt.Errorf("%w%s", err, remedy)
+	}
+	return m, err
+}
+
+// serve answers the requests of m until ctx is done, it is unmounted, or another process should take
 // over.
 func (p *servingProcess) serve(
-	ctx context.Context, point mount.Point, cfg mount.Config, nodeFailed <-chan error,
-) error {
-	m, err := mount.Start(p.session, point, cfg)
-	if err != nil {
-		return err
-	}
+	ctx context.Context, m *mount.Mount, point mount.Point, cfg mount.Config, nodeFailed <-chan error,
+) (err error) {
 	p.started = true
 	event := "mounted"
 	if p.session.Resumed() {

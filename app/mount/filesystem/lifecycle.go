@@ -10,6 +10,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -25,13 +26,14 @@ const digestTimeout = 5 * time.Second
 // planned restart of the mount. Files that are open for appending are exempt from the limit.
 const maxDigested = 64 << 20
 
-// CheckRead lists the root directory once, and waits no longer than timeout. A new mount calls it
-// to report a problem that programs would otherwise see only as an error number.
-func (fs *FS) CheckRead(timeout time.Duration) error {
-	bounded := fs.tree
-	bounded.timeout = min(bounded.timeout, timeout)
-	if _, err := bounded.list(fs.cfg.Prefix, "", 1); err != nil {
-		return err
+// CheckRead lists the root directory once. A new mount calls it to report a problem that programs
+// would otherwise see only as an error number.
+func (fs *FS) CheckRead(ctx context.Context) error {
+	topLevel := client.Delimiter([]byte("/"))
+	for _, err := range fs.tree.client.List(ctx, []byte(fs.cfg.Prefix), topLevel, client.Limit(1), client.KeysOnly()) {
+		if err != nil {
+			return err
+		}
 	}
 	fs.prefetchDirAttr(fs.inodes.get(rootID))
 	return nil

@@ -3,6 +3,7 @@
 package mount
 
 import (
+	"bufio"
 	"fmt"
 	"net"
 	"net/http"
@@ -11,6 +12,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strconv"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -127,6 +129,82 @@ func TestFrontEndsShareTheLocalCache(t *testing.T) {
 	runLocal(t, kvdBin, "unmount", current.dir+"/")
 	runLocal(t, kvdBin, "clean")
 	require.Empty(t, local.Entries(localRoot(t), ""))
+}
+
+func TestRemediesOfTagWork(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("set/a", []byte("a"))
+	b.Put("set/sub/b", []byte("b"))
+	url := b.url("/set")
+	command := regexp.MustCompile(`run kvctl -n '(\S+)' (refresh|tag --delete \w+)`)
+	followRemedy := func() {
+		out := refusedLocal(t, kvctlBin, "tag", url, "v1")
+		remedy := command.FindStringSubmatch(out)
+		require.NotNil(t, remedy, out)
+		runLocal(t, kvctlBin, append([]string{"-n", remedy[1]}, strings.Fields(remedy[2])...)...)
+		runLocal(t, kvctlBin, "tag", url, "v1")
+	}
+	require.Regexp(t, command, refusedLocal(t, kvctlBin, "tag", url, "v1"), "nothing is listed")
+
+	runLocal(t, kvctlBin, "warm", b.url("/set/sub"))
+	runLocal(t, kvctlBin, "tag", b.url("/set/sub"), "part")
+	followRemedy() // only a part is listed
+	require.Equal(t, "a", runLocal(t, kvctlBin, "get", b.url("/set/a"), "--revision=v1"))
+
+	b.Put("set/added", nil)
+	runLocal(t, kvctlBin, "refresh", url)
+	followRemedy() // the tag exists
+}
+
+func TestWriteBackExcludesOverlappingWriters(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	back := b.mount("/a", "--write-back")
+	through := b.mount("/b/ckpt", "--writable")
+	b.mount("/b", "--writable")
+	refused := func(path, mode string) string {
+		return refusedLocal(t, kvdBin, "mount", b.url(path), tempDir(t), "--background", mode)
+	}
+	require.Contains(t, refused("/a/ckpt", "--write-back"), "kvd unmount "+back.dir)
+	require.Contains(t, refusedLocal(t, kvctlBin, "put", b.url("/a/ckpt/file"), "1"), "kvd unmount "+back.dir)
+	require.Contains(t, refused("/b/ckpt/1", "--write-back"), "use --writable")
+	require.Len(t, local.AllUploads(), 1)
+	writeFile(t, through.path("file"), "text")
+
+	runLocal(t, kvdBin, "unmount", back.dir)
+	b.mount("/a/ckpt", "--write-back")
+}
+
+func TestStalledBucketSuggestsARevision(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("set/a", []byte("text"))
+	url := b.url("/set")
+	runLocal(t, kvctlBin, "warm", url)
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Stall})
+	defer b.server.SetFaults(s3test.Faults{})
+	remedy := local.OutageRemedy(url)
+	require.Contains(t, refusedLocal(t, kvctlBin, "-n", url, "get", "a", "--timeout=3s"), remedy)
+	require.Contains(t, refusedLocal(t, kvdBin, "mount", url, tempDir(t), "--timeout=2s"), remedy)
+
+	waiting := kvdCommand("mount", url, tempDir(t), "--background")
+	stderr, err := waiting.StderrPipe()
+	require.NoError(t, err)
+	require.NoError(t, waiting.Start())
+	lines := bufio.NewScanner(stderr)
+	require.True(t, lines.Scan())
+	require.Contains(t, lines.Text(), "waiting for a listing of s3://bucket/set; "+remedy)
+	require.NoError(t, waiting.Process.Signal(syscall.SIGTERM))
+	signaled := time.Now()
+	require.True(t, lines.Scan())
+	require.Contains(t, lines.Text(), "interrupted")
+	require.Error(t, waiting.Wait())
+	require.Less(t, time.Since(signaled), 30*time.Second, "the mount has waited for its timeout")
+
+	revision := regexp.MustCompile(`[0-9a-f]{16}`).FindString(runLocal(t, kvctlBin, "revisions", url))
+	require.Equal(t, "text", runLocal(t, kvctlBin, "get", b.url("/set/a"), "--revision", revision))
+	require.Equal(t, "text", readFile(t, b.mount("/set", "--revision", revision).path("a")))
 }
 
 func TestReadsContinueIfTheLocalCacheIsLost(t *testing.T) {
@@ -275,6 +353,14 @@ func TestUnmountWaitsForUploads(t *testing.T) {
 	require.False(t, isMounted(t, m.dir))
 	require.Contains(t, runLocal(t, kvdBin, "status"), "Uploads: none")
 	require.Contains(t, refusedLocal(t, kvctlBin, "flush", b.url("")), "set KVD_ENDPOINTS")
+}
+
+func TestStatusShowsAKilledDevCluster(t *testing.T) {
+	useHost(t, tempDir(t))
+	notes, err := local.DevNoteHome()
+	require.NoError(t, err)
+	writeFile(t, filepath.Join(notes, "dev"), "kvd dev may hold writes")
+	require.Contains(t, runLocal(t, kvdBin, "status"), "Uploads:\n  kvd dev may hold writes\n")
 }
 
 func TestKvctlWritesWithoutACluster(t *testing.T) {
