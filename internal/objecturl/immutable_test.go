@@ -12,11 +12,11 @@ func TestIsImmutable(t *testing.T) {
 	for dir, want := range map[string]bool{
 		"hf://org/m@" + commit + "/":                true,
 		"hf://datasets/org/d@" + commit + "/train/": true,
-		"hf://org/m/":                               false,
-		"hf://org/m@v1.0/":                          false,
-		"hf://org/m@" + commit + "-fix/":            false,
-		"hf://org/m/dir@" + commit + "/":            false,
-		"s3://org/m@" + commit + "/":                false,
+		"hf://org/m/":                    false,
+		"hf://org/m@v1.0/":               false,
+		"hf://org/m@" + commit + "-fix/": false,
+		"hf://org/m/dir@" + commit + "/": false,
+		"s3://org/m@" + commit + "/":     false,
 	} {
 		require.Equal(t, want, IsImmutable(dir), dir)
 	}
