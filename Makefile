@@ -250,7 +250,7 @@ demo-train: python-env-demo ## train a PyTorch model through a cache namespace, 
 	$(VENV)/python -u python/tools/demo.py
 
 python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
-	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_sampler|_job'
+	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_sampler|_job|_loop'
 	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
 
 training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and a two-rank job under accelerate (needs root)
