@@ -394,10 +394,13 @@ func (s *sim) holdersLost(*node) {
 		plan = s.rollBack(&kvdv1.RollbackRequest{From: plan.GetFrom(), Through: plan.GetThrough()})
 		return plan.GetDone()
 	})
-	s.await("an earlier client is not fenced", func() bool {
+	fenced := s.await("an earlier client is not fenced", func() bool {
 		op := s.try(s.clients[0], &history.Op{Kind: history.Put, Key: marker.Key, Size: 64})
 		return strings.Contains(op.Err, "is fenced")
 	})
+	if !fenced {
+		return // After a violation, nothing would wait for the new clients to connect.
+	}
 	s.reopenClients()
 	s.flush()
 	checkBucket()
