@@ -198,32 +198,6 @@ func (g *Group) Propose(ctx context.Context, data ...[]byte) (result any, index 
 	return r.value, r.index, r.err
 }
 
-// ProposeDeferred is like Propose for a small entry that no client is waiting for. While the group
-// is receiving other proposals, the entry waits up to maxDelay for the next one, and shares its
-// messages and log write instead of delaying it with a round of its own. Once an entry has waited
-// in vain, the following ones do not wait, so an idle group loses maxDelay only once.
-func (g *Group) ProposeDeferred(
-	ctx context.Context, maxDelay time.Duration, data ...[]byte,
-) (result any, index uint64, err error) {
-	if err := ctx.Err(); err != nil {
-		return nil, 0, err
-	}
-	w := g.newProposal(data...)
-	if g.inbox.addDeferred(w) {
-		timer := g.h.cfg.Clock.NewTimer(maxDelay)
-		defer timer.Stop()
-		select {
-		case r := <-w.done:
-			return r.value, r.index, r.err
-		case <-timer.C():
-		case <-ctx.Done():
-		}
-		g.inbox.expireDeferred(w)
-	}
-	r := g.await(ctx, w)
-	return r.value, r.index, r.err
-}
-
 // ProposeConfChange replicates a membership change and waits until this replica has applied it.
 // cc.Context is ignored. It returns ErrConfChangeRefused if the change is invalid or another is in
 // progress, and otherwise fails like Propose.
@@ -240,11 +214,6 @@ func (g *Group) ProposeConfChange(ctx context.Context, cc *raftpb.ConfChangeV2) 
 
 func (g *Group) propose(ctx context.Context, w *Proposal) outcome {
 	w.enqueue()
-	return g.await(ctx, w)
-}
-
-// await processes the group's inbox, and waits for the outcome of w.
-func (g *Group) await(ctx context.Context, w *Proposal) outcome {
 	g.kick()
 	select {
 	case r := <-w.done:

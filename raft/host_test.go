@@ -12,7 +12,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -137,30 +136,6 @@ func TestPendingTicksAreBounded(t *testing.T) {
 		b.addTick()
 	}
 	require.Equal(t, maxTicks, b.take().ticks)
-}
-
-func TestProposeDeferred(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		const maxDelay = time.Second
-		lead := startLive(t, 3, 1, nil, nil).leader(0)
-		propose := func() {
-			_, _, err := lead.Propose(t.Context(), []byte("write"))
-			assert.NoError(t, err)
-		}
-		delay := func() time.Duration {
-			began := time.Now()
-			_, _, err := lead.ProposeDeferred(t.Context(), maxDelay, []byte("progress"))
-			require.NoError(t, err)
-			return time.Since(began)
-		}
-		propose()
-		for range 2 {
-			time.AfterFunc(maxDelay/2, propose)
-			require.Equal(t, maxDelay/2, delay(), "it goes with the next proposal")
-		}
-		require.Equal(t, maxDelay, delay(), "no proposal follows")
-		require.Zero(t, delay(), "the group is known to be idle")
-	})
 }
 
 func TestProposeCanceled(t *testing.T) {

@@ -13,10 +13,6 @@ type inbox struct {
 		sync.Mutex
 		work
 		proposalBytes uint64
-		// deferred holds the proposals of Group.ProposeDeferred that wait for an ordinary one.
-		deferred []*Proposal
-		// busy is set by an ordinary proposal, and cleared when a deferred one has waited in vain.
-		busy bool
 	}
 }
 
@@ -111,7 +107,7 @@ func (b *inbox) addRead(r *read) {
 	b.mu.Unlock()
 }
 
-// addProposal enqueues w and the deferred proposals. It returns false if the queued proposals would exceed limit bytes.
+// addProposal enqueues w. It returns false if the queued proposals would exceed limit bytes.
 func (b *inbox) addProposal(w *Proposal, limit uint64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -121,34 +117,5 @@ func (b *inbox) addProposal(w *Proposal, limit uint64) bool {
 	}
 	b.mu.proposalBytes += size
 	b.mu.proposals = append(b.mu.proposals, w)
-	b.mu.busy = true
-	b.releaseLocked()
 	return true
-}
-
-// addDeferred enqueues w, or holds it back if another proposal is likely to follow. It reports
-// whether w was held back.
-func (b *inbox) addDeferred(w *Proposal) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.mu.deferred = append(b.mu.deferred, w)
-	if !b.mu.busy {
-		b.releaseLocked()
-	}
-	return b.mu.busy
-}
-
-// expireDeferred enqueues the deferred proposals if w is still among them.
-func (b *inbox) expireDeferred(w *Proposal) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if slices.Contains(b.mu.deferred, w) {
-		b.mu.busy = false
-		b.releaseLocked()
-	}
-}
-
-func (b *inbox) releaseLocked() {
-	b.mu.proposals = append(b.mu.proposals, b.mu.deferred...)
-	b.mu.deferred = nil
 }

@@ -23,24 +23,6 @@ type Group interface {
 	Status() raft.Status
 }
 
-// Deferred returns a Group whose proposals wait up to maxDelay to share a log write with another;
-// see raft.Group.ProposeDeferred.
-func Deferred(g *raft.Group, maxDelay time.Duration) Group {
-	if maxDelay == 0 {
-		return g
-	}
-	return deferred{g, maxDelay}
-}
-
-type deferred struct {
-	*raft.Group
-	maxDelay time.Duration
-}
-
-func (d deferred) Propose(ctx context.Context, data ...[]byte) (result any, index uint64, err error) {
-	return d.ProposeDeferred(ctx, d.maxDelay, data...)
-}
-
 // Submit proposes cmd to g, the group of the given shard (0 for the group that stores cluster
 // metadata), and waits until it is applied. It returns the state machine's result and the Raft log
 // index. The result is nil if the entry was applied as part of a Raft snapshot. Errors are gRPC

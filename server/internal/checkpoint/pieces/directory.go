@@ -200,7 +200,7 @@ func (s monitoredShard) Condition(p *kvdv1.Piece) Condition { return s.directory
 func (s monitoredShard) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
 	cfg := &s.directory.cfg
 	op := &kvdv1.WriteBackOp{NamespaceId: s.namespace, Term: s.term, Steps: steps}
-	return s.replica.CommitWriteBack(ctx, cfg.Life, cfg.Clock.Now(), op, 0)
+	return s.replica.CommitWriteBack(ctx, cfg.Life, cfg.Clock.Now(), op)
 }
 
 // evictForReader is called when a reader needs p and no node that stores p is reachable. If the

@@ -19,11 +19,6 @@ import (
 // what objects the origin had when it was last listed.
 const indexCacheBytes = 1 << 20
 
-// progressDelay is how long the record of an upload's progress may wait to share a Raft round with a
-// client's write. Each upload takes two log entries, whose own rounds would halve the speed of a
-// program that writes small files one after the other.
-const progressDelay = 10 * time.Millisecond
-
 // nodeWork has this node or another send a part of a multipart upload to the origin. Service
 // implements it.
 type nodeWork interface {
@@ -57,11 +52,7 @@ func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) e
 		NamespaceId: l.ns.GetId(), Term: l.term, Steps: steps,
 		SettledUnixMs: clock.Latest(l.cfg.Clock).Add(l.cfg.RequestLifetime).UnixMilli(),
 	}
-	maxDelay := progressDelay
-	if l.Alone() {
-		maxDelay = 0 // The writers of a single node often wait for each upload.
-	}
-	return l.replica.CommitWriteBack(ctx, l.cfg.Life, l.cfg.Clock.Now(), op, maxDelay)
+	return l.replica.CommitWriteBack(ctx, l.cfg.Life, l.cfg.Clock.Now(), op)
 }
 
 // RecordRollback implements Cluster.

@@ -87,16 +87,15 @@ func (r *Replica) Report() *kvdv1.ShardReport {
 
 // CommitWriteBack commits op, which records the progress of a namespace's uploads to its origin. It
 // returns nil once op has been applied in the term that it names, and a status error otherwise.
-// The entry may wait up to maxDelay to share a log write with another.
 func (r *Replica) CommitWriteBack(
-	ctx context.Context, life *lifecycle.State, now time.Time, op *kvdv1.WriteBackOp, maxDelay time.Duration,
+	ctx context.Context, life *lifecycle.State, now time.Time, op *kvdv1.WriteBackOp,
 ) error {
 	cmd := &kvdv1.Command{
 		LeaderUnixMs: now.UnixMilli(),
 		Format:       fsm.WriteBackFormat,
 		Op:           &kvdv1.Command_WriteBack{WriteBack: op},
 	}
-	result, _, err := proposal.Submit(ctx, life, r.Number, proposal.Deferred(r.Raft, maxDelay), cmd)
+	result, _, err := proposal.Submit(ctx, life, r.Number, r.Raft, cmd)
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
 		// The proposal may or may not have been committed. Recording the same upload progress twice
 		// is harmless, so return an ordinary retryable error.
