@@ -208,7 +208,8 @@ func (fs *FS) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 		return nil
 	}
 	whole := lock{owner: lockOwner{id: in.LockOwner}, node: n, key: fs.inodes.key(n), end: lastByte}
-	if sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive && fuseconn.Thread(in.Pid).Killed() {
+	exclusive := sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive
+	if exclusive && fuseconn.Thread(in.Pid).Status().Killed() {
 		// Unlocking normally commits the file, but a killed process may have written only half of
 		// it. The commit is left to the file's opener, and fails if the lock's next holder on
 		// another host changes the file first.

@@ -123,8 +123,9 @@ func newHandle(f *file, flags uint32, opener fuseconn.Thread) *handle {
 	if !h.writable {
 		return h
 	}
-	h.opener = opener.Process()
-	program := opener.Program()
+	status := opener.Status()
+	h.opener = status.Process()
+	program := status.Program()
 	h.isData = program.OpensDataAsOutput()
 	if program.CopiesOutput() {
 		h.output = confirmedOutput
@@ -146,7 +147,7 @@ func (h *handle) beginChange(by fuseconn.Thread) error {
 	writer, known := h.writers[by]
 	h.mu.Unlock()
 	if !known {
-		writer = by.Process()
+		writer = by.Status().Process()
 	}
 	asOutput := !h.survivesKill() && by.HasOutput(h.file.identity())
 
@@ -195,10 +196,11 @@ func (h *handle) flush(by fuseconn.Thread) error {
 	if !h.writable {
 		return nil
 	}
-	closer := by.Process()
+	status := by.Status()
+	closer := status.Process()
 	f := h.file
 	switch {
-	case f.openers.has(closer) && by.Killed():
+	case f.openers.has(closer) && status.Killed():
 		return h.killedOpener(closer)
 	case f.openers.has(closer):
 		return h.closedByOpener(by, closer)

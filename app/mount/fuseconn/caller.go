@@ -27,11 +27,19 @@ type Process uint32
 
 const UnknownProcess Process = 0
 
-// procField returns the value of a "name: value" line of a file in /proc, or "" if there is none.
-func procField(path, name string) string {
-	// A read error yields no fields. The process may have exited, or may be hidden from the mount.
+// procFields holds the "name: value" lines of a file in /proc.
+type procFields string
+
+// readFields returns no fields after an error. The process may have exited, or may be hidden from
+// the mount.
+func readFields(path string) procFields {
 	text, _ := os.ReadFile(path)
-	for line := range strings.Lines(string(text)) {
+	return procFields(text)
+}
+
+// get returns the value of a field, or "" if there is none.
+func (f procFields) get(name string) string {
+	for line := range strings.Lines(string(f)) {
 		if value, ok := strings.CutPrefix(line, name+":"); ok {
 			return strings.TrimSpace(value)
 		}
@@ -39,25 +47,34 @@ func procField(path, name string) string {
 	return ""
 }
 
-func (t Thread) status(name string) string { return procField(fmt.Sprintf("/proc/%d/status", t), name) }
+// A Status describes a thread at one moment. The kernel formats all of /proc/PID/status for each
+// read, so a request reads it only once.
+type Status struct {
+	thread Thread
+	fields procFields
+}
 
-func (t Thread) Process() Process {
+// Status returns the thread's current status.
+func (t Thread) Status() Status { return Status{t, readFields(fmt.Sprintf("/proc/%d/status", t))} }
+
+// Process returns the thread's process, or UnknownProcess if /proc does not show it.
+func (s Status) Process() Process {
 	// A parse error yields zero, which is UnknownProcess.
-	id, _ := strconv.ParseUint(t.status("Tgid"), 10, 32)
+	id, _ := strconv.ParseUint(s.fields.get("Tgid"), 10, 32)
 	return Process(id)
 }
 
 // Killed reports whether the thread is exiting because of a signal.
-func (t Thread) Killed() bool {
+func (s Status) Killed() bool {
 	// The thread may be waiting for the mount to answer the close of a file. An exiting thread
 	// releases its memory before it closes its files, so a thread that still has memory (VmSize) is
 	// not exiting. Return without reading /proc/PID/stat in that case. The thread may be closing
 	// the file as part of an exec, and the read would block until the exec ends, causing a
 	// deadlock.
-	if t.status("VmSize") != "" {
+	if s.fields.get("VmSize") != "" {
 		return false
 	}
-	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", t))
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", s.thread))
 	// Field 2 of /proc/PID/stat is the command name in parentheses, which may contain spaces. The
 	// text after it starts with field 3. See proc_pid_stat(5).
 	const exitCodeField = 52
@@ -71,12 +88,12 @@ func (t Thread) Killed() bool {
 }
 
 // dying reports whether a signal has ended the thread, or will as soon as its system call returns.
-func (t Thread) dying() bool {
-	if t.status("VmSize") == "" {
-		return t.Killed()
+func (s Status) dying() bool {
+	if s.fields.get("VmSize") == "" {
+		return s.Killed()
 	}
 	mask := func(name string) uint64 {
-		bits, _ := strconv.ParseUint(t.status(name), 16, 64)
+		bits, _ := strconv.ParseUint(s.fields.get(name), 16, 64)
 		return bits
 	}
 	pending := mask("SigPnd") | mask("ShdPnd")
@@ -140,7 +157,7 @@ func (t Thread) HasOutput(f File) bool {
 type Program string
 
 // Program returns the thread's program, or "" if /proc does not show it.
-func (t Thread) Program() Program { return Program(t.status("Name")) }
+func (s Status) Program() Program { return Program(s.fields.get("Name")) }
 
 // reopeningPrograms open the file that an argument names, as in "dd of=FILE" or "sort -o FILE", as
 // their standard output. They make the same system calls as a shell that redirects its output, so
@@ -192,11 +209,11 @@ func (t Thread) flagsOf(f File, fd string) uint64 {
 	if !strings.HasSuffix(target, "/"+f.Name) && !strings.HasSuffix(target, "/"+f.Name+" (deleted)") {
 		return 0
 	}
-	info := fmt.Sprintf("/proc/%d/fdinfo/%s", t, fd)
-	ino := procField(info, "ino") // Linux reports the inode number only since 5.14.
+	info := readFields(fmt.Sprintf("/proc/%d/fdinfo/%s", t, fd))
+	ino := info.get("ino") // Linux reports the inode number only since 5.14.
 	if ino != "" && ino != strconv.FormatUint(f.Number, 10) {
 		return 0
 	}
-	flags, _ := strconv.ParseUint(procField(info, "flags"), 8, 32)
+	flags, _ := strconv.ParseUint(info.get("flags"), 8, 32)
 	return flags
 }

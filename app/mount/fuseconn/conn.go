@@ -354,7 +354,7 @@ func (c *Conn) EndWaits(timeout time.Duration) {
 		if age < signalCheckAge {
 			continue
 		}
-		caller := Thread(r.header.Pid)
+		caller := Thread(r.header.Pid).Status()
 		hidden := caller.Process() == UnknownProcess
 		switch {
 		case caller.dying(), hidden && r.interrupted && age >= hiddenCallerTimeout:
