@@ -274,7 +274,7 @@ def test_epoch_waits_out_an_outage(s3, key, write, caplog, failure):
         recovery = threads.submit(recover)
         assert sorted(seen + flatten(batches)) == numbers
         recovery.result()
-    assert "origin" in caplog.text
+    assert "s3://bucket/" in caplog.text
     assert "available again" in caplog.text
 
 
