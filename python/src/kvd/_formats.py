@@ -20,6 +20,7 @@ from typing import BinaryIO, NamedTuple
 from . import _tar
 from ._client import Client
 from ._errors import DeniedError, FormatError
+from ._log import log
 from ._ranges import RUN_SIZE
 from ._types import Info, encode_key
 
@@ -27,6 +28,7 @@ OFFSET_SIZE = 8
 INDEX_PREFIX = "offsets/"
 
 TOKEN_SUFFIXES = ".bin", ".npy"
+_MAX_METADATA_SHARE = 0.05  # of the bytes of the files that hold samples
 _COMPRESSED_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|lz|lz4|lzo|zst|zstd|br|snappy|zip|z)$")
 _COMPRESSED_TAR_SUFFIX = re.compile(r"\.(tgz|tbz|tbz2|txz|tzst)$")
 _COMPRESSED_DATA = re.compile(rb"\x1f\x8b\x08|BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
@@ -76,6 +78,29 @@ JSON_LINES = Format((".jsonl", ".ndjson"), _scan_lines)
 def select_files(files: Iterable[Info], suffixes: tuple[str, ...]) -> list[Info]:
     """Return the files that have one of `suffixes`, including compressed ones."""
     return [file for file in files if _uncompressed_name(file.key).endswith(suffixes)]
+
+
+def list_files(client: Client, prefix: str, suffixes: tuple[str, ...]) -> list[Info]:
+    """Return the files under `prefix` that have one of `suffixes`.
+
+    Like a shell's patterns, it omits hidden names, under which editors and archivers keep copies.
+    It warns if the other files are too large to be metadata, since they may be samples too.
+    """
+    visible = [file for file in client.list(prefix) if "/." not in f"/{file.key}"[len(prefix) :]]
+    files = select_files(visible, suffixes)
+    selected = {file.key for file in files}
+    ignored = [file for file in visible if file.key not in selected]
+    ignored_size = sum(file.size for file in ignored)
+    if files and ignored_size > _MAX_METADATA_SHARE * sum(file.size for file in files):
+        largest = max(ignored, key=lambda file: file.size)
+        log.warning(
+            "ignoring %d files of %d bytes in all, such as %r, because they do not end in %s",
+            len(ignored),
+            ignored_size,
+            largest.key,
+            " or ".join(suffixes),
+        )
+    return files
 
 
 def check_uncompressed(key: str, start: bytes | memoryview = b"") -> None:

@@ -1,10 +1,12 @@
-"""How the ranks of a job agree on a revision and on owners. See docs/design/clients.md."""
+"""How the ranks of a job agree on revisions, orders and owners. See docs/design/clients.md."""
 
 from __future__ import annotations
 
 import json
 import os
 import weakref
+from collections import Counter
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -53,9 +55,8 @@ class Claim:
     def settle(self) -> Decision | None:
         """Return the job's decision, or None while there is no process group."""
         if self._decision is None and _has_store():
-            store = dist.distributed_c10d._get_default_store()
-            proposal = json.dumps([self._revision, self._digest, dist.get_rank()])
-            self._decision = Decision(*json.loads(store.compare_set(self._key, "", proposal)))
+            proposal = [self._revision, self._digest, dist.get_rank()]
+            self._decision = Decision(*_first_proposal(self._key, proposal))
         return self._decision
 
     def check(self) -> None:
@@ -89,6 +90,32 @@ def _is_in(listing: Listing, revision: str) -> bool:
         return False
 
 
+def name_sampler(creator: FrameType) -> str:
+    """Return the name of a new sampler, which is the same on every rank that runs the same code."""
+    place = f"{os.path.basename(creator.f_code.co_filename)}:{creator.f_lineno}"
+    _samplers_by_place[place] += 1
+    return f"sampler {_samplers_by_place[place]} of {place}"
+
+
+def check_same_order(sampler: str, state: dict[str, Any]) -> None:
+    """Raise `InvalidError` if the first rank to begin this pass had another order.
+
+    The ranks' shares would then overlap, and miss other samples. Passes over different revisions
+    are not compared, because a rank may look at a few batches before it resumes on an older one.
+    """
+    if not _has_store():
+        return
+    key = f"kvd/order/{sampler}/{state['epoch']}/{state['position']}/{state['revisions']}"
+    rank, decided = _first_proposal(key, [dist.get_rank(), state])
+    for name, value in state.items():
+        if decided[name] != value and rank != dist.get_rank():
+            raise InvalidError(
+                f"the ranks disagree about {sampler}, and so would miss samples: it has "
+                f"{name}={value} here, but {decided[name]} on rank {rank}; give all ranks the same "
+                "dataset and arguments, or pass num_replicas and rank if they differ on purpose"
+            )
+
+
 class Roster:
     """The ranks that share a sampler's epochs, as seen by one of them.
 
@@ -119,9 +146,11 @@ class Roster:
         self.announce()
         store = dist.distributed_c10d._get_default_store()
         key = f"{self._key}/epoch/{epoch}"
-        decided = store.get(key) if store.check([key]) else None
-        decided = decided or store.compare_set(key, "", json.dumps(self._propose(store)))
-        owners, owner_hosts, rank_hosts = json.loads(decided)
+        if store.check([key]):
+            decided = json.loads(store.get(key))
+        else:
+            decided = _first_proposal(key, self._propose(store))
+        owners, owner_hosts, rank_hosts = decided
         return OwnerMap([Owner(*owner) for owner in owners], owner_hosts, rank_hosts)
 
     def _propose(self, store: Any) -> OwnerMap:
@@ -144,6 +173,7 @@ class Roster:
 
 
 _claims: weakref.WeakSet[Claim] = weakref.WeakSet()
+_samplers_by_place: Counter[str] = Counter()
 _group_is_inherited = False  # a forked worker must not use its parent's connection to the store
 
 
@@ -151,6 +181,12 @@ def _has_store() -> bool:
     if _group_is_inherited or not dist.is_available() or not dist.is_initialized():
         return False
     return bool(dist.get_backend() != "mpi")
+
+
+def _first_proposal(key: str, proposal: Any) -> Any:
+    """Store `proposal` unless a rank has been faster, and return the value that is stored."""
+    store = dist.distributed_c10d._get_default_store()
+    return json.loads(store.compare_set(key, "", json.dumps(proposal, default=int)))
 
 
 def _settle_all() -> None:

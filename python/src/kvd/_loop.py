@@ -6,6 +6,7 @@ import contextlib
 import functools
 import importlib
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +15,11 @@ from torch.utils.data import dataloader
 from ._errors import Error
 from ._meter import WAIT, Meter
 from ._sampler import Revisioned, _parts
+
+# The kvd datasets of the latest loader that had any. A loader that hides its kvd dataset in a
+# wrapper class is charged to these. Otherwise a validation loader would start the measurement, and
+# the wait for the training loader that follows it would count as time to spare.
+_latest: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
 def time_training_loops() -> None:
@@ -41,7 +47,10 @@ def _time_calls(cls: type, name: str, datasets_of: Callable[[Any], list[Any]]) -
         # Another thread may be prefetching for the loop, and then waits although the loop does not.
         if threading.current_thread() is not threading.main_thread():
             return method(self)
-        meters = _meters_of(datasets_of(self))
+        if datasets := datasets_of(self):
+            _latest.clear()
+            _latest.update(enumerate(datasets))
+        meters = _meters_of(list(_latest.values()))
         phases = [meter.enter(WAIT) for meter in meters]
         try:
             return method(self)

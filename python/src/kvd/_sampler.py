@@ -6,8 +6,9 @@ import abc
 import functools
 import hashlib
 import math
-import operator
+import numbers
 import os
+import sys
 import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
@@ -21,7 +22,7 @@ from torch.utils.data import ConcatDataset, DistributedSampler, Subset
 
 from ._client import Client
 from ._errors import InvalidError
-from ._job import Roster
+from ._job import Roster, check_same_order, name_sampler
 from ._locality import Indices, Numbers, Owner, OwnerMap, OwnerTable
 from ._log import log
 from ._order import Index, Order, Version
@@ -36,6 +37,9 @@ T = TypeVar("T")
 # so with `local`, where a rank computes the positions of all ranks, there is also a least length.
 _SEGMENT = 1 << 19
 _MIN_SEGMENT_STEPS = 128
+# Up to this many samples, the order is PyTorch's, which every rank has to store. The choice depends
+# only on the size, so that wrapping a dataset keeps its order, and with it the saved positions.
+_MAX_STORED_ORDER = 1 << 22
 
 
 @dataclass(frozen=True)
@@ -107,9 +111,8 @@ class Revisioned(abc.ABC):
 class Sampler(DistributedSampler[int]):
     """Shuffles a dataset, shards it by rank, and resumes in mid-epoch with any number of ranks.
 
-    It takes the arguments of `DistributedSampler` and yields the same indices. As with that class,
-    only `set_epoch` selects another order, so call it before each epoch; the sampler warns if you
-    do not. In addition:
+    It takes the arguments of `DistributedSampler`. As with that class, only `set_epoch` selects
+    another order, so call it before each epoch; the sampler warns if you do not. In addition:
 
     - The rank is looked up when an epoch starts, so the sampler can be created before the process
       group. If accelerate has prepared the loader, sharding is left to accelerate.
@@ -117,8 +120,8 @@ class Sampler(DistributedSampler[int]):
       `state_after` and `resume`.
     - A `kvd.torch.Dataset` reads ahead in the sampler's order, and resumes on its revision.
 
-    Datasets of tar, JSON Lines or token files get another order than from `DistributedSampler`,
-    which is computed piece by piece, and so takes no memory for each sample.
+    For up to 2**22 samples, it yields the same indices as `DistributedSampler`. The order of a
+    larger dataset is computed piece by piece, and so takes no memory for each sample.
 
     Args:
         dataset: Any dataset that has a length.
@@ -139,7 +142,8 @@ class Sampler(DistributedSampler[int]):
 
     Raises:
         InvalidError: `local` or `window` cannot be used with the dataset. When an epoch starts:
-            `local` is set, and the loader has another batch size or would shard the sampler again.
+            the ranks of the process group have different samples, seeds or windows; or `local` is
+            set, and the loader has another batch size or would shard the sampler again.
     """
 
     # Lightning and others do not shard a DistributedSampler again, which is why this is one. The
@@ -164,9 +168,9 @@ class Sampler(DistributedSampler[int]):
         if local:
             _check_has_owners(dataset)
         if window is not None:
-            window = operator.index(window)
-            if window < 1 or not shuffle:
-                raise InvalidError("window must be a positive number of bytes, and needs shuffle")
+            if not isinstance(window, numbers.Integral) or window < 1 or not shuffle:
+                raise InvalidError("window must be a positive integer of bytes, and needs shuffle")
+            window = int(window)
             _windowed_samples(dataset)
             if window < CHUNK_SIZE:
                 log.warning("window=%d hardly shuffles, because it counts bytes", window)
@@ -177,6 +181,8 @@ class Sampler(DistributedSampler[int]):
         self.epoch = 0
         self._rank = rank
         self._ranks = num_replicas
+        # Ranks that are given their numbers may belong to several groups, each with its own data.
+        self._name = name_sampler(sys._getframe(1)) if num_replicas is None else None
         self._local = local
         self._batch_size = batch_size or 1
         self._window = window
@@ -355,7 +361,7 @@ class Sampler(DistributedSampler[int]):
             if job_rank == 0:
                 following = functools.partial(windows, f"{self.seed}/{self.epoch + 1}")
                 hints = WindowHints(samples, permutation, following, shard.ranks, self._hinted)
-        elif any(map(_file_samples, _parts(self.dataset))):
+        elif shard.size > _MAX_STORED_ORDER:
             permutation = Permutation(shard.size, key)
         else:
             permutation = functools.partial(_randperm, shard.size, self.seed + self.epoch)
@@ -392,8 +398,11 @@ class Sampler(DistributedSampler[int]):
                 f"cannot begin another pass: it would skip the first {start} samples, as the "
                 f"resumed epoch {self.epoch} did; call set_epoch before each epoch"
             )
+        state = self._initial_state()
+        if self._name:
+            check_same_order(self._name, state)
         self._needs_set_epoch = start > 0
-        self._latest = _Pass(self._initial_state(), self._shard(start), _called_by_accelerate())
+        self._latest = _Pass(state, self._shard(start), _called_by_accelerate())
         # Looking at a few batches before training is no mistake, so only a whole epoch counts.
         if self.shuffle and self._yielded >= len(self._latest.shard) > 0:
             warnings.warn(
@@ -513,7 +522,9 @@ class _Iterator(Iterator[int]):
 
 def _digest(dataset: Any) -> str | None:
     """Identify a dataset's samples and their order, looking through PyTorch's wrappers."""
-    if isinstance(dataset, Subset):
+    if isinstance(dataset, Subset) and isinstance(dataset.indices, range):
+        contents = repr((_digest(dataset.dataset), dataset.indices)).encode()
+    elif isinstance(dataset, Subset):
         indices = torch.as_tensor(dataset.indices, dtype=torch.int64, device="cpu")
         contents = repr(_digest(dataset.dataset)).encode() + indices.numpy().tobytes()
     elif isinstance(dataset, ConcatDataset):
@@ -576,12 +587,8 @@ def _check_length(dataset: Any, length: int) -> None:
         )
 
 
-def _file_samples(dataset: Any) -> FileSamples | None:
-    return dataset._file_samples() if isinstance(dataset, Revisioned) else None
-
-
 def _windowed_samples(dataset: Any) -> FileSamples:
-    samples = _file_samples(dataset)
+    samples = dataset._file_samples() if isinstance(dataset, Revisioned) else None
     if samples is None or len(samples) != len(dataset):
         raise InvalidError(
             f"window cannot be used with this {type(dataset).__name__}; use a TarDataset, "
@@ -594,6 +601,8 @@ def advise_revisions(saved: list[str | None], current: list[str | None]) -> str:
     """Return the end of a message that says how to resume from the `saved` revisions."""
     if saved == current or not any(saved):
         return ""
+    if not any(current):
+        return "; if the dataset is now inside a wrapper class, copy its digest to the wrapper"
     if len(saved) == 1:
         return f"; create the dataset with revision={saved[0]!r}"
     return f"; create the datasets with the revisions {saved}, in this order"

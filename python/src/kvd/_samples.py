@@ -16,7 +16,7 @@ from numpy.typing import DTypeLike
 
 from ._batch import batched
 from ._client import Client
-from ._errors import Error, FormatError, InvalidError, NotFoundError
+from ._errors import Error, FormatError, InvalidError, NotFoundError, OriginError
 from ._formats import (
     MAGIC_SIZE,
     TOKEN_SUFFIXES,
@@ -24,6 +24,7 @@ from ._formats import (
     check_only_tokens,
     check_uncompressed,
     index_key,
+    list_files,
     list_indexes,
     refresh_indexes,
     select_files,
@@ -166,7 +167,7 @@ class IndexedSamples(FileSamples):
             raise NotFoundError(
                 f"{len(missing)} of {len(files)} files, such as {missing[0].key!r}, have no "
                 f"complete index of their current version; run "
-                f"{_index_command(source, index, revision)}"
+                f"{_index_command(source, index.namespace, revision)}"
             )
         counts = [indexed[file.key] for file in files]
         keys = [index_key(data, file, indexed[file.key]) for file in files]
@@ -201,8 +202,21 @@ class IndexedSamples(FileSamples):
         return self._offsets.samples_before_runs()
 
 
-def _index_command(source: Source, index: Client, revision: str | None) -> str:
-    words = ["python", "-m", "kvd.index", source.client.namespace, index.namespace]
+def open_indexes(source: Source, url: str, revision: str | None) -> Client:
+    """Return a client for the indexes of `source`, which the caller must close."""
+    try:
+        return source.client._sibling(url)
+    except OriginError as error:
+        if type(error) is not OriginError:  # a subclass names another cause
+            raise
+        raise NotFoundError(
+            f"failed to open the indexes: {error}; if you have yet to build them, run "
+            f"{_index_command(source, url, revision)}"
+        ) from error
+
+
+def _index_command(source: Source, index_url: str, revision: str | None) -> str:
+    words = ["python", "-m", "kvd.index", source.client.namespace, index_url]
     if isinstance(source, Listing) and source.prefix:
         words += "--prefix", decode_key(source.prefix)
     if revision:
@@ -307,7 +321,7 @@ def _find_files(source: Source, suffixes: tuple[str, ...]) -> list[Info]:
             "the job; use the URL of a bucket or directory, and a prefix or results of Client.list"
         )
     if isinstance(source, Listing):
-        files = select_files(client.list(source.prefix), suffixes)
+        files = list_files(client, decode_key(source.prefix), suffixes)
         where = f"under {decode_key(source.prefix)!r}"
     else:
         files = select_files(map(client.stat, source.keys()), suffixes)

@@ -1,7 +1,8 @@
 """Builds the indexes that TarDataset and JsonLinesDataset need.
 
 It reads each .tar, .jsonl and .ndjson file that has no index yet, checks it, and stores the offsets
-of its samples. If it is interrupted, or files are added or replaced, run it again.
+of its samples. If it is interrupted, run it again. If files are added or replaced, run
+"kvctl refresh" on their URL first.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ from ._formats import (
     TAR,
     check_uncompressed,
     index_key,
+    list_files,
     list_indexes,
     refresh_indexes,
     run_starts,
-    select_files,
 )
 from ._outage import OutagePolicy
 from ._types import Info
@@ -92,7 +93,7 @@ def _index_files(data: Client, indexes: Client, files: list[Info], jobs: int) ->
 
 def _run(args: argparse.Namespace) -> None:
     with Client(args.data, revision=args.revision) as client:
-        files = select_files(client.list(args.prefix), _SUFFIXES)
+        files = list_files(client, args.prefix, _SUFFIXES)
         if not files:
             where = f"{args.prefix!r} of {args.data}" if args.prefix else args.data
             raise NotFoundError(f"found no files that end in {', '.join(_SUFFIXES)} in {where}")

@@ -40,7 +40,7 @@ from ._outage import OutagePolicy
 from ._ranges import EncodedRange
 from ._readahead import ReadAhead
 from ._sampler import Revisioned, Sampler, advise_revisions, placement
-from ._samples import FileSamples, IndexedSamples, TokenSamples
+from ._samples import FileSamples, IndexedSamples, TokenSamples, open_indexes
 from ._sources import KeyList, Listing, Sample, Source
 from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
 from ._windows import FetchMonitor
@@ -98,8 +98,9 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         NotFoundError: No key has the prefix.
         UnknownRevisionError: The revision does not exist.
         NotListedError: The revision does not list the whole prefix.
-        InvalidError: The prefix has names that kvd cannot serve, or `keys` are results of
-            `Client.list` that do not match the revision.
+        InvalidError: The prefix has names that kvd cannot serve, or lacks the slash that would tell
+            a directory from its siblings; or `keys` are results of `Client.list` that do not match
+            the revision.
     """
 
     def __init__(
@@ -133,6 +134,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
             source = self._outages.run(self._open_keys, KeyList(client, keys))
         if isinstance(source, Listing):
             _check_complete(source, skip_invalid)
+            self._outages.run(_check_unambiguous, source)
         self._use(self._outages.run(self._select, source))
         if isinstance(keys, str | bytes) and not source:
             raise NotFoundError(f"no keys start with {keys!r} in namespace {client.namespace!r}")
@@ -329,6 +331,20 @@ def _check_complete(listing: Listing, skip_invalid: bool) -> None:
             "skip_invalid=True to do without them"
         )
     warn_of_skipped_names(namespace, count, example)
+
+
+def _check_unambiguous(listing: Listing) -> None:
+    """Refuse a prefix such as "train" if it selects both train/ and, say, train_heldout/."""
+    prefix = listing.prefix
+    if not prefix or prefix.endswith(b"/"):
+        return
+    start, end = listing.positions([prefix + b"/", prefix + b"0"])  # "0" follows "/"
+    if 0 < end - start < len(listing):
+        name = decode_key(prefix)
+        raise InvalidError(
+            f"{name!r} is a directory, but other keys begin with it too; pass {name + '/'!r} "
+            f"for the directory alone, or client.list({name!r}) for all of them"
+        )
 
 
 def _load_image(file: BinaryIO) -> Any:
@@ -538,12 +554,12 @@ class _IndexedDataset(_FileDataset[T]):
 
     def _select(self, source: Source) -> Source:
         with contextlib.ExitStack() as on_error:
+            revision = source.revision if self._has_fixed_revision else None
             index = self._index
             if not isinstance(index, Client):
                 # An open client would keep the next attempt from seeing the URL become writable.
-                index = on_error.enter_context(source.client._sibling(index))
+                index = on_error.enter_context(open_indexes(source, index, revision))
             index = index._view(timeout_ns=self._outages.attempt_ns)
-            revision = source.revision if self._has_fixed_revision else None
             samples = IndexedSamples(source, self._format, index, revision)
             on_error.pop_all()
         return samples

@@ -1,5 +1,6 @@
 """Datasets of tar, JSON Lines and token files."""
 
+import collections
 import gzip
 import io
 import itertools
@@ -172,7 +173,7 @@ def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
     dataset = JsonLinesDataset(files, index=url)
     assert read_all(dataset) == values
     sampler = Sampler(dataset)
-    assert read_all(dataset, sampler, workers=2) == [values[i] for i in sampler]
+    assert read_all(dataset, sampler, workers=2) == [values[i] for i in Sampler(dataset)]
 
 
 def test_tokens(files, write):
@@ -249,7 +250,58 @@ def test_refusals(files, write, client, key, index_url):
         TokenDataset(client, key, **options)
 
 
-def test_a_missing_index_names_a_command_that_works(files, write, index_url):
+def test_no_file_is_added_or_left_out_silently(files, write, caplog):
+    names = "train/a.bin", "train/.old/a.bin", "train/._a.bin", "train/b.npz", "train_held/a.bin"
+    write({name: bytes([number]) for number, name in enumerate(names)})
+    options = {"length": 1, "dtype": "uint8"}
+    files.refresh()
+    with pytest.raises(kvd.InvalidError, match="pass 'train/'"):
+        TokenDataset(files, "train", **options)
+    assert read_all(TokenDataset(files, "train/", first_token, **options)) == [0]
+    assert "such as 'train/b.npz'" in caplog.text
+    assert read_all(TokenDataset(files, "train_", first_token, **options)) == [4]
+    assert read_all(TokenDataset(files, "train/.old/", first_token, **options)) == [1]
+
+
+def test_a_wrapper_keeps_the_order(files, write, monkeypatch):
+    class Wrapper:
+        def __len__(self):
+            return len(dataset)
+
+    write({"a.bin": bytes(100)})
+    dataset = TokenDataset(files, length=1, dtype="uint8")
+    for limit in 0, 100:
+        monkeypatch.setattr("kvd._sampler._MAX_STORED_ORDER", limit)
+        plain, wrapped = Sampler(dataset), Sampler(Wrapper())
+        with pytest.raises(kvd.InvalidError, match="copy its digest"):
+            wrapped.resume(plain.state_after(0))
+        wrapped.dataset.digest = dataset.digest
+        wrapped.resume(plain.state_after(0))
+        assert list(wrapped) == list(plain)
+
+
+def test_ranks_must_agree_on_the_order(files, write, monkeypatch):
+    def begin(rank, keys, **options):
+        monkeypatch.setattr("kvd._job._samplers_by_place", collections.Counter())
+        monkeypatch.setattr("torch.distributed.get_rank", lambda: rank)
+        monkeypatch.setattr("torch.distributed.get_world_size", lambda: 2)
+        dataset = TokenDataset(files, keys, length=1, dtype="uint8")
+        return next(iter(Sampler(dataset, **options)))
+
+    write({"a.bin": bytes(10), "b.bin": bytes(10)})
+    files.refresh()
+    keys = ["a.bin", "b.bin"]
+    with job(monkeypatch, [0, 0]):
+        assert begin(0, keys) != begin(1, keys)
+        for other_keys, options in (keys[::-1], {}), (keys, {"seed": 1}), (keys, {"window": 4}):
+            with pytest.raises(kvd.InvalidError, match="the ranks disagree"):
+                begin(1, other_keys, **options)
+        begin(1, keys[:1], num_replicas=2)
+
+
+def test_a_missing_index_names_a_command_that_works(files, write, origin, key):
+    index_url = f"file://{origin}/{key}-not-yet"
+
     def run_the_advice(name, **options):
         with pytest.raises(kvd.NotFoundError, match=f"such as 'train/{name}'") as raised:
             TarDataset(files, "train/", index=index_url, **options)
@@ -347,6 +399,7 @@ def test_an_index_that_does_not_fit_is_an_error(files, indexed, kind):
 @pytest.mark.parametrize("window", [None, 40_000])
 def test_each_sample_once_across_resumes(files, indexed, monkeypatch, window):
     monkeypatch.setattr("kvd._sampler._SEGMENT", 16)
+    monkeypatch.setattr("kvd._sampler._MAX_STORED_ORDER", 0)
     monkeypatch.setattr("kvd._samples._MIN_SPAN", 10_000)
     url = indexed(numbered_tars([40, 0, 1, 62]))
     dataset = TarDataset(files, "", number_of, index=url)
@@ -423,6 +476,8 @@ def test_a_billion_samples(files, origin, key):
     for window in None, 100 << 20:
         tracemalloc.start()
         dataset = TokenDataset(files, length=32, dtype="uint16")
+        if not window:
+            dataset = Subset(dataset, range(len(dataset)))
         sampler = Sampler(dataset, window=window)
         sampler.resume(sampler.state_after(0) | {"position": 10**9})
         batch = next(iter(DataLoader(dataset, 8, sampler=sampler)))
@@ -435,6 +490,7 @@ def test_a_billion_samples(files, origin, key):
 @pytest.mark.parametrize("kind", ["tar", "tokens"])
 def test_local_sampler_follows_the_owners_of_ranges(files, indexed, write, monkeypatch, kind):
     monkeypatch.setattr("kvd._sampler._SEGMENT", 1)
+    monkeypatch.setattr("kvd._sampler._MAX_STORED_ORDER", 0)
     monkeypatch.setattr("kvd._sampler._MIN_SEGMENT_STEPS", 2)
     if kind == "tar":
         archives = {f"{i}.tar": numbered_tar(range(90 * (i % 4)), 70_000) for i in range(6)}

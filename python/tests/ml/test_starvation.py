@@ -47,12 +47,12 @@ class Job:
         self._url = f"{cluster.status_page}/api/status"
         self._waits = []  # the start and end of each
         keys = [f"{i:010}" for i in range(SAMPLES)]
-        dataset = kvd.torch.Dataset(
+        self.dataset = kvd.torch.Dataset(
             kvd.Client("train"), keys, lambda *_: time.sleep(self.transform.value)
         )
         self._batches = iter(
             loader(
-                wrap(dataset),
+                wrap(self.dataset),
                 num_workers=workers,
                 collate_fn=lambda _: time.sleep(self.collate.value) or 0,
             )
@@ -154,3 +154,7 @@ def test_page_admits_that_it_cannot_see_a_loop(watched):
     job.train_until("Job resnet is reading")
     assert job.own_wait() > 0.5
     assert job.page()["findings"][0]["level"] == "info"
+
+    # A validation loader starts the measurement, which must then include the other loader.
+    next(iter(DataLoader(job.dataset, collate_fn=list)))
+    job.train_until("Job resnet is waiting for its data loader")
