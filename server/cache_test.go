@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -378,6 +379,7 @@ func TestCachePinnedReads(t *testing.T) {
 }
 
 func TestCacheListRefreshEvict(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("v/x", 3)
 		require.Empty(t, c.list("t/"))
@@ -414,6 +416,7 @@ func TestCacheListRefreshEvict(t *testing.T) {
 }
 
 func TestCacheOriginErrors(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("key", 10)
 		for _, listed := range []bool{false, true} {
@@ -478,6 +481,7 @@ func TestCacheWarm(t *testing.T) {
 }
 
 func TestCacheFullTiers(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("big", 5<<20)
 		require.Less(t, c.warm(client.WarmOptions{}).CachedBytes, int64(5<<20))
@@ -486,6 +490,7 @@ func TestCacheFullTiers(t *testing.T) {
 }
 
 func TestCacheMembershipChanges(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(100)
 		c.warm(client.WarmOptions{})
@@ -520,6 +525,7 @@ func TestCacheMembershipChanges(t *testing.T) {
 
 // Recovery changes the cluster ID, which must not invalidate the revisions that it salvages.
 func TestCacheAfterRecover(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(3)
 		c.warm(client.WarmOptions{})

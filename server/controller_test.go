@@ -163,6 +163,7 @@ func TestInvalidStateChanges(t *testing.T) {
 }
 
 func TestConcurrentDrainsLeaveEnoughNodes(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 4, 2)
 		errs := make([]error, 3)
@@ -180,6 +181,7 @@ func TestConcurrentDrainsLeaveEnoughNodes(t *testing.T) {
 }
 
 func TestReadOnlyNodeGetsNoLeaders(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 3, withBalancing)
 		balanced := func() bool { return c.leaderCount(0) == 1 && c.leaderCount(1) == 1 && c.leaderCount(2) == 1 }
@@ -230,6 +232,7 @@ func TestFullLeaderOfMovingShard(t *testing.T) {
 }
 
 func TestStoppingNodeGetsNoLeaders(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 12, withBalancing)
 		eventually(t, "leaders are balanced", func() bool {
@@ -281,6 +284,7 @@ func TestNodeDeadBeforeRestartIsReplaced(t *testing.T) {
 }
 
 func TestDecommissionDeadNode(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 2, func(cfg *Config) { cfg.Zone = fmt.Sprint("zone-", founderID(cfg)) })
 		c.putBulk(0)
@@ -386,6 +390,7 @@ func TestRebalance(t *testing.T) {
 }
 
 func TestTransferLeader(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
 		transfer := func(to int) error {
@@ -439,6 +444,7 @@ func TestDrainedNodesLoseMetaVotes(t *testing.T) {
 }
 
 func TestDrainOnlyMetaVoter(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 1)
 		c.addNodes(1)

@@ -226,6 +226,7 @@ func TestFullDiskAllowsDeletes(t *testing.T) {
 // Deleting the values that filled the disk frees their disk space, even in shards that receive no
 // further writes.
 func TestFullDiskRecoversAfterDeletes(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const capacity, shards = 4 << 20, 8
 		c := startCluster(t, 1, shards, func(cfg *Config) { withFakeDisk(cfg, testMinFree*3/2+capacity) })

@@ -146,6 +146,7 @@ func TestHolderDiesInMidPiece(t *testing.T) {
 }
 
 func TestDeadWriterLeavesNothing(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		cl := w.dialFrom(0)
 		writer, err := cl.Create(w.ctx, []byte("k"))
@@ -188,6 +189,7 @@ func TestRestoreReadsTheHostsCopies(t *testing.T) {
 
 // Each copy has another damaged chunk, so repair must combine them.
 func TestDamagedCopiesYieldAnIntactOne(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		value := randomValue(smallPiece)
 		w.writeFrom(0, "k", value)

@@ -440,6 +440,7 @@ func TestCorruptLeaderIsRebuilt(t *testing.T) {
 }
 
 func TestCorruptNodeStaysWhileQuorumNeedsIt(t *testing.T) {
+	testutil.Slow(t)
 	withDamage(t, func(t *testing.T, c damageFixture) {
 		value := randomValue(100_000)
 		c.write("large", string(value))

@@ -22,6 +22,7 @@ import (
 
 // Every rejected KV request returns an error with a reason code that clients can act on.
 func TestReasons(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 4, func(cfg *Config) {
 			withFakeDisk(cfg, 1<<40)

@@ -144,6 +144,7 @@ func TestJoinSingleNodeCluster(t *testing.T) {
 }
 
 func TestJoinRaisesReplication(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const shards = 2
 		c := startCluster(t, 2, shards)
@@ -231,6 +232,7 @@ func TestJoinRequiresPeerCredentials(t *testing.T) {
 }
 
 func TestAddressChange(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
 		for i, addr := range []string{freeAddrs(t, 1)[0], c.cfgs[1].ListenAddr} {

@@ -399,6 +399,7 @@ func TestOverloadedHostsNodeIsBypassed(t *testing.T) {
 
 // Two nodes that each take the other for the owner must not wait for each other.
 func TestNodesThatDisagreeAboutTheOwner(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("model", layout.ChunkSize)
 		item := c.list("")[0]

@@ -252,6 +252,7 @@ func TestDroppedNamespaceLeavesNoPieces(t *testing.T) {
 }
 
 func TestTwoDamagedCopiesMakeAnIntactOne(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		value := randomValue(smallPiece)
 		w.writeFrom(0, "a", value)
@@ -301,6 +302,7 @@ func TestPiecesAreRepaired(t *testing.T) {
 }
 
 func TestPiecesLeaveDrainingPartners(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 5, func(t *testing.T, w placedFixture) {
 		value := randomValue(2 * smallPiece)
 		w.writeFrom(1, "a", value)
@@ -321,6 +323,7 @@ func TestPiecesLeaveDrainingPartners(t *testing.T) {
 }
 
 func TestCacheNodesHoldPieces(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
 		w.addCacheNodes(3, func(cfg *Config) {
 			cfg.MaxInlineBytes = smallChunk

@@ -101,6 +101,7 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 }
 
 func TestWritableNamespaceNeedsQuorumOrRevision(t *testing.T) {
+	testutil.Slow(t)
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		key := w.write("t/latest", 1)
 		_, err := w.runs.Refresh(w.ctx, []byte("t/"), client.RefreshOptions{})
@@ -287,6 +288,7 @@ func TestClientsFollowASuccessor(t *testing.T) {
 }
 
 func TestCacheNodeFollowsANewClusterButClientsDoNot(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		added := c.addCacheNodes(2)
 		running, stopped := added[0], added[1]

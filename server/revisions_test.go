@@ -228,6 +228,7 @@ func TestRevisionSurvivesMissingMount(t *testing.T) {
 }
 
 func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(30)
 		listed := c.refresh("train/").Revision
@@ -248,6 +249,7 @@ func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
 }
 
 func TestLaterListingWins(t *testing.T) {
+	testutil.Slow(t)
 	for _, order := range [][2]string{{"t/", "t/a/"}, {"t/a/", "t/"}} {
 		withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 			key := c.write("t/a/1", 1)
@@ -266,6 +268,7 @@ func TestLaterListingWins(t *testing.T) {
 }
 
 func TestJobOutlivesClientAndNode(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(2000)
 		c.onOrigin(func(string) error { time.Sleep(5 * time.Millisecond); return nil })
@@ -288,6 +291,7 @@ func TestJobOutlivesClientAndNode(t *testing.T) {
 }
 
 func TestJobsShareHeartbeats(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const jobs, seconds = 50, 5
 		c.write("a", 1)
@@ -378,6 +382,7 @@ func TestListingIsParallelAndToleratesDisorder(t *testing.T) {
 // A reader can name versions that no listing has issued. They must cost the origin no data and
 // displace nothing.
 func TestForgedVersionsAreNotCached(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("a", 100<<10)
 		other := c.create("other")
@@ -483,6 +488,7 @@ func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
 }
 
 func TestSecondNodeIsAskedBeforeErrChanged(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("key", 1)
 		items := c.list("")
@@ -492,6 +498,7 @@ func TestSecondNodeIsAskedBeforeErrChanged(t *testing.T) {
 }
 
 func TestWarmContinuesPastFailures(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		const size = 2*layout.ChunkSize + 1
 		keys := [][]byte{c.write("a", size), c.write("b", size), c.write("c", size)}
@@ -559,6 +566,7 @@ type aheadClock struct {
 func (c *aheadClock) Now() time.Time { return c.Clock.Now().Add(time.Duration(c.offset.Load())) }
 
 func TestUnusedRevisionIsCollected(t *testing.T) {
+	testutil.Slow(t)
 	calendar := &aheadClock{Clock: clock.System}
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("t/kept", 1)
@@ -616,6 +624,7 @@ func TestRanksShareARevisionAcrossARefresh(t *testing.T) {
 }
 
 func TestRefreshesOfAChildDoNotDelayAListing(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(100)
 		c.onOrigin(func(string) error { time.Sleep(100 * time.Millisecond); return nil })
@@ -653,6 +662,7 @@ func TestListContinuesWhenTheCatalogIsFull(t *testing.T) {
 }
 
 func TestFailedRefreshIsReportedUntilOneSucceeds(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		status := func() *kvdv1.ListingStatus {
 			report, err := c.admin.Report(c.ctx)

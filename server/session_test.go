@@ -340,6 +340,7 @@ func (s *clientSession) awaitTopology(f func(*kvdv1.Topology) bool) *kvdv1.Topol
 // Every node announces a new leader to its sessions, and only the leader's control record has a
 // nonzero ServedTerm.
 func TestSessionLeaderEvents(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 2)
 		was := c.leaderOf(1)
@@ -377,6 +378,7 @@ func TestSessionLeaderEvents(t *testing.T) {
 // Sessions are notified of new cluster members and of the resulting replica moves. The version of
 // the member list increases with each change.
 func TestSessionMemberEvents(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 2)
 		s := openTopology(t, c, 0)
@@ -591,6 +593,7 @@ func oneSided(c *client.Client) (n uint64) {
 
 // Opening and closing many sessions on every transport leaks no resources.
 func TestSessionLeaks(t *testing.T) {
+	testutil.Slow(t)
 	c, _, providers := withNIC(t)
 	_, err := c.put("key", "value", nil)
 	require.NoError(t, err)

@@ -157,6 +157,7 @@ func TestStagedReads(t *testing.T) {
 }
 
 func TestStagedTiers(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		key := c.write("cold", slotSample)
 		c.refresh("")
@@ -407,6 +408,7 @@ func TestStagedSegmentIsCorrupt(t *testing.T) {
 }
 
 func TestStagedMissWaitsForOrigin(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		listed := c.write("s/new", slotSample-1)
@@ -510,6 +512,7 @@ func TestColdReadsKeepOriginBusy(t *testing.T) {
 }
 
 func TestReadsSurviveOneNodeWithoutOrigin(t *testing.T) {
+	testutil.Slow(t)
 	for _, fault := range []error{origin.ErrUnavailable, origin.ErrDenied} {
 		dir := t.TempDir()
 		var drivers []*faultyDriver

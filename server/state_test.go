@@ -260,6 +260,7 @@ func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 }
 
 func TestUnreachableState(t *testing.T) {
+	testutil.Slow(t)
 	hooks := map[string]requestHook{
 		"hung":   neverAnswer,
 		"down":   failWith(origin.ErrUnavailable),
@@ -322,6 +323,7 @@ func TestRefreshWarnsIfItIsNotSaved(t *testing.T) {
 }
 
 func TestSlowState(t *testing.T) {
+	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		setHook(c.states, func(context.Context, string) error {
@@ -417,6 +419,7 @@ func TestInvalidStateIsRefused(t *testing.T) {
 }
 
 func TestRunningClusterGetsAState(t *testing.T) {
+	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		s.startFirst(1).terminate()
 		before := s.contents()
@@ -484,6 +487,7 @@ func TestJobsCopyASharedState(t *testing.T) {
 }
 
 func TestStateIsCollectedAndRepaired(t *testing.T) {
+	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		c.create(admin.NamespaceSpec{Name: "other", Origin: "s3://files/data/train"})
@@ -536,6 +540,7 @@ func TestIndexesAreReadFromTheState(t *testing.T) {
 }
 
 func TestJobsOutliveTheirCluster(t *testing.T) {
+	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		caches := c.addCacheNodes(2)
@@ -576,6 +581,7 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 }
 
 func TestMistypedState(t *testing.T) {
+	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		grants := []admin.Grant{{Namespace: "data", Read: true}}
@@ -648,6 +654,7 @@ func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 
 // In a large cluster, a shard can keep its quorum when the meta group has none.
 func TestWritesWaitForALeaderUnlessTheStateIsUnreachable(t *testing.T) {
+	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(3)
 		n := c.nodes[0]
@@ -663,6 +670,7 @@ func TestWritesWaitForALeaderUnlessTheStateIsUnreachable(t *testing.T) {
 }
 
 func TestRecoveredClusterTakesTheStateOver(t *testing.T) {
+	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)
 		setHook(old.files, failWith(origin.ErrUnavailable))
@@ -735,7 +743,11 @@ func TestOneClusterUploadsAtATime(t *testing.T) {
 			}
 		}
 		clusters := []*stateCluster{join(s.startFirst(1))}
-		for range 4 {
+		successors := 4
+		if testutil.Brief() {
+			successors = 2
+		}
+		for range successors {
 			clusters = append(clusters, join(s.start(1)))
 			for range 4 {
 				for _, c := range clusters {
@@ -757,6 +769,6 @@ func TestOneClusterUploadsAtATime(t *testing.T) {
 		for _, c := range clusters {
 			c.kill()
 		}
-		require.Greater(t, len(uploaders), 2)
+		require.Greater(t, len(uploaders), successors/2)
 	})
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/app/web"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // testWeb is an HTTP server on the virtual network.
@@ -72,6 +73,7 @@ func TestHTTPProbes(t *testing.T) {
 }
 
 func TestReadyOnceCaughtUp(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const shards = 4
 		c := startCluster(t, 3, shards)

@@ -161,6 +161,7 @@ func TestTokenInvalidation(t *testing.T) {
 
 // RevokeToken returns only after the responding node has closed the token's sessions.
 func TestRevokeWaits(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	g := startAuthCluster(t, 1, 1, func(c *Config) { c.Providers = []rdma.Provider{tcp.Provider{}} })
 	for range 20 {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -83,6 +84,7 @@ func (u urlFixture) define(name, path string, writable bool) error {
 }
 
 func TestURLChoosesItsNamespace(t *testing.T) {
+	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, u.define("everything", "", false))
 		require.NoError(t, u.define("train", "data/train", false))
@@ -147,6 +149,7 @@ func TestURLCreatesOneNamespace(t *testing.T) {
 }
 
 func TestURLFollowsSymbolicLinks(t *testing.T) {
+	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, os.Symlink("out", u.root+"/link"))
 		writer, err := u.open("link/new", true)
@@ -163,6 +166,7 @@ func TestURLFollowsSymbolicLinks(t *testing.T) {
 }
 
 func TestWritableNamespacesDoNotOverlapThroughLinks(t *testing.T) {
+	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, os.Symlink("out/a", u.root+"/to-a"))
 		require.NoError(t, os.Symlink("out", u.root+"/to-out"))
@@ -200,6 +204,7 @@ func (d hungDriver) Stat(ctx context.Context, key string) (origin.Object, error)
 }
 
 func TestHungOriginDoesNotBlockAnotherNamespace(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		var hung atomic.Bool
 		first, second := origin.DirStore(t.TempDir()), origin.DirStore(t.TempDir())
@@ -279,6 +284,7 @@ func TestNameIsAnAlias(t *testing.T) {
 }
 
 func TestGrantOnURL(t *testing.T) {
+	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		data := admin.Grant{Namespace: "file://" + u.root + "/data", Read: true}
 		runs := admin.Grant{Namespace: u.url("out/a"), Read: true, Write: true}
@@ -433,6 +439,7 @@ func (u urlFixture) count(path string) int {
 }
 
 func TestURLRefreshesNestedNamespaces(t *testing.T) {
+	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		add := func(name string) { require.NoError(t, os.WriteFile(u.root+"/data/train/cats/"+name, nil, 0o600)) }
 		require.Equal(t, 1, u.count("data/train"))
@@ -461,6 +468,7 @@ func TestURLRefreshesNestedNamespaces(t *testing.T) {
 }
 
 func TestURLRefreshesUnlistedObjects(t *testing.T) {
+	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		read := func() string {
 			item, err := u.mustOpen("data/train").Get(u.ctx, []byte("cats/0"))

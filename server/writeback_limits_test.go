@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -92,6 +93,7 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 }
 
 func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		w := newWritableFixture(t, 3, 0, asBucket)
 		marks := filepath.Join(w.dir, origin.MarkDir)

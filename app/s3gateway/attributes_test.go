@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func sampleAttributes() http.Header {
@@ -49,6 +50,7 @@ func requireHeaders(t *testing.T, req *http.Request, want http.Header) {
 }
 
 func TestOriginAttributes(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
@@ -120,6 +122,7 @@ func TestAttributesReachTheOrigin(t *testing.T) {
 }
 
 func TestUnknownStorageClassIsRefused(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)

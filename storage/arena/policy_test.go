@@ -264,6 +264,7 @@ func TestWritesDisplaceOnlyInactiveNamespaces(t *testing.T) {
 }
 
 func TestLoweredQuotaReleasesMemory(t *testing.T) {
+	testutil.Slow(t)
 	w := filled(t, 500)
 	w.n.SetQuota(testLimit / 4)
 	w.wait(9)

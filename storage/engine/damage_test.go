@@ -140,6 +140,7 @@ func filesOf(t *testing.T, dir string) map[string]string {
 
 // Bit flips and truncated files must never cause a wrong value, silent data loss or a panic.
 func TestDamagedFiles(t *testing.T) {
+	testutil.Slow(t)
 	rng := newRand(t)
 	base := filepath.Join(t.TempDir(), "base")
 	log, state := writeSample(t, base)

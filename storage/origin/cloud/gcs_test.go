@@ -21,6 +21,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -43,6 +44,7 @@ func TestGCS(t *testing.T) {
 		}
 	})
 	t.Run("versioned and paid", func(t *testing.T) {
+		testutil.Slow(t)
 		g := startGCS(t)
 		g.noncurrent = map[string][]fakeObject{}
 		g.requesterPays = true

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -68,6 +69,9 @@ func TestS3(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
+			if name != "default" && name != "conditions ignored" {
+				testutil.Slow(t)
+			}
 			c.faults.AccessKey = secret
 			url, server, bucket := startSignedS3(t, c.faults)
 			s := memorySubject(bucket, c.versioned)

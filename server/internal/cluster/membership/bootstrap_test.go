@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 
@@ -100,6 +101,7 @@ func TestBootstrap(t *testing.T) {
 }
 
 func TestBootstrapBlocked(t *testing.T) {
+	testutil.Slow(t)
 	for name, change := range map[string]func(*env, *node){
 		"different settings":   func(_ *env, n *node) { n.config.Shards++ },
 		"no expected size":     func(_ *env, n *node) { n.config.BootstrapExpect = 0 },
