@@ -88,7 +88,8 @@ def test_an_epoch_keeps_its_map_when_nodes_change(dataset, monkeypatch):
         before = Roster._owners
         monkeypatch.setattr(Roster, "_owners", lambda roster: before(roster)[1:])
         assert set(first) | set(samplers[1]) == set(range(SAMPLES))
-        assert list(samplers[0]) == first
+        with pytest.warns(UserWarning, match="repeating the order"):
+            assert list(samplers[0]) == first
 
         for sampler in samplers:
             sampler.set_epoch(1)
