@@ -226,6 +226,8 @@ def measure_loaders(directory, args):
         loaders, firsts, steps = Loaders(directory, cluster, args.samples), {}, {}
         stack.callback(steps.clear)  # the workers stop before the servers
         for name, make in LOADERS.items():
+            if name != KVD and args.only not in name:
+                continue
             print(f"loading {name}", flush=True)
             loader = make(loaders)
             firsts[name] = first_epoch(name, loader, s3, args.samples)
@@ -252,10 +254,11 @@ def ratios(rates):
 def make_report(firsts, rates, args):
     """Return the results in the JSON format of the Go benchmarks in bench/."""
     settings = {name: str(getattr(args, name)) for name in ("samples", "seconds", "rounds")}
-    rows = [[name, round(statistics.median(rates[name])), *firsts[name]] for name in LOADERS]
+    rows = [[name, round(statistics.median(rates[name])), *firsts[name]] for name in rates]
     ideal = FILES * (1 - (1 - 1 / FILES) ** BATCH_SIZE)
+    installed = [name for name in PACKAGES if any(metadata.distributions(name=name))]
     return {
-        "settings": settings | {name: metadata.version(name) for name in PACKAGES},
+        "settings": settings | {name: metadata.version(name) for name in installed},
         "columns": ["Loader", "Cached samples/s", "Bytes from the bucket", "Files per batch"],
         "rows": rows,
         "results": list(ratios(rates)),
@@ -273,16 +276,21 @@ def main():
     parser.add_argument("--samples", type=int, default=8192)
     parser.add_argument("--seconds", type=float, default=1, help="minimum duration of a round")
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument(
+        "--only", default="", metavar="TEXT", help="compare only with loaders whose name has TEXT"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     args = parser.parse_args()
     unit = BATCH_SIZE * WORKERS
     if args.samples < unit or args.samples % unit or args.rounds < 1 or args.seconds <= 0:
         parser.error(f"--samples must be a multiple of {unit}, and all flags must be positive")
+    if not any(args.only in name for name in LOADERS):
+        parser.error(f"--only must be a part of one of these names: {'; '.join(LOADERS)}")
     warnings.filterwarnings("ignore", "This DataLoader will create")
 
     run = describe_run()  # now, because the tree may change during the run
     with tempfile.TemporaryDirectory(prefix="kvd-bench-") as directory:
-        start = measure_start(Path(directory, "tokens"))
+        start = [] if args.only else measure_start(Path(directory, "tokens"))
         report = run | make_report(*measure_loaders(Path(directory), args), args)
     report["results"] += start
 
