@@ -54,6 +54,7 @@ def test_bad_files_are_named_and_the_others_indexed(write, index):
         "empty.tar": (b"", "truncated"),
         "gzip.tar": (gzip.compress(GOOD), "compressed"),
         "twice.tar": (tar_of([("a.jpg", b""), ("a.JPG", b"")]), "two members"),
+        "bad.tar": (tar_of([("a.jpg", b""), ("a.__bad__", b"1")]), "marked as bad"),
         "sparse.tar": (tar_of([(sparse, b"")]), "sparse"),
         "cut.jsonl": (b'{"a": 1}\n{"a"', "line 2 is truncated"),
         "text.jsonl": (b"{}\n\xff\n{}\n", "line 2 is not valid JSON"),

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from ._batch import batched
 from ._connection import MAX_KEYS
 from ._order import Index
 from ._sources import Sample, Source
@@ -18,6 +19,8 @@ _BYTES_AHEAD = 64 << 20
 # longer than cached samples take, and shorter than a request to an object store.
 _STALL_SECONDS = 0.01
 _MAX_DEPTH = 16
+# Finding samples inside files has a high cost for each call, so a stream finds this many at a time.
+_SELECT_SIZE = 512
 
 
 class _Stream(NamedTuple):
@@ -113,9 +116,10 @@ def _requests(
     source: Source, indices: Iterator[int], usage: _Usage, max_samples: int, max_bytes: int
 ) -> Iterator[list[Any]]:
     """Divide `indices` into requests, each of which has at least one sample."""
+    selected = itertools.chain.from_iterable(map(source.select, batched(indices, _SELECT_SIZE)))
     while True:
         count = max(1, min(max_samples, max_bytes // usage.sample_size))
-        request = source.select(itertools.islice(indices, count))
+        request = list(itertools.islice(selected, count))
         if not request:
             return
         yield request

@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 _BLOCK = 512
-_HEADER = struct.Struct("100s24x12s20xc188x155s12x")  # name, size, type and prefix of the name
+_HEADER = struct.Struct("100s24x12s20xB188xB166x")  # name, size, type and first byte of the prefix
+_PREFIX = slice(345, 500)
 _CHECKSUM = slice(148, 156)
 _END = bytes(_BLOCK)
 _READ_SIZE = 16 << 20
@@ -21,11 +22,28 @@ _MAX_PADDING = 4 << 20  # tar pads an archive to a whole record, of 10 KiB by de
 
 _REGULAR = b"0\x007"
 _WITHOUT_DATA = b"123456"  # links, devices, directories and pipes, whatever their size field says
-_PAX, _GLOBAL_PAX, _LONG_NAME, _SPARSE = b"xX", b"g", b"L", b"S"
+_PAX, _GLOBAL_PAX, _LONG_NAME, _SPARSE = b"xX", ord("g"), ord("L"), ord("S")
 
 _RELEVANT_PAX = re.compile(rb" (?:path=|size=|GNU\.sparse\.)")
 _METADATA = re.compile(r"__[^/]*__(?:$|/)")
 _BASE_AND_EXTENSION = re.compile(r"((?:.*/)?[^.]+)\.([^/]*)$")
+
+# The headers that tar programs and libraries write for a regular file with a short name.
+_PLAIN_MEMBER = re.compile(
+    rb"""
+    (?:
+        .{124} 0{8}(?!000)[0-7]{3}\0 .{20} x .{355}  # an extended header with one block of data,
+        (?=[0-9.=\ \nacmtime]+\0) .{512}             # which holds only times,
+    |)                                               # or none
+    (?!__)                                           # not metadata
+    (?=((?:[^\0\n]*/|)[^\0./]+) \. ([^\0/]*) \0)     # the base name and the extension,
+    .{99}\0                                          # which end within their field
+    .{24} ([0-7]{11})\0                              # the size
+    .{20} 0                                          # the type of a regular file
+    .{188} \0 .{166}                                 # no prefix
+    """,
+    re.DOTALL | re.VERBOSE,
+)
 
 
 def scan(file: BinaryIO, size: int) -> Iterator[int]:
@@ -34,7 +52,7 @@ def scan(file: BinaryIO, size: int) -> Iterator[int]:
     A sample begins where the previous one ends, so it includes the members that are skipped.
     """
     current, extensions, previous_end = None, set(), 0
-    for base, extension, _, end in _members(_FileSlices(file), size, is_archive=True):
+    for base, extension, start, end in _members(_FileSlices(file), size, is_archive=True):
         if base != current:
             current, extensions = base, {"__key__", "__url__"}
             yield previous_end
@@ -42,12 +60,40 @@ def scan(file: BinaryIO, size: int) -> Iterator[int]:
             raise ValueError(
                 f"the sample {base!r} has two members with the extension {extension!r}"
             )
+        if extension == "__bad__" and end > start:
+            raise ValueError(f"the sample {base!r} is marked as bad for WebDataset; remove it")
         extensions.add(extension)
         previous_end = end + -end % _BLOCK
 
 
 def decode(data: memoryview, url: str, views: bool) -> dict[str, Any]:
-    """Return the one sample that `data` holds, or raise `ValueError`."""
+    """Return the one sample that `data` holds, or raise `ValueError`.
+
+    Interpreting each header would take a sixth of the time of a cached epoch. This function only
+    recognizes a sample of plain members, and leaves all else, including errors, to `_interpret`.
+    """
+    sample: dict[str, Any] = {"__key__": None, "__url__": url}
+    key = None
+    offset = 0
+    length = len(data)
+    while header := _PLAIN_MEMBER.match(data, offset):
+        base, suffix, size = header.groups()
+        key = key or base
+        extension = suffix.decode("utf-8", "surrogateescape").lower()
+        if base != key or extension in sample:
+            break
+        start = header.end()
+        end = start + int(size, 8)
+        sample[extension] = data[start:end] if views else data[start:end].tobytes()
+        offset = end + -end % _BLOCK
+        if offset == length:
+            sample["__key__"] = key.decode("utf-8", "surrogateescape")
+            return sample
+    return _interpret(data, url, views)
+
+
+def _interpret(data: memoryview, url: str, views: bool) -> dict[str, Any]:
+    """Like `decode`, for any headers."""
     sample: dict[str, Any] = {}
     for base, extension, start, end in _members(data, len(data), is_archive=False):
         if not sample:
@@ -71,7 +117,7 @@ def _members(
     overrides: dict[bytes, bytes] = {}  # from the extended headers of the next member
     while offset + _BLOCK <= length:
         header = data[offset : offset + _BLOCK]
-        name, size_field, kind, prefix = _HEADER.unpack(header)
+        name, size_field, kind, has_prefix = _HEADER.unpack(header)
         if not size_field[0] and header == _END:
             _check_padding(data, offset, length)
             return
@@ -93,8 +139,8 @@ def _members(
 
         if kind in _REGULAR:
             path = name.partition(b"\0")[0]
-            if prefix[0]:
-                path = prefix.partition(b"\0")[0] + b"/" + path
+            if has_prefix:
+                path = bytes(header[_PREFIX]).partition(b"\0")[0] + b"/" + path
             if overrides:
                 path = overrides.get(b"path", path)
                 overrides = {}

@@ -1,0 +1,58 @@
+"""The shortcut for plain members must give the result of the full parser, even after damage."""
+
+import io
+import itertools
+import os
+import random
+import tarfile
+
+import pytest
+
+from archives import tar_of
+from kvd import _tar
+
+SEED = int(os.environ.get("KVD_SEED", "1"))
+FORMATS = tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT
+# The fields that a reader uses, in an extended header, its data, and the header that follows.
+FIELDS = [
+    block + at for block in (0, 512, 1024) for at in (*range(12), 99, *range(124, 136), 156, 345)
+]
+
+
+def first_sample(names, format, mtime):
+    infos = list(map(tarfile.TarInfo, [*names, "next.bin"]))
+    for info in infos:
+        info.mtime = mtime
+    archive = tar_of(zip(infos, itertools.cycle([b"1", bytes(512), b""])), format)
+    _, end, *_ = _tar.scan(io.BytesIO(archive), len(archive))
+    return archive[:end]
+
+
+def outcome(parse, data):
+    try:
+        return list(parse(memoryview(data), "url", False).items())
+    except ValueError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_usual_samples_take_the_shortcut(monkeypatch, format):
+    monkeypatch.delattr(_tar, "_interpret")
+    data = first_sample(["./a.b/17.CLS", "./a.b/17.seg.png"], format, mtime=1798546913.5)
+    expected = {"__key__": "./a.b/17", "__url__": "url", "cls": b"1", "seg.png": bytes(512)}
+    assert _tar.decode(memoryview(data), "url", False) == expected
+
+
+def test_the_shortcut_changes_no_result():
+    rng = random.Random(SEED)
+    for _ in range(200):
+        base = rng.choice(["s", "a.b/s", "/s", "a.\nb/s", "__s", "\udcff", "n" * 97, "n" * 98])
+        names = [base + extension for extension in rng.sample([".a", ".B", ".c", "."], 3)]
+        if "\n" in base:
+            names.append("s.a")  # the others belong to no sample
+        good = first_sample(names, rng.choice(FORMATS), rng.choice([0, 1.5]))
+        cases = [good, good * 2, good + bytes(1024), good[512:], good[:-512], good[:-1]]
+        for at in rng.choices(FIELDS, k=60):
+            cases.append(good[:at] + bytes([rng.choice(b"\0\n ./_0179abxL\x80")]) + good[at + 1 :])
+        for data in cases:
+            assert outcome(_tar.decode, data) == outcome(_tar._interpret, data), f"KVD_SEED={SEED}"
