@@ -59,6 +59,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		Uploads:   c.uploads,
 		Locks:     c.locks,
 		OriginTTL: params.OriginTTL,
+		Written:   params.Written,
 	})
 	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	if err := c.checkNotObject(ctx); err != nil {

@@ -31,6 +31,8 @@
 // disposable as a cache's. A write-back writer keeps its data in the user's home, in a directory that exists exactly
 // as long as it may hold writes that the origin lacks. See [Uploads].
 //
+// Readers learn of the writers on their host, so that they never return a file that one has replaced. See readers.go.
+//
 // # Invariants
 //
 //  1. A node's directory is accessible only to its user, which is all that protects its sockets. It is checked and

@@ -1,6 +1,7 @@
 package local
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -19,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
+	"github.com/kvd-io/kvd/internal/written"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -30,6 +32,8 @@ const (
 	// WriterNamespace is the name of a writer's only namespace.
 	WriterNamespace = "local-writes"
 
+	// DefaultTTL is how long a client that chooses no TTL may miss a change in the origin.
+	DefaultTTL = time.Minute
 	// StartTimeout limits the start of a node.
 	StartTimeout = 20 * time.Second
 	// answerTimeout limits the wait for a cache, which may have to stop and start first.
@@ -47,7 +51,7 @@ var (
 type Options struct {
 	// User names the caller in the cache's status.
 	User string
-	// TTL is how long reads may miss a change in the origin. The default is a minute.
+	// TTL is how long reads may miss a change in the origin. The default is [DefaultTTL].
 	TTL time.Duration
 	// Confined keeps symbolic links from leading out of a directory. Set it if other users see what is read.
 	Confined bool
@@ -57,6 +61,7 @@ type Options struct {
 type Handle struct {
 	namespace string
 	ttl       time.Duration
+	written   *written.Set // nil for a writer
 	dial      func(context.Context, string) (net.Conn, error)
 	release   func()
 	lost      context.Context
@@ -68,6 +73,7 @@ func (h *Handle) Configure(cfg client.Config) client.Config {
 	cfg.Dialer = h.dial
 	cfg.Namespace = h.namespace
 	tuning.Of(&cfg).OriginTTL = h.ttl
+	tuning.Of(&cfg).Written = h.written
 	return cfg
 }
 
@@ -79,6 +85,9 @@ func (h *Handle) Dial(ctx context.Context, cfg client.Config) (*client.Client, e
 	}
 	return c, nil
 }
+
+// Written returns the parts of the URL that the host's writers are changing.
+func (h *Handle) Written() *written.Set { return h.written }
 
 // Lost returns a context that ends once the Handle's clients cannot continue, because their node is gone for good.
 // Opening the URL again gives a new one, without the old one's revisions and tags.
@@ -137,11 +146,22 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	if err != nil {
 		return nil, NewFailure(err)
 	}
+	ttl := cmp.Or(opts.TTL, DefaultTTL)
+	watch, err := watchWriters(root, LocationOf(rawURL), ttl)
+	if err != nil {
+		u.close()
+		return nil, NewFailure(fmt.Errorf("use the local cache: %w; %s", err, DirRemedy))
+	}
+	release := func() {
+		watch.close()
+		u.close()
+	}
 	return &Handle{
 		namespace: withoutQuery(rawURL),
-		ttl:       opts.TTL,
+		ttl:       ttl,
+		written:   &watch.parts,
 		dial:      u.dial,
-		release:   u.close,
+		release:   release,
 		lost:      lost,
 	}, nil
 }

@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"syscall"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 )
@@ -107,6 +108,24 @@ func Ask(ctx context.Context, d *Dir, req Request) (Response, error) {
 	}
 	defer func() { _ = c.Close() }()
 	return exchange(ctx, c, req)
+}
+
+// Serve calls handle concurrently for each connection to l, which it then closes, until l is closed.
+func Serve(l net.Listener, handle func(net.Conn)) {
+	for {
+		conn, err := l.Accept()
+		if errors.Is(err, net.ErrClosed) {
+			return
+		}
+		if err != nil { // out of file descriptors or memory
+			time.Sleep(pollInterval)
+			continue
+		}
+		go func() {
+			defer func() { _ = conn.Close() }()
+			handle(conn)
+		}()
+	}
 }
 
 func exchange(ctx context.Context, c net.Conn, req Request) (Response, error) {

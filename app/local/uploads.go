@@ -126,31 +126,38 @@ func UploadsTo(rawURL string) []Uploads {
 }
 
 // HasWriter reports whether a write-through writer on this host is running for a part of a URL.
-func HasWriter(rawURL string) bool {
-	_, found := findWriter(LocationOf(rawURL))
-	return found
-}
+func HasWriter(rawURL string) bool { return len(runningWriters(LocationOf(rawURL))) > 0 }
 
-// findWriter returns the record of a write-through writer on this host that is running for a part of a location.
-func findWriter(l Location) (Record, bool) {
+// runningWriters returns the records of the write-through writers on this host that are running for a part of a
+// location.
+func runningWriters(l Location) []Record {
 	root, err := Root()
 	if err != nil {
-		return Record{}, false
+		return nil
 	}
+	var running []Record
 	for _, path := range Entries(root, WriterPrefix) {
 		if record, err := ReadRecord(path); err == nil && record.Location.overlaps(l) && IsLocked(path) {
-			return record, true
+			running = append(running, record)
 		}
 	}
-	return Record{}, false
+	return running
+}
+
+// uploadsOnThisHost returns those of [AllUploads] that are known to be on this host and for a part of a location, and
+// whose files have not been deleted.
+func uploadsOnThisHost(l Location) []Uploads {
+	return slices.DeleteFunc(AllUploads(), func(u Uploads) bool {
+		return u.Err != nil || u.Lost || !u.OnThisHost() || !u.Location.overlaps(l)
+	})
 }
 
 // CheckOverlap returns [ErrLocked] if the writer whose record is in the directory at path would share objects with
 // another on this host, and either of them writes back. The other would not see the files that await upload, and
 // their uploads could replace its newer ones. A write-back mount that has ended counts until its files are uploaded.
 func CheckOverlap(path string, l Location, writeBack bool) error {
-	for _, u := range AllUploads() {
-		if u.Path == path || u.Err != nil || u.Lost || !u.OnThisHost() || !u.Location.overlaps(l) {
+	for _, u := range uploadsOnThisHost(l) {
+		if u.Path == path {
 			continue
 		}
 		if !u.Running() {
@@ -162,7 +169,8 @@ func CheckOverlap(path string, l Location, writeBack bool) error {
 	if !writeBack {
 		return nil
 	}
-	if other, found := findWriter(l); found {
+	if others := runningWriters(l); len(others) > 0 {
+		other := others[0]
 		return fmt.Errorf("%w: %s writes to %s, and would not see the files that await upload; "+
 			"stop it, or use --writable instead of --write-back",
 			ErrLocked, cmp.Or(other.Mount, "a job"), other.Location.Path)

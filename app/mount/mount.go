@@ -113,8 +113,8 @@ func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mou
 		cancel()
 		return nil, err
 	}
-	m.conn.Serve(m.dispatcher)
 	fs.Start(background)
+	m.conn.Serve(m.dispatcher)
 	go reportUsage(background, m.conn, cfg.Client, cfg.Name)
 	session.send(message{Ready: true}, nil)
 	return m, nil

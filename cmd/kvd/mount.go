@@ -305,6 +305,11 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if isNew && cfg.Client.Revision() != "" {
 		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
 	}
+	if isNew && cfg.Client.Revision() == "" {
+		for _, url := range c.WritableURLs() {
+			cfg.Logger.Warn("reads in " + url + ` fail with "Object is remote", because it is writable; mount it separately`)
+		}
+	}
 	remedy := ""
 	if s.local && !s.acceptsWrites() && cfg.Client.Revision() == "" {
 		remedy = local.OutageRemedy(source)

@@ -51,6 +51,7 @@ func (s *mountSettings) openCache(
 	if err != nil {
 		return backend{}, err
 	}
+	cfg.Written = handle.Written()
 	failed := make(chan error, 1)
 	context.AfterFunc(handle.Lost(), func() { failed <- context.Cause(handle.Lost()) })
 	release := func(bool) error {

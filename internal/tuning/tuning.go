@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/written"
 )
 
 // Params holds the parameters. A zero field selects its default.
@@ -25,6 +26,8 @@ type Params struct {
 	// OriginTTL replaces the TTL of a node whose clients follow the origin. The local cache's clients each
 	// have their own.
 	OriginTTL time.Duration
+	// Written holds the parts of such a client's URL in which the host's writers shorten that TTL.
+	Written *written.Set
 	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or node
 	// being retried, which lets simulations be deterministic. It must be safe for concurrent use.
 	Jitter func(id uint64) float64

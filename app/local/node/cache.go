@@ -10,6 +10,7 @@ import (
 	"maps"
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -20,7 +21,6 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/memory"
-	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -29,8 +29,6 @@ const (
 	idleTimeout = time.Minute
 	// firstCallTimeout is how long a new process waits for the client that has started it.
 	firstCallTimeout = 5 * time.Second
-	// defaultTTL is how long a client that chooses no TTL may miss a change in the origin.
-	defaultTTL = time.Minute
 )
 
 // A call is a client's connection to the control socket.
@@ -76,7 +74,7 @@ func ServeCache(ctx context.Context, path string) error {
 		hangUp: make(chan *call),
 		users:  map[*call]struct{}{},
 	}
-	go c.accept(listener)
+	go local.Serve(listener, c.receive)
 	var first *call
 	select {
 	case first = <-c.calls:
@@ -90,6 +88,7 @@ func ServeCache(ctx context.Context, path string) error {
 		first.respond(local.Response{Failure: local.NewFailure(err)})
 		return err
 	}
+	go local.RemoveEndedReaders(ctx, filepath.Dir(path))
 	err = c.serve(ctx, first)
 	if dir.Removed() {
 		return nil // the node could not stop cleanly, and has nothing to save
@@ -115,27 +114,15 @@ func closeInherited() {
 	}
 }
 
-func (c *cache) accept(l net.Listener) {
-	for {
-		conn, err := l.Accept()
-		if errors.Is(err, net.ErrClosed) {
-			return
-		}
-		if err != nil { // out of file descriptors or memory
-			syncutil.Sleep(context.Background(), 10*time.Millisecond)
-			continue
-		}
-		go func() {
-			defer func() { _ = conn.Close() }()
-			received := &call{conn: conn}
-			if json.NewDecoder(conn).Decode(&received.request) != nil {
-				return
-			}
-			c.calls <- received
-			_, _ = io.Copy(io.Discard, conn)
-			c.hangUp <- received
-		}()
+// receive passes a connection's request, and later its end, to the goroutine that owns the cache.
+func (c *cache) receive(conn net.Conn) {
+	received := &call{conn: conn}
+	if json.NewDecoder(conn).Decode(&received.request) != nil {
+		return
 	}
+	c.calls <- received
+	_, _ = io.Copy(io.Discard, conn)
+	c.hangUp <- received
 }
 
 // start starts the node. The store, if any, is supplied first, because the node resumes the jobs of a process that
@@ -166,7 +153,7 @@ func (c *cache) start(ctx context.Context, store *local.Store) (err error) {
 		return err
 	}
 	cfg.Stores = c.stores.standIns()
-	cfg.OriginTTL = defaultTTL
+	cfg.OriginTTL = local.DefaultTTL
 	heapLimit := cfg.Memory.LimitHeap()
 	c.node, err = startDisposable(ctx, c.dir, cfg)
 	if err != nil {

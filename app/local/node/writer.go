@@ -156,6 +156,7 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 			return errors.Join(err, os.Remove(w.home.Entry(local.RecordName)))
 		}
 	}
+	local.Announce(ctx, filepath.Dir(w.scratch.Path), location)
 	go disk.run(background)
 	memory.WatchHeap(background, nodeConfig.Memory.LimitHeap(), w.node.ShedLoad)
 	return nil

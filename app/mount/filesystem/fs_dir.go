@@ -161,9 +161,10 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 		}
 		if current {
 			fs.followAt(l, &e.attr)
-			fs.fillEntry(reply, fs.inodes.observe(l, &e.attr, d.listed))
+			n := fs.inodes.observe(l, &e.attr, d.listed)
+			fs.fillEntry(reply, n)
 			reply.SetEntryTimeout(ttl)
-			if fs.inodes.isLookupExpired(d.listed) {
+			if fs.inodes.isLookupExpired(d.listed) || !fs.mayCacheName(n, d.listedAt) {
 				reply.SetEntryTimeout(0)
 			}
 		}

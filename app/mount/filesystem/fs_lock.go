@@ -357,9 +357,8 @@ func (fs *FS) refreshNames(locked *inode) error {
 	var g errgroup.Group
 	g.SetLimit(parallelChecks)
 	// Compare every name that the kernel may still have cached with the cluster, because another
-	// host may have replaced or removed that file. The kernel starts a name's TTL slightly later
-	// than the mount records it, so include names up to a second past their TTL.
-	for _, n := range fs.inodes.expireLookups(fs.cfg.TTL + time.Second) {
+	// host may have replaced or removed that file.
+	for _, n := range fs.inodes.expireLookups(fs.kernelRetention()) {
 		g.Go(func() error { return fs.checkName(n) })
 	}
 	for _, f := range fs.files.acquireBelow(fs.inodes.get(rootID)) {

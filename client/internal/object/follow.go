@@ -61,15 +61,15 @@ func (f *follower) confirm(key []byte, version uint64, asked int64) {
 // doubt withdraws a key's confirmation.
 func (f *follower) doubt(key []byte) { f.confirm(key, 0, 0) }
 
-// confirmed returns the version of a key that was current within the TTL, or zero.
-func (f *follower) confirmed(key []byte) uint64 {
+// confirmed returns the version of a key that was current within maxAge, or zero.
+func (f *follower) confirmed(key []byte, maxAge time.Duration) uint64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	c, ok := f.young[string(key)]
 	if !ok {
 		c = f.old[string(key)]
 	}
-	if f.now()-c.asked >= f.ttl {
+	if f.now()-c.asked >= int64(maxAge) {
 		return 0
 	}
 	return c.version
@@ -90,7 +90,7 @@ func (f *originFinder) confirmed(key []byte) uint64 {
 	if f.revalidates {
 		return 0
 	}
-	return f.follower.confirmed(key)
+	return f.follower.confirmed(key, f.maxAge(string(key), time.Duration(f.follower.ttl)))
 }
 
 // describeRecent is like chunk.Reader.Describe, but accepts only descriptions that are confirmed.

@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/written"
 	"github.com/kvd-io/kvd/storage/index"
 )
 
@@ -22,6 +23,7 @@ type originFinder struct {
 	fixed     *revision.Snapshot // nil to follow the head
 	follower  *follower          // nil unless reads follow the origin; see follow.go
 	seen      *listingCache      // may be nil
+	written   *written.Set       // may be nil
 	// revalidates makes every lookup ask the origin. It matters only with a follower.
 	revalidates bool
 }

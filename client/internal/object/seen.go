@@ -138,16 +138,16 @@ func (c *listingCache) getLocked(q question) *answer {
 	return a
 }
 
-// get returns the latest answer to q, or one that follows from a later listing of a directory above it.
-// It returns nil if there is none that may be used.
-func (c *listingCache) get(q question) *answer {
-	a := c.latest(q)
-	if c.strict && !c.isFresh(a) {
+// recall returns the latest answer to q, or nil if there is none that may be used.
+func (f *originFinder) recall(q question) *answer {
+	a := f.seen.latest(q)
+	if a != nil && f.seen.strict && time.Since(a.asked) >= f.maxAge(q.name, f.seen.maxAge) {
 		return nil
 	}
 	return a
 }
 
+// latest returns the latest answer to q, or one that follows from a later listing of a directory above it.
 func (c *listingCache) latest(q question) *answer {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -243,10 +243,10 @@ func (f *originFinder) describeUnlisted(
 // recallKey returns the cached answer about a key, or nil. A marker is listed in its own directory.
 func (f *originFinder) recallKey(q question) *answer {
 	if !strings.HasSuffix(q.name, "/") {
-		return f.seen.get(q)
+		return f.recall(q)
 	}
 	q.kind = aboutDirectory
-	if listing := f.seen.get(q); listing != nil {
+	if listing := f.recall(q); listing != nil {
 		return listing.find(q.name)
 	}
 	return nil
@@ -263,7 +263,7 @@ func (f *originFinder) listUnlisted(ctx context.Context, q Query, invalidations 
 	if f.seen == nil || !isDirectory || otherDelimiter {
 		return f.browse(ctx, q, yield)
 	}
-	last := f.seen.get(asked)
+	last := f.recall(asked)
 	if len(q.StartAfter) > 0 && (last == nil || last.find(string(q.StartAfter)+"\x00") == nil) {
 		return f.browse(ctx, q, yield)
 	}
