@@ -169,6 +169,7 @@ func (n *Node) newStore(sim simulation) *store.Store {
 		},
 		Arena: arena.Config{
 			LimitBytes:      cfg.ArenaBytes,
+			Limit:           cfg.ArenaLimit,
 			StagingBytes:    readthrough.StagingBytes(cfg.ArenaBytes),
 			MaxRegionBytes:  cfg.MaxRegionBytes,
 			HugePages:       cfg.HugePages,

@@ -117,6 +117,9 @@ type Config struct {
 	// ArenaBytes limits the node's arena, the memory that clients read directly. The default is
 	// Memory.Arena, or else 1 GiB.
 	ArenaBytes uint64
+	// ArenaLimit, if set, returns a further limit on the arena, which may change while the node runs. See
+	// arena.Config.Limit.
+	ArenaLimit func() uint64
 	// MaxRegionBytes limits the size of one memory region. The default is 64 MiB.
 	MaxRegionBytes uint64
 	// HugePages requests huge pages for the memory that clients read directly.

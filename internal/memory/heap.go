@@ -33,17 +33,43 @@ func (b Budget) LimitHeap() uint64 {
 // given limit, until ctx is done. The runtime's limit is soft: only the application can free those
 // objects. onPressure must not block.
 func WatchHeap(ctx context.Context, limit uint64, onPressure func()) {
-	// Attach a cleanup to an unreachable object. It runs after the next garbage collection, so no
-	// polling is needed.
-	runtime.AddCleanup(new(*byte), func(struct{}) {
-		if ctx.Err() != nil {
-			return
-		}
-		WatchHeap(ctx, limit, onPressure)
-		live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
-		metrics.Read(live)
-		if live[0].Value.Uint64() > limit/8*7 {
+	afterEachCollection(ctx, func() {
+		if liveBytes() > limit/8*7 {
 			onPressure()
 		}
+	})
+}
+
+// ShareHeap lowers the limit that LimitHeap has returned to what share makes of it, which may change, until ctx is
+// done. A limit near the size of the live objects would keep the collector running, so there is always room for as
+// much garbage again.
+func ShareHeap(ctx context.Context, limit uint64, share func(whole uint64) uint64) {
+	if os.Getenv("GOMEMLIMIT") != "" {
+		return
+	}
+	const runtimeBytes = 32 * mib // the limit also covers stacks and the runtime's own tables
+	apply := func() {
+		needed := 2*liveBytes() + runtimeBytes
+		debug.SetMemoryLimit(int64(min(max(share(limit), needed), limit)))
+	}
+	apply()
+	afterEachCollection(ctx, apply)
+}
+
+// afterEachCollection calls f after each garbage collection, until ctx is done.
+func afterEachCollection(ctx context.Context, f func()) {
+	// The cleanup of an unreachable object runs after the next collection, so no polling is needed.
+	runtime.AddCleanup(new(*byte), func(struct{}) {
+		if ctx.Err() == nil {
+			afterEachCollection(ctx, f)
+			f()
+		}
 	}, struct{}{})
+}
+
+// liveBytes returns the size of the objects that the last garbage collection found to be live.
+func liveBytes() uint64 {
+	live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
+	metrics.Read(live)
+	return live[0].Value.Uint64()
 }

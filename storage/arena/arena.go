@@ -30,6 +30,10 @@ type Config struct {
 	HugePages      bool
 	Name           string // prefix of the memfd names in /proc/PID/maps
 
+	// Limit, if set, returns a further limit on the total size of all regions, which may change. After it has
+	// fallen, Tick releases the coldest regions. It must leave room for StagingBytes and the index tables.
+	Limit func() uint64
+
 	// OnRegionAdded is called before any data in a new region becomes reachable, without holding
 	// locks that lookups need. Namespace.Regions already includes the region, so a caller that
 	// subscribes and then lists may see it twice but cannot miss it. An error rejects the region.
@@ -104,7 +108,7 @@ type Arena struct {
 	cfg     Config
 	control *controlTable
 
-	registered atomic.Uint64 // total bytes of the regions for objects; at most objectLimit
+	registered atomic.Uint64 // total bytes of the regions for objects; grows only up to objectLimit
 	staged     atomic.Uint64 // total bytes of the staging regions; at most cfg.StagingBytes
 	accesses   atomic.Uint32 // number of reads and writes; the clock of the admission policy
 	tables     atomic.Uint64 // number of table IDs issued
@@ -150,7 +154,13 @@ func (a *Arena) Close() error {
 }
 
 // objectLimit returns the limit on the total size of the regions that hold objects and tables.
-func (a *Arena) objectLimit() uint64 { return a.cfg.LimitBytes - a.cfg.StagingBytes }
+func (a *Arena) objectLimit() uint64 {
+	limit := a.cfg.LimitBytes - a.cfg.StagingBytes
+	if a.cfg.Limit != nil {
+		return min(limit, remaining(a.cfg.Limit(), a.staged.Load()))
+	}
+	return limit
+}
 
 // StagingBytes returns the limit on the total size of all slots.
 func (a *Arena) StagingBytes() uint64 { return a.cfg.StagingBytes }
@@ -194,6 +204,7 @@ func (a *Arena) namespaces() []*Namespace {
 func (a *Arena) Tick() {
 	now := a.cfg.Clock.Now()
 	all := a.namespaces()
+	a.enforceLimit(now, all)
 	for _, n := range all {
 		n.enforceQuota(now)
 		n.rebalance(now, all)

@@ -273,6 +273,18 @@ func TestLoweredQuotaReleasesMemory(t *testing.T) {
 	require.LessOrEqual(t, w.n.Stats().RegisteredBytes, uint64(testLimit/4))
 }
 
+func TestArenaFollowsItsLimit(t *testing.T) {
+	limit := uint64(testLimit)
+	r := newFixture(t, Config{LimitBytes: testLimit, MinRegionBytes: 1 << 20, Limit: func() uint64 { return limit }})
+	w := r.dataset("a", testLimit*5/4, 16<<10, 0).write()
+	limit = testLimit / 2
+	w.wait(30)
+	require.EqualValues(t, limit, w.n.Stats().RegisteredBytes)
+	limit = testLimit
+	w.write()
+	require.EqualValues(t, limit, w.n.Stats().RegisteredBytes)
+}
+
 func TestReleaseMovesTables(t *testing.T) {
 	testutil.Slow(t)
 	w := filled(t, 500)

@@ -144,6 +144,29 @@ func (n *Namespace) enforceQuota(now time.Time) {
 	}
 }
 
+// enforceLimit releases the coldest regions of an arena whose limit has fallen.
+func (a *Arena) enforceLimit(now time.Time, all []*Namespace) {
+	limit := a.objectLimit()
+	if a.registered.Load() <= limit {
+		return
+	}
+	var candidates []candidate
+	var staying uint64
+	for _, n := range all {
+		for _, c := range n.candidates(0) {
+			candidates = append(candidates, c)
+			staying += uint64(len(c.region.bytes))
+		}
+	}
+	slices.SortStableFunc(candidates, colderFirst)
+	for _, c := range candidates {
+		if staying <= limit {
+			return
+		}
+		staying -= c.release(now, 0)
+	}
+}
+
 // candidate is a region that its namespace could release.
 type candidate struct {
 	owner  *Namespace
