@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"slices"
@@ -285,13 +286,37 @@ func (c *Client) Listings(ctx context.Context, opts ...ReadOption) ([]ListingInf
 // Tag gives a name to a revision, which is named as for [Client.At], and returns its ID. A tagged
 // revision is never collected. A tag does not move: Tag returns [ErrAlreadyExists] if the name
 // belongs to another revision, and [ErrInvalidTag] if it is not valid. It requires write permission.
+//
+// A Client of a URL returns [ErrNotListed] unless the revision lists all of that URL, because jobs could
+// not read the tag. The name of a namespace does not say what jobs will read, so any revision will do.
 func (c *Client) Tag(ctx context.Context, name, revision string) (string, error) {
+	revision, err := c.revisionToTag(ctx, revision)
+	if err != nil {
+		return "", fmt.Errorf("tag: %w", err)
+	}
 	var resp *kvdv1.TagResponse
-	err := c.changeCatalog(ctx, "tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) (err error) {
+	err = c.changeCatalog(ctx, "tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) (err error) {
 		resp, err = rpc.Tag(ctx, c.tagRequest(name, revision))
 		return err
 	})
 	return resp.GetRevision(), err
+}
+
+// revisionToTag checks that a revision lists all of the Client's URL, if it has one, and returns its ID or name.
+func (c *Client) revisionToTag(ctx context.Context, revision string) (string, error) {
+	if !IsURL(c.cfg.Namespace) {
+		return revision, nil
+	}
+	view, err := c.At(ctx, revision, WithConsistency(Linearizable))
+	if err != nil {
+		return "", err
+	}
+	_, err = view.Listing(ctx, nil)
+	if errors.Is(err, ErrNotListed) {
+		return "", fmt.Errorf("%s%s is %w in full in revision %s; run kvctl refresh and tag the new revision",
+			c.Origin(), c.prefix, ErrNotListed, view.Revision())
+	}
+	return view.Revision(), err
 }
 
 // Versioning says whether tagged revisions stay readable after their objects are replaced or deleted.

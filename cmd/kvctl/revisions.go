@@ -160,11 +160,7 @@ types or metadata. Requires write permission.`,
 					}
 					return s.printResult(cmd, map[string]any{"tag": name, "deleted": true}, "deleted tag %s", name)
 				}
-				revision, err := s.revisionToTag(ctx, c, optionalArg(args, 1))
-				if err != nil {
-					return fmt.Errorf("tag: %w", err)
-				}
-				id, err := c.Tag(ctx, name, revision)
+				id, err := c.Tag(ctx, name, optionalArg(args, 1))
 				if err != nil {
 					return err
 				}
@@ -181,24 +177,6 @@ types or metadata. Requires write permission.`,
 	}
 	cmd.Flags().BoolVar(&remove, "delete", false, "delete the tag")
 	return cmd
-}
-
-// revisionToTag checks that a revision lists all of the command's URL, because jobs will read the tag with that URL.
-// It returns the revision's ID. The name of a namespace does not say what jobs will read, so any revision will do.
-func (s *settings) revisionToTag(ctx context.Context, c *client.Client, revision string) (string, error) {
-	if !client.IsURL(s.namespace) {
-		return revision, nil
-	}
-	view, err := c.At(ctx, revision, client.WithConsistency(client.Linearizable))
-	if err != nil {
-		return "", err
-	}
-	_, err = view.Listing(ctx, nil)
-	if errors.Is(err, client.ErrNotListed) {
-		return "", fmt.Errorf("%s is %w in full in revision %s; run kvctl refresh and tag the new revision",
-			withoutQuery(s.namespace), client.ErrNotListed, view.Revision())
-	}
-	return view.Revision(), err
 }
 
 // warnUnlistedWrites warns unless the current revision is known to have all writes.

@@ -614,6 +614,7 @@ class Client:
         Raises:
             AlreadyExistsError: The tag names another revision. Tags do not move.
             InvalidTagError: `name` is not a valid tag.
+            NotListedError: The revision lists only a part of this client's URL.
         """
         result = self._call(Op.TAG, name, revision or self._scope.revision)
         if result["unlisted_writes"] and not (revision or self.revision):
