@@ -18,11 +18,17 @@
 // # Credentials
 //
 // The process has no credentials of its own. It has one store for each URL scheme, and the first client to use a
-// scheme supplies that store's variables, which are kept only in memory. The directory records a digest of them,
-// the store's identity, for as long as it has data of that scheme. A client with another identity is refused, and
-// moves on to a second cache in the next directory. The providers' SDKs read the environment of the whole process,
-// so one process cannot keep two identities of a provider apart. It can serve different providers, because their
-// variables have different names.
+// scheme supplies that store's variables and the text of its files, which are kept only in memory. The SDK reads
+// those copies, so it does not notice if the user writes another role to a file. The directory records a digest of
+// them, the store's identity, for as long as it has data of that scheme. A client with another identity is refused,
+// and moves on to a second cache in the next directory. The providers' SDKs read the environment of the whole
+// process, so one process cannot keep two identities of a provider apart. It can serve different providers, because
+// their variables have different names.
+//
+// The files are read again only if the provider reports the credentials as expired or unknown, since the cache's users
+// could not continue otherwise. Nothing tells renewed keys from those of another role, so the cache first records that
+// it admits no new client of that scheme. It does the same when a file changes that an SDK insists on reading itself,
+// such as the Azure CLI's.
 //
 // # Writers
 //

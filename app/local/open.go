@@ -280,6 +280,7 @@ func (u *cacheUser) tryRegister(ctx context.Context) (answered bool, err error) 
 	u.dir = dir
 	u.control = control
 	u.clusterID = resp.ClusterID
+	u.request.Returning = true
 	return true, nil
 }
 

@@ -33,6 +33,8 @@ const (
 type Request struct {
 	// Store, if set, makes the client a user of the cache until it closes the connection.
 	Store *Store
+	// Returning means that the client has been a user of the cache before, and is reconnecting.
+	Returning bool
 	// User names the client in the cache's status.
 	User string
 	// Files is the client's [FileView].
@@ -55,10 +57,11 @@ type Response struct {
 
 // Status describes a running cache.
 type Status struct {
-	PID                    int
-	MemoryBytes, DiskBytes uint64 // the budget
-	Users                  []string
-	Cached                 []CachedURL
+	PID         int
+	MemoryBytes uint64 // its share of the budget
+	DiskBytes   uint64 // the whole budget
+	Users       []string
+	Cached      []CachedURL
 }
 
 // A Failure is an error that can be sent to another process.

@@ -148,7 +148,8 @@ func (u Uploads) refusal() string {
 		"read them in %s, or run kvd unmount %[2]s", u.Location.Path, Quote(u.Mount))
 }
 
-// Announce tells the readers on this host that a writer of a location has written its record, and waits for them.
+// Announce tells the readers on this host that a writer of a location has written or removed its record, and waits
+// for them.
 func Announce(ctx context.Context, root string, l Location) {
 	callReaders(ctx, root, func(c net.Conn) {
 		_ = json.NewEncoder(c).Encode(l) // the reader may have ended

@@ -38,7 +38,8 @@ func LocationOf(rawURL string) Location {
 	query, _ := url.ParseQuery(u.Query)
 	endpoint := cmp.Or(query.Get("endpoint"), query.Get("account_name"))
 	if u.Scheme == "s3" {
-		endpoint = s3Endpoint(query)
+		store, _ := StoreOf(rawURL) // the URL is valid
+		endpoint = store.s3Endpoint()
 	}
 	return Location{Path: u.Dir(), Endpoint: strings.ToLower(strings.TrimRight(endpoint, "/"))}
 }

@@ -76,6 +76,8 @@ type Store struct {
 	Open func(path string) (Driver, error)
 	// Locate is nil unless the store's origins are in buckets. It takes the same path as Open.
 	Locate func(path string) Location
+	// Classifier is shared by the store's drivers. It is nil unless the store has credentials.
+	Classifier *Classifier
 
 	unconfined bool // see Unconfined
 }

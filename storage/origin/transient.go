@@ -26,7 +26,14 @@ func MaybeTransient(err error) error { return maybeTransient{err} }
 
 // A Classifier remembers whether a configuration has worked since the process began. It is safe for
 // concurrent use, and its zero value has seen no request.
-type Classifier struct{ worked atomic.Bool }
+type Classifier struct {
+	// Renewed, if set before the first request, is called for each error that is marked with
+	// [MaybeTransient]. It reports whether the credentials are being replaced, which makes the error
+	// transient even if they have never worked.
+	Renewed func() bool
+
+	worked atomic.Bool
+}
 
 // Classify takes the outcome of a request, which may be nil. It returns [ErrTransient] for an error that
 // is marked with [MaybeTransient] if an earlier request was served, and otherwise returns err.
@@ -35,7 +42,11 @@ func (c *Classifier) Classify(err error) error {
 		c.worked.Store(true)
 		return err
 	}
-	if _, marked := errors.AsType[maybeTransient](err); marked && c.worked.Load() {
+	if _, marked := errors.AsType[maybeTransient](err); !marked {
+		return err
+	}
+	renewed := c.Renewed != nil && c.Renewed()
+	if renewed || c.worked.Load() {
 		return Answered(fmt.Errorf("%w: it worked before, but now reports %v", ErrTransient, err))
 	}
 	return err

@@ -14,22 +14,19 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/dustin/go-humanize"
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (
-	maxDefaultMemory = 2 << 30
-	maxDefaultDisk   = 100 << 30
+	maxDefaultDisk = 100 << 30
 	// startBytes is the free space that a node needs to start, mostly for its logs.
 	startBytes = 64 << 20
-	// balanceInterval is the time between a node's looks at the disk usage of the others.
+	// balanceInterval is the time between a node's looks at the others.
 	balanceInterval = 5 * time.Second
 	// writerRetention is how long the directory of a writer that has ended is kept for the next job.
 	writerRetention = 24 * time.Hour
@@ -46,32 +43,6 @@ func sizeFrom(variable string) (uint64, error) {
 		return 0, fmt.Errorf("%w: %s is %q: expected a size such as 4GiB", client.ErrInvalid, variable, text)
 	}
 	return size, nil
-}
-
-// memoryBudget returns the cache's memory in bytes. The cache shares its cgroup with the job that has started it.
-func memoryBudget() (uint64, error) {
-	chosen, err := sizeFrom(local.MemoryVariable)
-	if err != nil {
-		return 0, err
-	}
-	// Both calls return 0 if there is no limit or the platform does not report one.
-	cgroup, _ := memlimit.FromCgroup()
-	host, _ := memlimit.FromSystem()
-	return chooseMemory(chosen, min(cmp.Or(cgroup, host), cmp.Or(host, cgroup)))
-}
-
-func chooseMemory(chosen, limit uint64) (uint64, error) {
-	switch {
-	case chosen == 0:
-		return max(min(limit/4, maxDefaultMemory), memory.Min), nil
-	case chosen < memory.Min:
-		return 0, fmt.Errorf("%w: %s must be at least %s",
-			client.ErrInvalid, local.MemoryVariable, humanize.IBytes(memory.Min))
-	case limit != 0 && chosen > limit:
-		return 0, fmt.Errorf("%w: %s exceeds this job's memory, %s; lower or unset it",
-			client.ErrInvalid, local.MemoryVariable, humanize.IBytes(limit))
-	}
-	return chosen, nil
 }
 
 // A diskShare is a node's part of the disk budget, which covers the cached bytes of all nodes in local.Root.
@@ -159,7 +130,7 @@ func (s *diskShare) balance() {
 	running := uint64(1)
 	var runningBytes uint64
 	for _, other := range others {
-		expired := other.isWriter() && time.Since(other.used) > writerRetention
+		expired := isWriter(other.path) && time.Since(other.used) > writerRetention
 		switch {
 		case local.IsLocked(other.path):
 			running++
@@ -172,6 +143,13 @@ func (s *diskShare) balance() {
 	s.limit.Store(max(s.budget-min(runningBytes, s.budget), s.budget/running))
 }
 
+// otherNodes returns the paths of the nodes' directories beside dir.
+func otherNodes(dir *local.Dir) []string {
+	root := filepath.Dir(dir.Path)
+	all := slices.Concat(local.Entries(root, local.CachePrefix), local.Entries(root, local.WriterPrefix))
+	return slices.DeleteFunc(all, func(path string) bool { return path == dir.Path })
+}
+
 // A neighbor is the directory of another node.
 type neighbor struct {
 	path  string
@@ -181,10 +159,9 @@ type neighbor struct {
 
 // others returns the directories of the other nodes, the least recently used first.
 func (s *diskShare) others() []neighbor {
-	root := filepath.Dir(s.dir.Path)
 	var others []neighbor
-	for _, path := range slices.Concat(local.Entries(root, local.CachePrefix), local.Entries(root, local.WriterPrefix)) {
-		if info, err := os.Stat(path); err == nil && path != s.dir.Path {
+	for _, path := range otherNodes(s.dir) {
+		if info, err := os.Stat(path); err == nil {
 			others = append(others, neighbor{path: path, bytes: Size(filepath.Join(path, chunksName)), used: info.ModTime()})
 		}
 	}
@@ -192,9 +169,7 @@ func (s *diskShare) others() []neighbor {
 	return others
 }
 
-func (n neighbor) isWriter() bool {
-	return strings.HasPrefix(filepath.Base(n.path), local.WriterPrefix)
-}
+func isWriter(path string) bool { return strings.HasPrefix(filepath.Base(path), local.WriterPrefix) }
 
 // evict deletes the cached bytes of a node, unless it is running. A cache keeps its tags.
 func (n neighbor) evict() {
@@ -207,7 +182,7 @@ func (n neighbor) evict() {
 		return
 	}
 	// What cannot be deleted now is tried again later.
-	if n.isWriter() {
+	if isWriter(n.path) {
 		_ = dir.Remove()
 		return
 	}

@@ -20,7 +20,6 @@ import (
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -49,10 +48,10 @@ type cache struct {
 	stores *storeSet
 	record local.Record // as it is on disk
 
-	node        *server.Node
-	admin       *admin.Client
-	memoryBytes uint64
-	diskBytes   uint64
+	node      *server.Node
+	admin     *admin.Client
+	memory    *memoryShare
+	diskBytes uint64
 
 	calls  chan *call // have sent their request
 	hangUp chan *call // have been closed
@@ -81,7 +80,7 @@ func ServeCache(ctx context.Context, path string) error {
 	case <-time.After(firstCallTimeout):
 		return c.removeIfEmpty()
 	}
-	if err := c.start(ctx, first.request.Store); err != nil {
+	if err := c.start(ctx, first.request); err != nil {
 		err = fmt.Errorf("start the local cache: %w", err)
 		_ = c.removeIfEmpty()
 		// The other clients that are waiting each start a process, with their own settings.
@@ -125,9 +124,9 @@ func (c *cache) receive(conn net.Conn) {
 	c.hangUp <- received
 }
 
-// start starts the node. The store, if any, is supplied first, because the node resumes the jobs of a process that
-// was killed.
-func (c *cache) start(ctx context.Context, store *local.Store) (err error) {
+// start starts the node. The store of the request, if any, is supplied first, because the node resumes the jobs of
+// a process that was killed.
+func (c *cache) start(ctx context.Context, first local.Request) (err error) {
 	c.record, err = local.ReadRecord(c.dir.Entry(""))
 	if err != nil { // any data has an unknown identity
 		c.record = local.Record{}
@@ -136,30 +135,26 @@ func (c *cache) start(ctx context.Context, store *local.Store) (err error) {
 		}
 	}
 	c.stores = newStoreSet(c.record.Identities)
-	if store != nil && c.record.Identities[store.Scheme] == store.Identity {
-		_ = c.stores.supply(*store) // the identity matches
-	}
-	c.memoryBytes, err = memoryBudget()
-	if err != nil {
-		return err
+	if first.Store != nil && c.record.Identities[first.Store.Scheme] != "" {
+		_ = c.stores.supply(first) // the answer to the request reports a failure
 	}
 	disk, err := newDiskShare(c.dir)
 	if err != nil {
 		return err
 	}
 	c.diskBytes = disk.budget
-	cfg, err := newConfig(c.dir, disk, c.memoryBytes, c.log)
+	c.memory, err = newMemoryShare(c.dir, disk.budget)
 	if err != nil {
 		return err
 	}
+	cfg := newConfig(c.dir, disk, c.memory, c.log)
 	cfg.Stores = c.stores.standIns()
 	cfg.OriginTTL = local.DefaultTTL
-	heapLimit := cfg.Memory.LimitHeap()
 	c.node, err = startDisposable(ctx, c.dir, cfg)
 	if err != nil {
 		return fmt.Errorf("%s: %w; run kvd clean to start afresh, or %s", c.dir.Path, err, local.DirRemedy)
 	}
-	memory.WatchHeap(ctx, heapLimit, c.node.ShedLoad)
+	c.memory.enforce(ctx, c.node.ShedLoad)
 	go disk.run(ctx)
 	c.admin, err = admin.Dial(clientConfig(c.dir))
 	if err != nil {
@@ -189,6 +184,7 @@ func (c *cache) serve(ctx context.Context, first *call) error {
 				c.update(ctx)
 			}
 		case <-ticker.C:
+			c.renewCredentials()
 			stopping = c.dir.Removed() || (len(c.users) == 0 && time.Since(lastUse) > idleTimeout)
 		case err := <-c.node.Fatal():
 			return err
@@ -224,17 +220,23 @@ func (c *cache) answer(ctx context.Context, received *call) (stopping bool) {
 
 // admit supplies the store of a call. The store's identity is on disk before any data is cached under it.
 func (c *cache) admit(received *call) error {
-	store := *received.request.Store
-	if store.Scheme == "file" && received.request.Files != local.FileView() {
+	if received.request.Store.Scheme == "file" && received.request.Files != local.FileView() {
 		return errOtherIdentity
 	}
-	if err := c.stores.supply(store); err != nil {
+	if err := c.stores.supply(received.request); err != nil {
 		return err
 	}
-	if err := c.save(c.record.Cached); err != nil {
+	if err := c.save(c.stores.snapshot(), c.record.Cached); err != nil {
 		return fmt.Errorf("write to the local cache in %s: %w; %s", c.dir.Path, err, local.DirRemedy)
 	}
 	return nil
+}
+
+func (c *cache) renewCredentials() {
+	save := func(identities map[string]string) error { return c.save(identities, c.record.Cached) }
+	if err := c.stores.renew(save); err != nil {
+		c.log.Warn("failed to renew the credentials", "err", err)
+	}
 }
 
 // update records what is cached, and releases the stores that have neither data nor users, such as that of a
@@ -258,7 +260,7 @@ func (c *cache) update(ctx context.Context) {
 			c.stores.release(scheme)
 		}
 	}
-	if err := c.save(cached); err != nil {
+	if err := c.save(c.stores.snapshot(), cached); err != nil {
 		c.log.Warn("failed to record the cached URLs", "err", err)
 	}
 }
@@ -282,8 +284,8 @@ func (c *cache) listCached(ctx context.Context) ([]local.CachedURL, error) {
 }
 
 // save writes the record if it has changed.
-func (c *cache) save(cached []local.CachedURL) error {
-	record := local.Record{Identities: c.stores.snapshot(), Cached: cached}
+func (c *cache) save(identities map[string]string, cached []local.CachedURL) error {
+	record := local.Record{Identities: identities, Cached: cached}
 	if maps.Equal(record.Identities, c.record.Identities) && slices.Equal(record.Cached, c.record.Cached) {
 		return nil
 	}
@@ -297,7 +299,7 @@ func (c *cache) save(cached []local.CachedURL) error {
 func (c *cache) status() local.Status {
 	status := local.Status{
 		PID:         os.Getpid(),
-		MemoryBytes: c.memoryBytes,
+		MemoryBytes: c.memory.balance(),
 		DiskBytes:   c.diskBytes,
 		Cached:      c.record.Cached,
 	}

@@ -19,7 +19,6 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/fsutil"
-	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -44,11 +43,7 @@ const (
 
 // newConfig returns the settings that all local nodes have. The node's sockets are in home, and its cached bytes are
 // in the directory of disk.
-func newConfig(home *local.Dir, disk *diskShare, memoryBytes uint64, log *slog.Logger) (server.Config, error) {
-	plan, err := memory.Plan(memory.Settings{Total: memoryBytes, DiskCache: disk.budget}, memory.Min)
-	if err != nil {
-		return server.Config{}, err
-	}
+func newConfig(home *local.Dir, disk *diskShare, mem *memoryShare, log *slog.Logger) server.Config {
 	shmSocket := filepath.Join(home.Path, "shm")
 	if len(shmSocket) > maxSocketPath { // only clients in this PID namespace can use the shorter path
 		shmSocket = fmt.Sprintf("/proc/%d%s", os.Getpid(), home.Entry("shm")[len("/proc/self"):])
@@ -58,7 +53,8 @@ func newConfig(home *local.Dir, disk *diskShare, memoryBytes uint64, log *slog.L
 		DiskCacheDirs:  []string{disk.dir.Entry(chunksName)},
 		DiskCacheBytes: disk.budget,
 		DiskCacheLimit: disk.limit.Load,
-		Memory:         plan,
+		Memory:         mem.plan,
+		ArenaLimit:     mem.arenaLimit,
 		Shards:         1,
 		Replication:    1,
 		// The defaults suit a server's disk. These let a node work within a small quota.
@@ -72,7 +68,7 @@ func newConfig(home *local.Dir, disk *diskShare, memoryBytes uint64, log *slog.L
 		Providers:     []rdma.Provider{&shm.Provider{SocketPath: shmSocket}},
 		HostID:        shm.HostID(),
 		Logger:        log,
-	}, nil
+	}
 }
 
 func dialer(home *local.Dir) func(context.Context, string) (net.Conn, error) {

@@ -19,7 +19,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/fsutil"
-	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server"
 )
@@ -113,10 +112,11 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 		}
 		cfg.Log = w.logFile
 	}
-	nodeConfig, err := newConfig(w.home, disk, memory.Min, newLogger(cfg.Log))
+	mem, err := newMemoryShare(w.scratch, disk.budget)
 	if err != nil {
 		return err
 	}
+	nodeConfig := newConfig(w.home, disk, mem, newLogger(cfg.Log))
 	nodeConfig.Stores = append(nodeConfig.Stores, store)
 	nodeConfig.OriginTTL = cmp.Or(cfg.TTL, time.Second)
 	if cfg.WriteBack {
@@ -156,10 +156,14 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 			return errors.Join(err, os.Remove(w.home.Entry(local.RecordName)))
 		}
 	}
-	local.Announce(ctx, filepath.Dir(w.scratch.Path), location)
+	w.announce(ctx)
 	go disk.run(background)
-	memory.WatchHeap(background, nodeConfig.Memory.LimitHeap(), w.node.ShedLoad)
+	mem.enforce(background, w.node.ShedLoad)
 	return nil
+}
+
+func (w *Writer) announce(ctx context.Context) {
+	local.Announce(ctx, filepath.Dir(w.scratch.Path), w.record.Location)
 }
 
 // awaitNoOverlap is like local.CheckOverlap, but waits for a writer that is just stopping.
@@ -359,7 +363,9 @@ func (w *Writer) close(remove bool) (err error) {
 		}
 		if remove {
 			// Without its record, a directory that a crash leaves half deleted is not taken for pending uploads.
-			_ = os.Remove(dir.Entry(local.RecordName))
+			if os.Remove(dir.Entry(local.RecordName)) == nil && dir != w.scratch {
+				w.announce(context.Background()) // so that reads succeed as soon as kvd unmount has returned
+			}
 			err = errors.Join(err, dir.Remove())
 		}
 		err = errors.Join(err, dir.Close())

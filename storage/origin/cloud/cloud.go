@@ -95,6 +95,7 @@ func bucketStore(configure func(url.Values) (func(bucket string) api, error)) sc
 		}
 		classifier := &origin.Classifier{} // the buckets of a store have the same credentials
 		return origin.Store{
+			Classifier: classifier,
 			Open: func(inside string) (origin.Driver, error) {
 				bucketName, prefix := splitBucket(path.Join(root, inside))
 				if !validBucket.MatchString(bucketName) {

@@ -92,7 +92,7 @@ func newHubStore(u objecturl.URL, query url.Values) (origin.Store, error) {
 		return origin.Store{}, err
 	}
 	open := func(inside string) (origin.Driver, error) { return h.open(path.Join(root, inside)) }
-	return origin.Store{Open: open}, nil
+	return origin.Store{Open: open, Classifier: &h.classifier}, nil
 }
 
 func newHub(query url.Values) (*hub, error) {
