@@ -136,6 +136,26 @@ def test_ranks_and_urls_share_the_local_cache(no_cluster, origin, key, write, mo
         assert re.findall(r"limited to (.*) of memory", status()) == ["600 MiB"]
 
 
+def test_reader_sees_the_writers_of_its_host(no_cluster, origin, key, write):
+    write({"out/model": b"old"})
+    url = f"file://{origin}/{key}"
+    with kvd.Client(url) as reader:
+        assert reader.get("out/model") == b"old"
+        with kvd.Client(f"{url}/out", writable=True) as writer:
+            writer.put("model", b"new")
+            assert reader.get("out/model") == b"new"
+            writer.put("model", b"last")
+        assert reader.get("out/model") == b"last"
+
+
+def test_tag_must_cover_the_url(no_cluster, origin, key, write):
+    write({"a": b"", "sub/b": b""})
+    with kvd.Client(f"file://{origin}/{key}") as client:
+        client.refresh("sub/")
+        with pytest.raises(kvd.NotListedError):
+            client.tag("v1")
+
+
 def test_reads_continue_if_the_cache_is_lost(no_cluster, origin, key, write, tmp_path):
     write({"a": b"1", "b": b"2", "c": b"3"})
     with kvd.Client(f"file://{origin}/{key}") as client:

@@ -176,6 +176,63 @@ func TestWriteBackExcludesOverlappingWriters(t *testing.T) {
 	b.mount("/a/ckpt", "--write-back")
 }
 
+func TestReadersSeeTheWritersOfTheirHost(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	for _, key := range []string{"p/data", "p/out/model", "p/out/listed", "p/out/removed"} {
+		b.Put(key, []byte("old"))
+	}
+	runLocal(t, kvctlBin, "ls", b.url("")) // so that the reader's keys have a prefix in its namespace
+	reader := b.mount("/p", "--ttl=1h")
+	shell(t, reader.dir, "cat data out/model out/removed; ls -l out; test ! -e out/added; test ! -e new")
+	b.Put("p/data", []byte("changed elsewhere"))
+
+	// This writer has ended before the read.
+	runLocal(t, kvctlBin, "put", b.url("/p/new/dir/file"), "put")
+	require.Equal(t, "put", readFile(t, reader.path("new/dir/file")))
+
+	writer := b.mount("/p/out", "--writable")
+	for _, text := range []string{"first", "second"} {
+		shell(t, writer.dir, "printf "+text+" | tee model listed added; rm -f removed")
+		require.Equal(t, fmt.Sprintln(len(text)), shell(t, reader.dir, "stat -c %s out/listed"))
+		require.Equal(t, text+text, shell(t, reader.dir, "cat out/model out/added; test ! -e out/removed"))
+		require.Equal(t, "added\nlisted\nmodel\n", shell(t, reader.dir, "ls out"))
+		shell(t, writer.dir, "rm added")
+		require.NoFileExists(t, reader.path("out/added"))
+	}
+	require.Equal(t, "old", readFile(t, reader.path("data")), "the rest of the URL keeps its TTL")
+}
+
+func TestReadersRefuseWhatAwaitsUpload(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("p/data", []byte("sample"))
+	b.Put("p/out/model", []byte("old"))
+	reader := b.mount("/p", "--ttl=1h")
+	snapshot := b.mount("/p", "--snapshot")
+	require.Equal(t, "old", readFile(t, reader.path("out/model")))
+	requireRefused := func(reason string) {
+		_, err := os.Stat(reader.path("out/model"))
+		require.ErrorIs(t, err, syscall.EREMOTE)
+		reader.awaitLog(reason)
+		require.Contains(t, refusedLocal(t, kvctlBin, "get", b.url("/p/out/model")), "invalid: "+reason)
+		require.Equal(t, "data\nout\nsample", shell(t, reader.dir, "ls; cat data"))
+		require.Equal(t, "old", readFile(t, snapshot.path("out/model")))
+	}
+
+	writer := b.mount("/p/out", "--write-back")
+	b.server.SetFaults(s3test.Faults{ReadOnly: true})
+	writeFile(t, writer.path("model"), "new")
+	requireRefused("s3://bucket/p/out/ is mounted with --write-back")
+	writer.stop(syscall.SIGKILL)
+	awaitExit(t, writer.server())
+	requireRefused("an earlier mount of s3://bucket/p/out/ ended")
+
+	b.server.SetFaults(s3test.Faults{})
+	runLocal(t, kvdBin, "unmount", writer.again().dir)
+	require.Equal(t, "new", readFile(t, reader.path("out/model")))
+}
+
 func TestStalledBucketSuggestsARevision(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucket(t)
@@ -268,6 +325,99 @@ func TestCredentialsDoNotShareData(t *testing.T) {
 	t.Setenv("AWS_BATCH_JOB_ID", "2")
 	require.Equal(t, "text", runLocal(t, kvctlBin, get...))
 	shell(t, localRoot(t), "! grep -r password .")
+}
+
+func TestRewrittenCredentialsDoNotShareData(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	for _, key := range []string{"1", "2", "3", "4"} {
+		b.Put(key, []byte(key))
+	}
+	file := filepath.Join(tempDir(t), "credentials")
+	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", file)
+	t.Setenv("AWS_ACCESS_KEY_ID", "")
+	logIn := func(key string) {
+		writeFile(t, file, "[default]\naws_secret_access_key = password\naws_access_key_id = "+key)
+	}
+	url := "s3://bucket?endpoint=" + b.server.URL
+	logIn("first")
+	b.server.SetFaults(s3test.Faults{AccessKey: "first"})
+	runLocal(t, kvctlBin, "refresh", url)
+	runLocal(t, kvctlBin, "tag", url, "v1")
+	m := start(t, tempDir(t), nil, url, "--revision=v1", "--timeout=30s")
+
+	// While its keys are valid, a mount keeps them, even if the cache has to start again.
+	logIn("second")
+	stopCaches(t, syscall.SIGKILL)
+	require.Equal(t, "1", readFile(t, m.path("1")))
+
+	// Once they have expired, it continues with the new ones, and with its tag.
+	b.server.SetFaults(s3test.Faults{AccessKey: "second"})
+	require.Equal(t, "2", readFile(t, m.path("2")))
+	stopCaches(t, syscall.SIGKILL)
+	require.Equal(t, "3", readFile(t, m.path("3")))
+
+	// What it has read with those is not for other programs.
+	logIn("first")
+	require.Contains(t, refusedLocal(t, kvctlBin, "-n", url, "get", "2", "--revision=v1"), "denied")
+	require.Equal(t, "4", readFile(t, m.path("4")))
+	shell(t, localRoot(t), "! grep -r password .")
+}
+
+// limitMemory makes the programs that the test starts believe that their cgroup has a limit, in either version.
+func limitMemory(t *testing.T, bytes int) {
+	const root = "/sys/fs/cgroup"
+	require.NoError(t, syscall.Mount("none", root, "tmpfs", 0, ""))
+	t.Cleanup(func() { _ = syscall.Unmount(root, syscall.MNT_DETACH) })
+	for line := range strings.Lines(readFile(t, "/proc/self/cgroup")) {
+		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
+		for _, path := range []string{"", fields[2]} { // a container has only its own cgroup mounted
+			for _, name := range []string{"memory.max", "memory.limit_in_bytes"} {
+				writeFile(t, filepath.Join(root, fields[1], path, name), fmt.Sprint(bytes))
+			}
+		}
+	}
+}
+
+// residentBytes returns the memory of processes, without the pages of files.
+func residentBytes(t *testing.T, pids []int) (total int) {
+	resident := regexp.MustCompile(`Rss(?:Anon|Shmem):\s+(\d+) kB`)
+	for _, pid := range pids {
+		for _, match := range resident.FindAllStringSubmatch(readFile(t, fmt.Sprintf("/proc/%d/status", pid)), -1) {
+			kib, err := strconv.Atoi(match[1])
+			require.NoError(t, err)
+			total += kib << 10
+		}
+	}
+	return total
+}
+
+func TestNodesShareTheMemoryBudget(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("set/large", []byte(random(200*mib)))
+	limitMemory(t, 1024*mib)
+	limits := func() (found []string) {
+		pattern := regexp.MustCompile(`limited to (\d+) MiB of memory`)
+		for _, match := range pattern.FindAllStringSubmatch(runLocal(t, kvdBin, "status"), -1) {
+			found = append(found, match[1])
+		}
+		return found
+	}
+	read := func(key string) {
+		t.Setenv("AWS_ACCESS_KEY_ID", key)
+		shell(t, b.mount("/set").dir, "cat large >/dev/null")
+	}
+	read("first")
+	require.Equal(t, []string{"512"}, limits())
+	read("second")
+	read("third")
+	writer := b.mount("/out", "--writable")
+	require.Equal(t, []string{"128", "128", "128"}, limits())
+	shell(t, writer.dir, "head -c 200M /dev/zero >large")
+
+	pids := append(cachePIDs(t), writer.server())
+	require.Eventually(t, func() bool { return residentBytes(t, pids) <= 512*mib }, 3*time.Minute, time.Second)
 }
 
 func TestMisspelledURLsLeaveNothing(t *testing.T) {

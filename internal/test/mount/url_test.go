@@ -118,6 +118,7 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 	_, err = os.ReadFile(around.path("runs/1/config"))
 	require.ErrorIs(t, err, syscall.EREMOTE)
 	require.Contains(t, around.log(), url+"/ is writable")
+	require.Contains(t, around.log(), "reads in "+url+"/ fail", "the mount has not warned when it started")
 	require.NoError(t, c.Kill())
 	require.Contains(t, refused(url), "check the endpoints")
 }
