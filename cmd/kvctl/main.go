@@ -134,6 +134,7 @@ type settings struct {
 	credentials    cliflags.Credentials
 	warnings       *slog.Logger   // set by check
 	command        *cobra.Command // the one that runs
+	connected      bool           // a client has reached a cluster
 	// flushWriter is set while the command uses a local writer. See barrier.
 	flushWriter func() error
 
@@ -358,6 +359,7 @@ func (s *settings) withStreamingClient(ctx context.Context, f func(context.Conte
 		return err
 	}
 	defer func() { _ = c.Close() }()
+	s.connected = true
 	return f(ctx, c)
 }
 
