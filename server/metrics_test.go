@@ -118,14 +118,18 @@ func metricsTable(t *testing.T, r *prometheus.Registry) string {
 	return "| Name | Type | Labels | Description |\n| --- | --- | --- | --- |\n" + strings.Join(rows, "")
 }
 
+// secondsGauge matches the names of gauges whose unit is seconds.
+var secondsGauge = regexp.MustCompile(`_(age|blocked|timestamp)_seconds$`)
+
 // metricType infers a metric's type from its name, since descriptors do not include the type.
 // metricsTable checks this convention for every metric that has samples.
 func metricType(name string) string {
 	switch {
 	case strings.HasSuffix(name, "_total"):
 		return "counter"
-	case strings.HasSuffix(name, "_seconds") && !strings.HasSuffix(name, "_timestamp_seconds") &&
-		!strings.HasSuffix(name, "_age_seconds"):
+	case secondsGauge.MatchString(name):
+		return "gauge"
+	case strings.HasSuffix(name, "_seconds"):
 		return "histogram"
 	}
 	return "gauge"
