@@ -31,10 +31,14 @@ func (r *Reader) SendHints(ctx context.Context, mode kvdv1.FetchRequest_Mode, hi
 	call := func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
 		r.fetchInline(ctx, n, mode, parts, waiting)
 	}
-	batchSize, maxBytes, concurrency := layout.RunChunks, layout.MaxFetchBytes, waitingFactor*r.Parallelism()
+	batchSize := layout.RunChunks
+	maxBytes := layout.MaxFetchBytes
+	concurrency := waitingFactor * r.Parallelism()
 	if mode == kvdv1.FetchRequest_MODE_RELEASE {
 		// A release moves no data, so only the number of chunks limits a request.
-		batchSize, maxBytes, concurrency = releaseBatch, math.MaxInt, 2
+		batchSize = releaseBatch
+		maxBytes = math.MaxInt
+		concurrency = 2
 	}
 	var g errgroup.Group
 	g.SetLimit(concurrency)
