@@ -179,12 +179,14 @@ func firstRun(parts []*part) (run []*part, bytes int) {
 // send makes the call, and abandons it if the node turns out to be hung.
 func (b *batch) send(ctx context.Context, call nodeCall, waiting func()) {
 	ctx, heartbeat, stop := b.node.Watch(ctx)
+	responded := false
 	if err := b.node.Connect(ctx); err != nil {
 		for _, p := range b.parts {
 			p.Err = err
 		}
 	} else {
 		call(ctx, b.node, slices.Clone(b.parts), func() {
+			responded = true
 			heartbeat()
 			waiting()
 		})
@@ -197,6 +199,9 @@ func (b *batch) send(ctx context.Context, call nodeCall, waiting func()) {
 		}
 	}
 	for _, p := range b.parts {
+		if responded {
+			p.Err = owner.AfterResponse(p.Err)
+		}
 		if !p.cached() || p.givesUpOnThrough() {
 			p.Err = owner.FromReplica(p.Err)
 		}

@@ -29,6 +29,17 @@ func FromReplica(err error) error {
 	return err
 }
 
+var errInterrupted = errors.New("the node stopped responding")
+
+// AfterResponse returns the outcome of an attempt during which the node has responded. A timeout then
+// does not count toward CallTimeout, however long the attempt has taken.
+func AfterResponse(err error) error {
+	if e, ok := errors.AsType[*conn.Error](err); ok && e.TimedOut {
+		return fmt.Errorf("%w: %w", errInterrupted, err)
+	}
+	return err
+}
+
 // Score ranks a node as the owner of the cached data with the given placement. If clients disagree
 // about the nodes, a chunk may be fetched from the origin twice, but results remain correct.
 func Score(n *session.Node, placement layout.KeyHash) float64 {
@@ -49,7 +60,7 @@ func Run[R failover.Request[*session.Node]](
 		Nodes:    func(context.Context) []*session.Node { return cluster.Members.All() },
 		Score:    score,
 		Send:     send,
-		Classify: policy.classify,
+		Classify: policy.observe,
 		Wait:     policy.wait,
 		FailFast: ctx.Value(failFastKey{}) != nil,
 	}
@@ -89,7 +100,17 @@ type policy struct {
 
 	backoff *backoff.Backoff // nil before the first wait
 	pending int              // requests that were unfinished at the last wait
-	failing time.Time        // when that number last changed
+	failing time.Time        // when the call last made progress
+}
+
+// observe classifies the error of an attempt, and notes whether that counts as progress. An overload
+// response does. So does leaving a node that is slow or has stopped responding, which may have worked
+// on the request for a long time.
+func (p *policy) observe(err error) failover.Class {
+	if conn.Overloaded(err) || errors.Is(err, session.ErrSlow) || errors.Is(err, errInterrupted) {
+		p.failing = time.Now()
+	}
+	return p.classify(err)
 }
 
 func (p *policy) classify(err error) failover.Class {
@@ -110,13 +131,12 @@ func (p *policy) classify(err error) failover.Class {
 	return failover.NodeFailed
 }
 
-// wait backs off. An overload response counts as progress. So does leaving a slow node, which may
-// have delivered data for a long time.
+// wait backs off, or gives up if the call has made no progress for too long.
 func (p *policy) wait(ctx context.Context, pending int, cause error) error {
 	if p.backoff == nil {
 		p.backoff = p.cluster.NewBackoff(0)
 	}
-	if pending != p.pending || conn.Overloaded(cause) || errors.Is(cause, session.ErrSlow) {
+	if pending != p.pending {
 		p.pending = pending
 		p.failing = time.Now()
 	}
