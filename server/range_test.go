@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -242,6 +243,101 @@ func TestHintContinuesAfterError(t *testing.T) {
 		require.ErrorIs(t, c.sdk.Prefetch(c.ctx, ranges), client.ErrNotFound)
 		require.GreaterOrEqual(t, c.driver.bytesRead.Load(), int64(size))
 		require.NoError(t, c.sdk.Release(c.ctx, ranges[1:]))
+	})
+}
+
+// dialStalling replaces the fixture's client with one that hears nothing from the given nodes while the
+// result is true.
+func (c *cacheFixture) dialStalling(nodes ...*Node) (stalled *atomic.Bool) {
+	stalled = new(atomic.Bool)
+	c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+		conn, err := testDial(ctx, addr)
+		if err == nil && slices.ContainsFunc(nodes, func(n *Node) bool { return n.Address() == addr }) {
+			conn = stallingConn{conn, stalled}
+		}
+		return conn, err
+	}
+	c.sdk = c.dial("data")
+	context.AfterFunc(c.ctx, func() { stalled.Store(false) }) // before the clients are closed
+	return stalled
+}
+
+// writeChunkOwnedBy writes and lists a file of one chunk that a node owns.
+func (c *cacheFixture) writeChunkOwnedBy(node uint64, prefix string) []byte {
+	for i := 0; ; i++ {
+		if key := fmt.Sprint(prefix, i); c.owned(key, layout.ChunkSize, node) == 1 {
+			c.write(key, layout.ChunkSize)
+			c.refresh("")
+			return []byte(key)
+		}
+	}
+}
+
+func TestOnlyTheOwnerLoadsAChunk(t *testing.T) {
+	const size, samples, sample = layout.ChunkSize, 10, layout.ChunkSize / 10
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		const owner = 3
+		value := randomValue(size)
+		cold := c.writeChunkOwnedBy(owner, "cold")
+		hinted := c.writeChunkOwnedBy(owner, "hinted")
+		orphaned := c.writeChunkOwnedBy(owner, "orphaned")
+		stalled := c.dialStalling(c.nodes[owner-1])
+		c.sdk = c.at("") // so that reads do not need the catalog, whose leader may be the owner
+		// read reads some samples, and returns the bytes that have left the origin since the last call.
+		read := func(key []byte, first, end int64) int {
+			var ranges []client.Range
+			for i := first; i < end; i++ {
+				ranges = append(ranges, client.Range{Key: key, Offset: i * sample, Length: sample})
+			}
+			checkRanges(t, c.sdk, value, ranges)
+			return int(c.driver.bytesRead.Swap(0))
+		}
+		c.driver.bytesRead.Store(0)
+		require.Equal(t, size, read(cold, 0, 1))
+
+		stalled.Store(true)
+		began := time.Now()
+		require.Equal(t, 3*sample, read(cold, 1, 4), "going around the owner costs only the samples")
+		require.Less(t, time.Since(began), time.Second)
+		require.NoError(t, c.sdk.Prefetch(c.ctx, []client.Range{{Key: hinted, Length: size}}))
+		require.EqualValues(t, size, c.driver.bytesRead.Swap(0))
+
+		stalled.Store(false)
+		time.Sleep(2 * time.Second)
+		require.Zero(t, read(cold, 4, samples))
+		require.Zero(t, read(hinted, 0, samples), "the hint has reached the owner")
+
+		stalled.Store(true)
+		require.Equal(t, 7*sample, read(cold, 0, 7))
+		require.Equal(t, size, read(cold, 7, 8), "a client that keeps avoiding the owner gets a cache again")
+		require.Zero(t, read(cold, 0, samples))
+
+		c.stopNode(owner - 1)
+		time.Sleep(time.Second)
+		require.Equal(t, size, read(orphaned, 0, samples), "the next node takes over from one that has stopped")
+	})
+}
+
+// CallTimeout limits how long a read waits without a response, not how long it waits for the origin.
+func TestColdReadOutlastsPauses(t *testing.T) {
+	const pause, heard = 4500 * time.Millisecond, 3 * time.Second // a pause is long enough to end a request
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("shard.tar", 1000)
+		c.refresh("")
+		stalled := c.dialStalling(c.nodes[0])
+		resumed := make(chan struct{})
+		c.driver.onRead.Store(new(func(origin.Range) { <-resumed }))
+		go func() {
+			defer close(resumed)
+			for range 2 {
+				time.Sleep(heard)
+				stalled.Store(true)
+				time.Sleep(pause)
+				stalled.Store(false)
+			}
+		}()
+		defer func() { <-resumed }()
+		checkRanges(t, c.sdk, randomValue(1000), []client.Range{{Key: key, Length: 100}})
 	})
 }
 

@@ -48,7 +48,7 @@ type stagedFixture struct {
 	fabric *simnic.Fabric
 }
 
-func withStaging(t *testing.T, f func(*testing.T, *stagedFixture)) {
+func withStaging(t *testing.T, f func(*testing.T, *stagedFixture), change ...func(*Config)) {
 	virtual(t, func(t *testing.T) {
 		short := simnic.Range{Max: time.Millisecond}
 		// With clock.System itself the fabric would spin, which stops virtual time.
@@ -59,6 +59,9 @@ func withStaging(t *testing.T, f func(*testing.T, *stagedFixture)) {
 		c := newCacheFixture(t, 1, func(cfg *Config) {
 			cfg.Providers = []rdma.Provider{fabric.Host("node")}
 			cfg.ArenaBytes = twoSlotArena
+			for _, apply := range change {
+				apply(cfg)
+			}
 		})
 		c.cfg.Transport = "simnic"
 		c.cfg.Providers = []rdma.Provider{fabric.Host("client")}
@@ -258,6 +261,18 @@ func (c *stagedFixture) readLate(key []byte, meanwhile func()) (client.Stats, er
 
 // stage sends a Fetch request like that of a client with one-sided READs, and never releases its slots.
 func (c *cacheFixture) stage(namespace string, item client.Item) *kvdv1.FetchResponse_Result {
+	stream := c.beginStaging(namespace, item)
+	for {
+		resp, err := stream.Recv()
+		require.NoError(c.t, err)
+		if len(resp.GetResults()) > 0 {
+			return resp.GetResults()[0]
+		}
+	}
+}
+
+// beginStaging sends the request of stage.
+func (c *cacheFixture) beginStaging(namespace string, item client.Item) kvdv1.Cache_FetchClient {
 	m, err := layout.DecodeManifest(item.Handle)
 	require.NoError(c.t, err)
 	stream, err := kvdv1.NewCacheClient(c.conns[0]).Fetch(c.ctx)
@@ -268,13 +283,57 @@ func (c *cacheFixture) stage(namespace string, item client.Item) *kvdv1.FetchRes
 		OneSided:    true,
 		Chunks:      []*kvdv1.FetchRequest_Chunk{{Key: item.Key, Version: []byte(m.OriginVersion), Size: m.Size}},
 	}))
-	for {
-		resp, err := stream.Recv()
-		require.NoError(c.t, err)
-		if len(resp.GetResults()) > 0 {
-			return resp.GetResults()[0]
+	return stream
+}
+
+// slowMemory is a transport whose next registration of memory takes the nanoseconds in delay. It is both
+// the provider and its target.
+type slowMemory struct {
+	rdma.Provider
+	rdma.Target
+	delay *atomic.Int64
+}
+
+func (s slowMemory) NewTarget(cfg rdma.TargetConfig) (_ rdma.Target, err error) {
+	s.Target, err = s.Provider.NewTarget(cfg)
+	return s, err
+}
+
+func (s slowMemory) NewDomain(name string) (rdma.Domain, error) {
+	d, err := s.Target.NewDomain(name)
+	return slowDomain{d, s.delay}, err
+}
+
+type slowDomain struct {
+	rdma.Domain
+	delay *atomic.Int64
+}
+
+func (d slowDomain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
+	time.Sleep(time.Duration(d.delay.Swap(0)))
+	return d.Domain.Register(id, m)
+}
+
+// A node that is silent for long gets its requests repeated elsewhere.
+func TestHeartbeatsWhileMemoryGrows(t *testing.T) {
+	const growth = 900 * time.Millisecond
+	var delay atomic.Int64
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		c.write("shard.tar", 1000)
+		c.refresh("")
+		item := c.list("")[0]
+		c.driver.onRead.Store(new(func(origin.Range) { time.Sleep(2 * growth) }))
+		delay.Store(int64(growth))
+		stream := c.beginStaging("data", item)
+		for done := false; !done; {
+			began := time.Now()
+			resp, err := stream.Recv()
+			require.NoError(t, err)
+			assert.Less(t, time.Since(began), growth/2)
+			done = resp.GetDone()
 		}
-	}
+		require.Zero(t, delay.Load(), "the node has registered memory")
+	}, func(cfg *Config) { cfg.Providers[0] = slowMemory{Provider: cfg.Providers[0], delay: &delay} })
 }
 
 // skipLookups reads enough disk hits that the client's next READ is that of a slot.
@@ -634,17 +693,8 @@ func TestReadsAvoidSlowNode(t *testing.T) {
 		c.writeSamples(60)
 		c.warm(client.WarmOptions{})
 		items := c.list("")
-		var stalled atomic.Bool
-		defer stalled.Store(false)
 		slow := c.nodes[2]
-		c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
-			conn, err := testDial(ctx, addr)
-			if err == nil && addr == slow.Address() {
-				conn = stallingConn{conn, &stalled}
-			}
-			return conn, err
-		}
-		c.sdk = c.dial("data")
+		stalled := c.dialStalling(slow)
 		served := func() float64 { return counted(t, slow, "kvd_cache_reads_total", "data") }
 		epoch := func() time.Duration {
 			start := time.Now()

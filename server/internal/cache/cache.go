@@ -28,6 +28,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/store"
 	"github.com/kvd-io/kvd/storage/diskcache"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -123,6 +124,7 @@ func Open(cfg Config) *Cache {
 		Arena:          cfg.Store.Arena,
 		Disk:           cfg.Disk,
 		Members:        members,
+		Owned:          func() func(layout.KeyHash) bool { return OwnedChunks(members) },
 		Chunks:         c.Chunks,
 		OverflowBytes:  cfg.Memory.LocalCopyOverflow(),
 		FollowsOrigins: cfg.FollowsOrigins,

@@ -13,7 +13,7 @@ import (
 func (st *store) diskKey(c *chunk) diskcache.Key {
 	k := diskcache.Key{
 		Namespace: st.namespace, ID: c.key, Size: c.size,
-		Placement: st.scope.Placement([]byte(c.object.Key), c.index), Index: c.index,
+		Placement: st.placement(c), Index: c.index,
 	}
 	if c.object.Version == "" {
 		// This is a metadata record, not object data. It gets an index that no chunk has, because

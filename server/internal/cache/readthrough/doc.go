@@ -5,7 +5,7 @@
 // bandwidth. Instead, an object is divided into chunks of about 1 MiB, and each chunk is cached by
 // one node, its owner. Four neighboring chunks, a run, have the same owner. Clients compute the
 // owner by rendezvous hashing over the nodes that they can reach, and a node serves whatever it is
-// asked for. Failover therefore needs no agreement, and a disagreement costs only a duplicate load.
+// asked for. Failover therefore needs no agreement, and a disagreement costs only a duplicate read.
 //
 // A node has two tiers: the arena, which is memory that clients read with one-sided RDMA READs, and
 // the disk tier. A client calls Fetch when it cannot read a chunk from the arena by itself.
@@ -28,7 +28,7 @@
 //     only to disk at first (backfill.go).
 //  5. gather sends the hits after at most 5 ms, and then a response every 250 ms until all misses
 //     are answered. These responses double as heartbeats, because no fixed timeout would suit both
-//     a hung node and a slow origin.
+//     a hung node and a slow origin. Step 2 sends heartbeats too, if it takes that long.
 //  6. The client READs and verifies the slots. Its next request on the stream releases them, as
 //     does the end of the stream or a timer (heldSlots).
 //
@@ -45,7 +45,7 @@
 //   - peers.go explains how a node fills misses from other nodes.
 //   - describe.go explains how clients learn the size and version of an object that no listing
 //     covers, and how those answers are invalidated.
-//   - random.go explains why the first random read of a chunk does not load it.
+//   - ranges.go explains why some misses get only their range from the origin.
 //   - history.go explains how a tagged revision stays readable after the origin has changed.
 //
 // Fetch also serves two kinds of chunks that do not come from an origin, because they need the same

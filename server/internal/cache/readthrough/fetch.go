@@ -37,8 +37,11 @@ type chunk struct {
 	skip, length int
 	// readAhead means that no caller is waiting for the chunk yet.
 	readAhead bool
-	// random means that the client is unlikely to need the rest of the chunk; see random.go.
+	// random means that the client is unlikely to need the rest of the chunk; see ranges.go.
 	random bool
+	// substitute means that the client has asked this node for a part of the chunk although the
+	// chunk's owner is running; see ranges.go.
+	substitute bool
 	// copyTried means that the node has already looked for the chunk on its own drives. It applies
 	// only to chunks of values that clients wrote.
 	copyTried bool
@@ -144,7 +147,7 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	case kvdv1.FetchRequest_MODE_READ_CACHED:
 		serve = serveStored
 	case kvdv1.FetchRequest_MODE_PREFETCH, kvdv1.FetchRequest_MODE_RELEASE:
-		return s.maintainWithHeartbeats(stream, st, req)
+		return s.serveHint(stream, st, req)
 	case kvdv1.FetchRequest_MODE_LOCATE:
 		resp, err := s.maintain(ctx, st, backing, req)
 		if err != nil {
@@ -172,7 +175,7 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 		release:   sync.OnceFunc(release),
 	}
 	defer f.release()
-	backing.readLocal(ctx, chunks, r)
+	f.withHeartbeats(func() { backing.readLocal(ctx, chunks, r) })
 	return serve(f)
 }
 

@@ -113,7 +113,7 @@ func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done 
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
 		missing := st.askPreviousOwners(ctx, chunks, finish)
 		for _, neighbors := range splitRuns(missing) {
-			if st.recentMisses.isFirst(neighbors) {
+			if st.recentMisses.record(neighbors) {
 				partial <- neighbors
 				continue
 			}
@@ -132,9 +132,11 @@ func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done 
 
 	// Other requests cannot share a range, so it is read after its flight has ended.
 	close(partial)
+	var ranges [][]*chunk
 	for neighbors := range partial {
-		st.serveRanges(ctx, neighbors, d, done)
+		ranges = append(ranges, neighbors)
 	}
+	parallel(ranges, len(ranges), func(neighbors []*chunk) { st.serveRanges(ctx, neighbors, d, done) })
 }
 
 // A finishFunc receives the data of a chunk that has been read, or the error. The caller keeps its
@@ -179,8 +181,13 @@ func splitRuns(chunks []*chunk) (runs [][]*chunk) {
 	return runs
 }
 
+// follows reports whether a chunk can be read together with the previous one. A substitute reads only
+// ranges, so there must be no gap between those.
 func (c *chunk) follows(previous *chunk) bool {
-	return c.index == previous.index+1 && c.value() == previous.value()
+	if c.index != previous.index+1 || c.value() != previous.value() || c.substitute != previous.substitute {
+		return false
+	}
+	return !c.substitute || (previous.skip+previous.length == previous.size && c.skip == 0)
 }
 
 // loadRun reads those of some consecutive chunks that no other caller is reading, and then waits

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
@@ -125,6 +126,23 @@ func TestLoadsWaitForSlowTiers(t *testing.T) {
 	})
 }
 
+func TestGracePeriod(t *testing.T) {
+	for transferring, want := range map[bool]time.Duration{false: 0, true: gracePeriod} {
+		testutil.Bubble(t, func(t *testing.T) {
+			caller, giveUp := context.WithCancel(t.Context())
+			request, answered, cancel := withGracePeriod(caller)
+			defer cancel()
+			if transferring {
+				answered()
+			}
+			began := time.Now()
+			giveUp()
+			<-request.Done()
+			require.Equal(t, want, time.Since(began))
+		})
+	}
+}
+
 func TestPanicEndsFlights(t *testing.T) {
 	for _, failing := range []string{"cached", "keep"} {
 		t.Run(failing, func(t *testing.T) {
@@ -141,6 +159,17 @@ func TestPanicEndsFlights(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestSubstituteReadsNoGaps(t *testing.T) {
+	const size = layout.ChunkSize
+	chunks := []*chunk{
+		{index: 0, size: size, skip: size - 1, length: 1, substitute: true},
+		{index: 1, size: size, length: 1, substitute: true},
+		{index: 2, size: size, skip: size - 1, length: 1, substitute: true},
+		{index: 3, size: size, length: 1},
+	}
+	require.Equal(t, [][]*chunk{chunks[:2], chunks[2:3], chunks[3:]}, splitRuns(chunks))
 }
 
 func TestRunsFitIntoOneRequest(t *testing.T) {

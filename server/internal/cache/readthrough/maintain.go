@@ -43,15 +43,49 @@ func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*k
 	return s.maintain(ctx, st, st, req)
 }
 
-// maintainWithHeartbeats serves a client's request to prefetch or release chunks.
-func (s *Service) maintainWithHeartbeats(stream kvdv1.Cache_FetchServer, st *store, req *kvdv1.FetchRequest) error {
+// serveHint serves a client's request to prefetch or release chunks.
+func (s *Service) serveHint(stream kvdv1.Cache_FetchServer, st *store, req *kvdv1.FetchRequest) error {
 	var resp *kvdv1.FetchResponse
 	var err error
-	WithHeartbeats(stream, nil, func() { resp, err = s.maintain(stream.Context(), st, st, req) })
+	WithHeartbeats(stream, nil, func() { resp, err = s.applyHint(stream.Context(), st, req) })
 	if err != nil {
 		return err
 	}
 	return stream.Send(resp)
+}
+
+// applyHint prefetches or releases chunks at their owners. A client sends a hint to another node while
+// it finds the owner slow, but will be back at the owner by the time that the hint matters.
+func (s *Service) applyHint(ctx context.Context, st *store, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+	wanted, _, err := parseChunks(req, st.identify)
+	if err != nil {
+		return nil, err
+	}
+	owned := st.owned()
+	if !slices.ContainsFunc(wanted, func(c *chunk) bool { return !owned(st.placement(c)) }) {
+		return s.maintain(ctx, st, st, req)
+	}
+	release, err := s.admit(ctx, len(wanted), 0)
+	if err != nil {
+		return nil, err
+	}
+	release()
+	batch := make([]*chunks.Chunk, len(wanted))
+	for i, c := range wanted {
+		batch[i] = c.peerRequest()
+	}
+	if err := s.MaintainAtOwners(ctx, st.namespace, req.GetRevision(), req.GetMode(), batch); err != nil {
+		return nil, status.FromContextError(err).Err()
+	}
+	resp := &kvdv1.FetchResponse{Done: true}
+	for i, c := range wanted {
+		c.result.Tier = batch[i].Tier
+		if err := batch[i].Err; err != nil {
+			c.fail(err)
+		}
+		resp.Results = append(resp.Results, &c.result)
+	}
+	return resp, nil
 }
 
 // maintain serves a request in one of the modes that return no data.

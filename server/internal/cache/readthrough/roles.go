@@ -69,13 +69,15 @@ func serveAsOwner(f *fetch) error {
 	if len(misses) == 0 {
 		return f.respond(f.chunks, true)
 	}
+	d.store.markSubstitutes(misses)
 	l := f.startLoad(misses, d.backing.loadAsOwner)
 	if d.mayStage() {
 		missedBytes := 0
 		for _, c := range misses {
 			missedBytes += c.size
 		}
-		done := d.store.expectSlots(d.reply.memory, missedBytes)
+		var done func()
+		f.withHeartbeats(func() { done = d.store.expectSlots(d.reply.memory, missedBytes) })
 		defer done()
 	}
 	return f.finishLoad(l)
@@ -134,6 +136,15 @@ func (f *fetch) misses() (misses []*chunk) {
 		}
 	}
 	return misses
+}
+
+// withHeartbeats runs a step that precedes the first response. Such a step may have to fault in
+// memory, which takes seconds on a busy host. Without heartbeats, the client would take the node for
+// hung, and have another read the same data from the origin.
+func (f *fetch) withHeartbeats(step func()) {
+	// Like all responses, a heartbeat needs the arena's lock, so a node that is deadlocked falls silent.
+	heartbeat := func() *kvdv1.FetchResponse { return &kvdv1.FetchResponse{Table: f.dest.store.table()} }
+	WithHeartbeats(f.stream, heartbeat, step)
 }
 
 // respond sends the answers for some chunks. done marks the request's last response.

@@ -52,6 +52,9 @@ type Config struct {
 	Chunks     *chunks.Reader
 	Members    Members
 	Limiter    *admission.Limiter
+	// Owned returns a function that reports whether this node is the owner of the chunks with a
+	// placement, among the nodes that are connected to it.
+	Owned func() func(placement layout.KeyHash) bool
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
 	// OverflowBytes limits the chunks that are kept on the heap for this host's clients when the
@@ -137,6 +140,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		backfill:          &s.backfill,
 		counts:            counts,
 		log:               s.cfg.Logger,
+		owned:             s.cfg.Owned,
 		info:              ns,
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,

@@ -6,10 +6,12 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -29,6 +31,7 @@ type store struct {
 	backfill  *backfill  // shared by all namespaces
 	counts    *namespaceMetrics
 	log       *slog.Logger
+	owned     func() func(layout.KeyHash) bool // see Config.Owned
 
 	// info is the namespace's record from when the store was opened. Only its immutable fields are
 	// still reliable.
@@ -82,6 +85,11 @@ func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	c.key = layout.MakeCacheKey(m.ID, c.index)
 	c.size = m.ChunkLen(c.index)
 	return true
+}
+
+// placement returns the hash that chooses a chunk's owner.
+func (st *store) placement(c *chunk) layout.KeyHash {
+	return st.scope.Placement([]byte(c.object.Key), c.index)
 }
 
 // locate returns where a chunk would be read from: memory, disk or the origin.
@@ -234,11 +242,17 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 		return err
 	}
 	defer release()
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	ctx, answered, cancel := withGracePeriod(ctx)
+	defer cancel()
 	// The buffer is allocated only once the origin has begun to answer. Buffers that clients can
 	// read directly are scarce, so a slow origin must not tie them up.
 	var buf *buffer
 	st.backfill.expected.Add(int64(size))
 	alloc := func(o origin.Object) []byte {
+		answered()
 		if first.index == 0 {
 			st.rememberAttributes(o)
 		}
@@ -263,6 +277,29 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 		use(c, hashChunk(buf, i*layout.ChunkSize, c.size))
 	}
 	return nil
+}
+
+// gracePeriod is how long a transfer from the origin continues after its caller has given up.
+const gracePeriod = 2 * time.Second
+
+// withGracePeriod returns the context for a request to the origin. It ends with ctx until answered is
+// called, and gracePeriod later from then on. The origin has by then sent much of the data, and would
+// have to send it again for the next reader.
+func withGracePeriod(ctx context.Context) (_ context.Context, answered func(), cancel context.CancelFunc) {
+	request, cancelRequest := context.WithCancel(context.WithoutCancel(ctx))
+	var transferring atomic.Bool
+	stop := context.AfterFunc(ctx, func() {
+		if transferring.Load() {
+			syncutil.Sleep(request, gracePeriod)
+		}
+		cancelRequest()
+	})
+	answered = func() { transferring.Store(true) }
+	cancel = func() {
+		stop()
+		cancelRequest()
+	}
+	return request, answered, cancel
 }
 
 // keep offers a whole chunk to the memory and disk caches, without waiting for the disk. During a
