@@ -46,7 +46,7 @@ func (s *settings) withURLs(translate translation, cmd *cobra.Command) *cobra.Co
 		}
 		err = run(cmd, keys)
 		mayLackScheme := s.namespace == defaultNamespace && len(args) > 0 && strings.Contains(args[0], "/")
-		noCluster := !s.connected && errors.Is(err, client.ErrUnavailable)
+		noCluster := !s.connected && errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrNoRDMA)
 		if mayLackScheme && noCluster && cmd.Name() != "load" {
 			return fmt.Errorf("%w\nif %q is in a bucket, it lacks a scheme, as in s3://bucket/prefix", err, args[0])
 		}
