@@ -124,6 +124,23 @@ func LockDir(ctx context.Context, path string, patience time.Duration) (*Dir, er
 	}
 }
 
+// IsLocked reports whether a process is using the directory at path. It asks for a shared lock, so that callers do
+// not take each other for that process, and it writes nothing, so that it works on a full or read-only volume.
+func IsLocked(path string) bool {
+	dir, err := OpenDir(path)
+	if err != nil {
+		return false
+	}
+	defer func() { _ = dir.Close() }()
+	lock, err := os.Open(dir.Entry(lockName))
+	if err != nil {
+		return false
+	}
+	defer func() { _ = lock.Close() }()
+	err = syscall.Flock(int(lock.Fd()), syscall.LOCK_SH|syscall.LOCK_NB)
+	return errors.Is(err, syscall.EWOULDBLOCK)
+}
+
 // Removed reports whether a directory that this process has locked is no longer in its place.
 func (d *Dir) Removed() bool { return !isAt(d.lock, filepath.Join(d.Path, lockName)) }
 

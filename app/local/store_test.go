@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -168,6 +169,23 @@ func TestUploadsOfMount(t *testing.T) {
 	require.True(t, concerns("s3://b/new"))
 	require.Len(t, UploadsTo("s3://b/new"), 1)
 	require.Contains(t, AllUploads()[0].Warning(), path)
+}
+
+func TestIsLockedIgnoresOtherCallers(t *testing.T) {
+	dir, err := CreateDir(filepath.Join(t.TempDir(), "node"))
+	require.NoError(t, err)
+	require.False(t, IsLocked(dir.Path))
+	require.Empty(t, Entries(dir.Path, ""))
+	require.NoError(t, dir.TryLock())
+	require.True(t, IsLocked(dir.Path))
+	require.NoError(t, dir.Close())
+
+	// This is what a concurrent call holds.
+	lock, err := os.Open(filepath.Join(dir.Path, lockName))
+	require.NoError(t, err)
+	require.NoError(t, syscall.Flock(int(lock.Fd()), syscall.LOCK_SH))
+	require.False(t, IsLocked(dir.Path))
+	require.NoError(t, lock.Close())
 }
 
 func TestReaddress(t *testing.T) {

@@ -188,16 +188,6 @@ func (u Uploads) OnThisHost() bool {
 // Running reports whether a mount on this host is known to be using the directory.
 func (u Uploads) Running() bool { return u.Err == nil && u.OnThisHost() && IsLocked(u.Path) }
 
-// IsLocked reports whether a process is using the directory at path.
-func IsLocked(path string) bool {
-	dir, err := OpenDir(path)
-	if err != nil {
-		return false
-	}
-	defer func() { _ = dir.Close() }()
-	return errors.Is(dir.TryLock(), ErrLocked)
-}
-
 // Config connects to the writer of a mount that is running.
 func (u Uploads) Config() client.Config {
 	return client.Config{Endpoints: []string{Endpoint}, Dialer: dialerOf(u.Path), Namespace: WriterNamespace}
