@@ -149,19 +149,19 @@ func (u Uploads) refusal() string {
 }
 
 // Announce tells the readers on this host that a writer of a location has written or removed its record, and waits
-// for them.
-func Announce(ctx context.Context, root string, l Location) {
-	callReaders(ctx, root, func(c net.Conn) {
+// for them. It cannot be canceled, because a reader that it skipped would return outdated files.
+func Announce(root string, l Location) {
+	callReaders(root, func(c net.Conn) {
 		_ = json.NewEncoder(c).Encode(l) // the reader may have ended
 		_, _ = io.Copy(io.Discard, c)
 	})
 }
 
 // RemoveEndedReaders removes the sockets that killed readers have left.
-func RemoveEndedReaders(ctx context.Context, root string) { callReaders(ctx, root, func(net.Conn) {}) }
+func RemoveEndedReaders(root string) { callReaders(root, func(net.Conn) {}) }
 
 // callReaders calls f concurrently with a connection to each reader. It removes the sockets on which none listens.
-func callReaders(ctx context.Context, root string, f func(net.Conn)) {
+func callReaders(root string, f func(net.Conn)) {
 	dir, err := OpenDir(root)
 	if err != nil {
 		return // its readers have lost their cache, and start afresh
@@ -171,7 +171,7 @@ func callReaders(ctx context.Context, root string, f func(net.Conn)) {
 	for _, path := range Entries(root, readerPrefix) {
 		calls.Go(func() {
 			name := filepath.Base(path)
-			c, err := dir.Dial(ctx, name)
+			c, err := dir.Dial(context.Background(), name) // connecting to a Unix socket does not wait
 			if errors.Is(err, syscall.ECONNREFUSED) {
 				_ = os.Remove(dir.Entry(name))
 			}

@@ -207,7 +207,7 @@ func clean(ctx context.Context, out io.Writer) error {
 	for _, path := range local.Entries(root, local.WriterPrefix) {
 		errs = append(errs, removeNode(ctx, path, leaveTimeout))
 	}
-	local.RemoveEndedReaders(ctx, root)
+	local.RemoveEndedReaders(root)
 	for _, log := range local.Entries(local.LogDir(root), "") {
 		isLogOf := func(m mount.Entry) bool { return defaultLog(root, m.Path) == log }
 		if !slices.ContainsFunc(ownMounts(), isLogOf) {

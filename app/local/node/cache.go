@@ -87,7 +87,7 @@ func ServeCache(ctx context.Context, path string) error {
 		first.respond(local.Response{Failure: local.NewFailure(err)})
 		return err
 	}
-	go local.RemoveEndedReaders(ctx, filepath.Dir(path))
+	go local.RemoveEndedReaders(filepath.Dir(path))
 	err = c.serve(ctx, first)
 	if dir.Removed() {
 		return nil // the node could not stop cleanly, and has nothing to save

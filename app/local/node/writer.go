@@ -156,15 +156,13 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 			return errors.Join(err, os.Remove(w.home.Entry(local.RecordName)))
 		}
 	}
-	w.announce(ctx)
+	w.announce()
 	go disk.run(background)
 	mem.enforce(background, w.node.ShedLoad)
 	return nil
 }
 
-func (w *Writer) announce(ctx context.Context) {
-	local.Announce(ctx, filepath.Dir(w.scratch.Path), w.record.Location)
-}
+func (w *Writer) announce() { local.Announce(filepath.Dir(w.scratch.Path), w.record.Location) }
 
 // awaitNoOverlap is like local.CheckOverlap, but waits for a writer that is just stopping.
 func (w *Writer) awaitNoOverlap(ctx context.Context, writeBack bool) error {
@@ -364,7 +362,7 @@ func (w *Writer) close(remove bool) (err error) {
 		if remove {
 			// Without its record, a directory that a crash leaves half deleted is not taken for pending uploads.
 			if os.Remove(dir.Entry(local.RecordName)) == nil && dir != w.scratch {
-				w.announce(context.Background()) // so that reads succeed as soon as kvd unmount has returned
+				w.announce() // so that reads succeed as soon as kvd unmount has returned
 			}
 			err = errors.Join(err, dir.Remove())
 		}
