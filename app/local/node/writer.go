@@ -145,16 +145,13 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 		Mount:    cfg.Mount,
 		Host:     local.Host(),
 	}
-	err = errors.Join(writeRecord(w.home, w.record), fsutil.SyncDir(vfs.Default, filepath.Dir(w.home.Path)))
-	if err != nil {
-		return fmt.Errorf("write to %s: %w", w.home.Path, err)
+	if continues {
+		err = w.saveRecord()
+	} else {
+		err = w.claim(ctx, cfg.WriteBack)
 	}
-	// Each writer looks for the others after it has written its record, so two that start at once cannot both miss.
-	if !continues {
-		if err := w.awaitNoOverlap(ctx, cfg.WriteBack); err != nil {
-			err = fmt.Errorf("write to %s: %w", location.Path, err)
-			return errors.Join(err, os.Remove(w.home.Entry(local.RecordName)))
-		}
+	if err != nil {
+		return err
 	}
 	w.announce()
 	go disk.run(background)
@@ -164,14 +161,41 @@ func (w *Writer) start(ctx, background context.Context, cfg WriterConfig) error 
 
 func (w *Writer) announce() { local.Announce(filepath.Dir(w.scratch.Path), w.record.Location) }
 
+// claim saves the record of a new writer, unless another writer excludes it.
+func (w *Writer) claim(ctx context.Context, writeBack bool) error {
+	// Readers refuse the files of a write-back writer that has a record, so it must not wait for the others with one.
+	if err := w.awaitNoOverlap(ctx, writeBack); err != nil {
+		return err
+	}
+	if err := w.saveRecord(); err != nil {
+		return err
+	}
+	// Each writer looks again after it has saved its record, so two that start at once cannot both miss.
+	if err := w.awaitNoOverlap(ctx, writeBack); err != nil {
+		return errors.Join(err, os.Remove(w.home.Entry(local.RecordName)))
+	}
+	return nil
+}
+
+func (w *Writer) saveRecord() error {
+	err := errors.Join(writeRecord(w.home, w.record), fsutil.SyncDir(vfs.Default, filepath.Dir(w.home.Path)))
+	if err != nil {
+		return fmt.Errorf("write to %s: %w", w.home.Path, err)
+	}
+	return nil
+}
+
 // awaitNoOverlap is like local.CheckOverlap, but waits for a writer that is just stopping.
 func (w *Writer) awaitNoOverlap(ctx context.Context, writeBack bool) error {
 	ctx, cancel := context.WithTimeout(ctx, unlockTimeout)
 	defer cancel()
 	for {
 		err := local.CheckOverlap(w.home.Path, w.record.Location, writeBack)
-		if err == nil || !syncutil.Sleep(ctx, overlapInterval) {
-			return err
+		if err == nil {
+			return nil
+		}
+		if !syncutil.Sleep(ctx, overlapInterval) {
+			return fmt.Errorf("write to %s: %w", w.record.Location.Path, err)
 		}
 	}
 }
