@@ -98,7 +98,7 @@ def name_sampler(creator: FrameType) -> str:
 
 
 def check_same_order(sampler: str, state: dict[str, Any]) -> None:
-    """Raise `InvalidError` if the first rank to begin this pass had another order.
+    """Raise `InvalidError` if the first rank to begin this epoch had another order.
 
     The ranks' shares would then overlap, and miss other samples. Passes over different revisions
     are not compared, because a rank may look at a few batches before it resumes on an older one.
@@ -108,7 +108,7 @@ def check_same_order(sampler: str, state: dict[str, Any]) -> None:
     key = f"kvd/order/{sampler}/{state['epoch']}/{state['position']}/{state['revisions']}"
     rank, decided = _first_proposal(key, [dist.get_rank(), state])
     for name, value in state.items():
-        if decided[name] != value and rank != dist.get_rank():
+        if decided[name] != value:
             raise InvalidError(
                 f"the ranks disagree about {sampler}, and so would miss samples: it has "
                 f"{name}={value} here, but {decided[name]} on rank {rank}; give all ranks the same "

@@ -399,7 +399,7 @@ class Sampler(DistributedSampler[int]):
                 f"resumed epoch {self.epoch} did; call set_epoch before each epoch"
             )
         state = self._initial_state()
-        if self._name:
+        if self._name and self._latest is None:
             check_same_order(self._name, state)
         self._needs_set_epoch = start > 0
         self._latest = _Pass(state, self._shard(start), _called_by_accelerate())
