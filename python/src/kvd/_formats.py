@@ -14,6 +14,7 @@ import contextlib
 import hashlib
 import json
 import re
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import BinaryIO, NamedTuple
 
@@ -31,7 +32,7 @@ TOKEN_SUFFIXES = ".bin", ".npy"
 _MAX_METADATA_SHARE = 0.05  # of the bytes of the files that hold samples
 _COMPRESSED_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|lz|lz4|lzo|zst|zstd|br|snappy|zip|z)$")
 _COMPRESSED_TAR_SUFFIX = re.compile(r"\.(tgz|tbz|tbz2|txz|tzst)$")
-_COMPRESSED_DATA = re.compile(rb"\x1f\x8b\x08|BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
+_COMPRESSED_DATA = re.compile(rb"BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
 # The first bytes of formats that are often named .bin, but hold more than tokens.
 _HEADERS = {
     rb"(\x88\xd8|\xa1\xd9|\x8a\xd8)\x34\x01[\x01-\x0f]\0\0\0": (
@@ -41,8 +42,15 @@ _HEADERS = {
     rb"MMIDIDX\0|TNTIDX\0\0": "is an index of Megatron or fairseq; leave it out",
     rb"LITPKDS": "has the header of a LitGPT packed dataset; remove its first 24 bytes",
     rb"PK\x03\x04": "is a zip archive, such as torch.save writes; use numpy.save instead",
+    rb"\x80\x02\x8a\x0a\x6c\xfc\x9c\x46": "was written by torch.save; use numpy.save instead",
+    rb'....\0\0\0\0\{"[ -~]{6}': "has the header of safetensors; use numpy.save instead",
+    rb"version https://git-lfs": "is a pointer of Git LFS; run git lfs pull, and refresh",
 }
-MAGIC_SIZE = 16
+_LITDATA_CHUNK = re.compile(r"(.*/)?chunk-[0-9]+-[0-9]+\.bin")
+# An index of Megatron or fairseq begins with a magic string, a version and the tokens' type.
+_MEGATRON_INDEX = re.compile(rb"(?:MMIDIDX|TNTIDX)\0\0\x01\0{7}(.)", re.DOTALL)
+_MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2", 9: "<u4", 10: "<u8"}
+MAGIC_SIZE = 4096
 """The bytes at the start of a file by which compression and headers are recognized."""
 _INDEX_NAME = re.compile(rf"{INDEX_PREFIX}([0-9a-f]{{32}})-([0-9]+)")
 
@@ -105,19 +113,43 @@ def list_files(client: Client, prefix: str, suffixes: tuple[str, ...]) -> list[I
 
 def check_uncompressed(key: str, start: bytes | memoryview = b"") -> None:
     """Raise `FormatError` if a file's name or first bytes show that it is compressed."""
-    if _uncompressed_name(key) != key.lower() or _COMPRESSED_DATA.match(start):
+    if _uncompressed_name(key) != key.lower() or _COMPRESSED_DATA.match(start) or _is_gzip(start):
         raise FormatError(
             f"{key!r} is compressed, so a sample cannot be read without all that precede it; "
             "store it uncompressed"
         )
 
 
+def _is_gzip(start: bytes | memoryview) -> bool:
+    """Try to decompress, because gzip's magic number is so short that tokens can equal it."""
+    stream = zlib.decompressobj(wbits=31)  # requires the header of gzip
+    try:
+        return bool(stream.decompress(start[:MAGIC_SIZE])) or stream.eof
+    except zlib.error:
+        return False
+
+
 def check_only_tokens(key: str, start: bytes) -> None:
     """Raise `FormatError` if the first bytes of a .bin file are known not to be tokens."""
     check_uncompressed(key, start)
     for magic, problem in _HEADERS.items():
-        if re.match(magic, start):
+        if re.match(magic, start, re.DOTALL):
             raise FormatError(f"a .bin file must hold only tokens, but {key!r} {problem}")
+    # LitData has no magic number. It writes the number of items, and then their offsets.
+    items, first_offset = (int.from_bytes(start[i : i + 4], "little") for i in (0, 4))
+    if _LITDATA_CHUNK.fullmatch(key) and first_offset == 4 * (items + 2):
+        raise FormatError(f"{key!r} is a chunk of LitData; read it with LitData, on a mount")
+
+
+def megatron_dtype(key: str, start: bytes) -> str | None:
+    """Return the type of tokens that an .idx file records, if it is one of Megatron or fairseq."""
+    header = _MEGATRON_INDEX.match(start)
+    if not header:
+        return None
+    code = ord(header[1])
+    if code not in _MEGATRON_TYPES:
+        raise FormatError(f"tokens must be integers, but {key!r} records another type")
+    return _MEGATRON_TYPES[code]
 
 
 def _uncompressed_name(key: str) -> str:

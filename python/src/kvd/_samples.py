@@ -16,7 +16,7 @@ from numpy.typing import DTypeLike
 
 from ._batch import batched
 from ._client import Client
-from ._errors import Error, FormatError, InvalidError, NotFoundError, OriginError
+from ._errors import Error, FormatError, InvalidError, NotFoundError, NotListedError, OriginError
 from ._formats import (
     MAGIC_SIZE,
     TOKEN_SUFFIXES,
@@ -26,10 +26,12 @@ from ._formats import (
     index_key,
     list_files,
     list_indexes,
+    megatron_dtype,
     refresh_indexes,
     select_files,
 )
 from ._locality import Indices, Numbers, Owner
+from ._log import log
 from ._offsets import Offsets
 from ._permutation import Spans
 from ._ranges import RUN_SIZE, EncodedRange, RangeFetcher
@@ -251,16 +253,22 @@ class TokenSamples(FileSamples):
                 )
             starts.append(start)
             counts.append(max((tokens - length) // stride + 1, 0))
-        if not any(counts):
-            raise InvalidError(f"no file has {length} tokens, not even {files[0].key!r}")
         self._starts = np.array(starts, np.int64)
         self._length = length * self.dtype.itemsize
         self._stride = stride * self.dtype.itemsize
         super().__init__(source, files, counts, (length, stride, self.dtype.str))
         self._unchecked = {encode_key(f.key): f.size for f in files if f.key not in headers}
 
+        short = [file.key for file, count in zip(files, counts, strict=True) if not count]
+        self.check_files(map(encode_key, short))  # no read would check them
+        if len(short) == len(files):
+            raise InvalidError(f"no file has {length} tokens, not even {files[0].key!r}")
+        if short:
+            message = "%d of %d files, such as %r, have fewer than %d tokens, and so no samples"
+            log.warning(message, len(short), len(files), short[0], length)
+
     def check_files(self, keys: Iterable[bytes]) -> None:
-        """Raise `FormatError` if one of these files is compressed or has an unexpected header.
+        """Raise `FormatError` if one of these files is compressed, has a header or another type.
 
         Each file is checked when it is first used, because fetching the start of every file in
         advance would delay the job.
@@ -271,7 +279,23 @@ class TokenSamples(FileSamples):
         ranges = [(key, 0, min(size, MAGIC_SIZE)) for key, size in sizes.items()]
         for key, start in zip(sizes, self.client.get_ranges(ranges), strict=True):
             check_only_tokens(decode_key(key), start)
+            self._check_megatron_index(decode_key(key))
             self._unchecked.pop(key, None)
+
+    def _check_megatron_index(self, key: str) -> None:
+        """Compare the type of the tokens with the one in the file's .idx file, if it has one."""
+        index = key[: -len(".bin")] + ".idx"
+        try:
+            size = self.client.stat(index).size
+        except (NotFoundError, NotListedError):
+            return
+        (start,) = self.client.get_ranges([(index, 0, min(size, MAGIC_SIZE))])
+        recorded = megatron_dtype(index, start)
+        if recorded and self.dtype != recorded:
+            raise FormatError(
+                f"{key!r} has tokens of type {np.dtype(recorded)}, not {self.dtype}, "
+                f"according to {index!r}"
+            )
 
     def _locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
         return self._starts[files] + samples * self._stride, np.full(len(files), self._length)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+import time
+import weakref
 from collections.abc import Callable
 
 from ._errors import Error
@@ -15,7 +17,7 @@ from ._samples import FileSamples
 from ._sources import Sample
 
 _MAX_LAG = 1 << 14  # samples by which a rank's reads may trail the sampler of rank 0
-_CHECK_INTERVAL = 16  # batches
+_FIRST_CHECK = 16  # batches; the number doubles with each check
 _MAX_FETCHED_PER_USED = 3
 
 
@@ -68,6 +70,8 @@ class FetchMonitor:
 
     The counters alone cannot show that. Any job fetches more than it uses at first, and samples
     that are read in order each count the chunk that they miss together.
+
+    Datasets that are read alternately, as the parts of a `ConcatDataset` are, count together.
     """
 
     def __init__(self, samples: FileSamples) -> None:
@@ -75,39 +79,56 @@ class FetchMonitor:
         self._batches = 0
         self._previous = 0  # the first index of the previous batch
         self._descents = 0  # batches that began before the previous one
-        self._is_done = False
+        self._began = 0.0  # the time of the first batch
+        self._latest = 0.0  # the time of the latest shuffled batch
+        self._next_check = _FIRST_CHECK
+        self._has_warned = False
 
     def observe(self, first: int, batch: list[Sample]) -> None:
         """Note a batch that has been read, and its first index."""
+        now = time.monotonic()
+        self._began = self._began or now
         self._batches += 1
         self._descents += int(first) < self._previous
         self._previous = int(first)
-        is_shuffled = self._descents > self._batches // 8
-        if is_shuffled and not self._is_done and self._batches % _CHECK_INTERVAL == 0:
+        if self._descents <= self._batches // 8:
+            return
+        self._latest = now
+        _shuffled.add(self)
+        if self._batches >= self._next_check and not self._has_warned:
+            self._next_check = 2 * self._batches
             window = first.order.window if isinstance(first, Index) else None
             sample_size = sum(len(value) for _, value in batch) // len(batch)
             with contextlib.suppress(Error):  # the reads report an outage
-                self._is_done = self._check(window, sample_size)
+                self._check(window, sample_size)
 
-    def _check(self, window: int | None, sample_size: int) -> bool:
-        client, size = self._samples.client, self._samples.size
+    def _check(self, window: int | None, sample_size: int) -> None:
+        parts = [monitor for monitor in _shuffled.copy() if monitor._latest >= self._began]
+        sizes = {part._samples.digest: part._samples.size for part in parts}
+        size = sum(sizes.values())
+        client = self._samples.client
         capacity = cache_capacity(client)
         needed = min(2 * window, size) if window else size
         if not capacity or needed <= capacity:
-            return True
+            return
         stats = client.stats()
         fetched = stats.chunks.get("origin", 0) * CHUNK_SIZE
         used = sum(loader.samples for loader in stats.loaders) * sample_size
         if not used or fetched <= _MAX_FETCHED_PER_USED * used:
-            return False
+            return
+        for part in parts:
+            part._has_warned = True
         # Two windows are cached at a time, and the nodes' shares of them are uneven.
         log.warning(
             "this job fetches about %d times the bytes that it uses from the origin, because it "
-            "shuffles %d MiB and the cache holds %d MiB; use kvd.torch.Sampler with "
+            "shuffles %d MiB and the cache holds %d MiB; %suse kvd.torch.Sampler with "
             "window=%d * 2**20",
             fetched // used,
             min(window or size, size) >> 20,
             capacity >> 20,
+            "give the files of all its datasets to one, and " if len(sizes) > 1 else "",
             max(capacity // 3 >> 20, 1),
         )
-        return True
+
+
+_shuffled: weakref.WeakSet[FetchMonitor] = weakref.WeakSet()

@@ -28,7 +28,7 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 
 from . import _tar
 from ._client import Client, warn_of_skipped_names
-from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
+from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, TransformError
 from ._formats import JSON_LINES, TAR, Format
 from ._images import Images
 from ._job import Claim, common_revision
@@ -631,7 +631,8 @@ class TokenDataset(_FileDataset[T]):
         NotFoundError: There are no such files.
         FormatError: A file is compressed, has a damaged header or another type, or is truncated.
             A .bin file that ends after a whole token cannot be told from a shorter one. Its first
-            bytes are checked for compression and well-known headers when it is first read.
+            bytes are checked for compression and well-known headers when it is first read, and its
+            type against Megatron's .idx file, if it has one.
     """
 
     _source: TokenSamples
@@ -666,4 +667,11 @@ class TokenDataset(_FileDataset[T]):
         return samples
 
     def _decode(self, where: EncodedRange, view: memoryview) -> torch.Tensor:
-        return torch.from_numpy(np.frombuffer(view, self._source.dtype).astype(np.int64))
+        stored = np.frombuffer(view, self._source.dtype)
+        tokens = stored.astype(np.int64)
+        if stored.dtype.kind == "u" and stored.itemsize == 8 and tokens.min() < 0:
+            raise FormatError(
+                f"{decode_key(where[0])!r} has the token {stored.max()}, which does not fit in "
+                "torch.int64; check its dtype"
+            )
+        return torch.from_numpy(tokens)

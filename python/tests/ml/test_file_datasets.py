@@ -11,6 +11,7 @@ import random
 import re
 import shlex
 import shutil
+import struct
 import subprocess
 import tarfile
 import threading
@@ -18,6 +19,8 @@ import tracemalloc
 
 import numpy as np
 import pytest
+import safetensors.numpy
+import torch
 import webdataset
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
@@ -78,6 +81,12 @@ def numbered_tars(sizes):
 def npy_of(array):
     file = io.BytesIO()
     np.save(file, array)
+    return file.getvalue()
+
+
+def torch_file(**options):
+    file = io.BytesIO()
+    torch.save(torch.zeros(9), file, **options)
     return file.getvalue()
 
 
@@ -176,7 +185,7 @@ def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
     assert read_all(dataset, sampler, workers=2) == [values[i] for i in Sampler(dataset)]
 
 
-def test_tokens(files, write):
+def test_tokens(files, write, caplog):
     arrays = [np.arange(n, dtype=np.uint16) + 60000 for n in (100, 3, 0, 48)]
     raw = {f"{name}.bin": array.tobytes() for name, array in zip("abc", arrays, strict=False)}
     write(raw | {"d.npy": npy_of(arrays[3].reshape(6, 8)), "a.idx": b"other"})
@@ -185,6 +194,7 @@ def test_tokens(files, write):
         starts = [(a, i) for a in arrays for i in range(0, len(a) - length + 1, stride or length)]
         want = [array[i : i + length].tolist() for array, i in starts]
         assert [tokens.tolist() for tokens in read_all(dataset)] == want
+    assert "3 of 4 files, such as 'b.bin', have fewer than 100 tokens" in caplog.text
     assert len(TokenDataset(files, files.list("d"), length=8)) == 6
     with pytest.raises(IndexError):
         dataset[1]
@@ -199,14 +209,16 @@ def test_tokens(files, write):
         ("x.npy", npy_of(np.zeros(9, np.int32)), "type int32"),
         ("x.npy", npy_of(np.zeros((3, 3), np.uint16).T), "Fortran"),
         ("x.bin", bytes(9), "truncated"),
+        ("x.bin", gzip.compress(b""), "compressed"),
+        ("x.bin", b"version https://git-lfs.github.com/spec/v1", "Git LFS"),
         ("x.bin.zst", bytes(8), "compressed"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_bad_token_files_are_named(files, write, name, data, reason):
-    write({"good.bin": bytes(8), name: data})
+    write({"good.bin": bytes(200), name: data})
     with pytest.raises(kvd.FormatError, match=reason) as raised:
-        TokenDataset(files, length=2, dtype="uint16")
+        TokenDataset(files, length=100, dtype="uint16")
     assert repr(name) in str(raised.value)
 
 
@@ -217,17 +229,38 @@ def test_bad_token_files_are_named(files, write, name, data, reason):
         (np.array([20240801, 7, 9], "<i4").tobytes(), "llm.c"),
         (b"MMIDIDX\0\0", "Megatron"),
         (npy_of(np.zeros(9, np.uint16)), "NumPy"),
+        (safetensors.numpy.save({"x": np.zeros(9, np.uint16)}), "safetensors"),
+        (torch_file(_use_new_zipfile_serialization=True), "torch.save"),
+        (torch_file(_use_new_zipfile_serialization=False), "torch.save"),
+        (np.array([2, 16, 116, 216], "<u4").tobytes(), "LitData"),
         (gzip.compress(b"tokens"), "compressed"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_no_sample_comes_from_a_bin_file_with_a_header(files, write, start, reason):
-    write({"good.bin": bytes(4), "x.bin": start.ljust(2048, b"\0")})
+    write({"a.bin": bytes(4), "chunk-0-0.bin": start.ljust(2048, b"\0")})
     dataset = TokenDataset(files, length=2, dtype="uint16")
     assert dataset[0].tolist() == [0, 0]
     for index in -1, -2:
-        with pytest.raises(kvd.FormatError, match=rf"'x\.bin'.*{reason}"):
+        with pytest.raises(kvd.FormatError, match=rf"'chunk-0-0\.bin'.*{reason}"):
             dataset[index]
+
+
+def test_unusual_tokens(files, write):
+    like_gzip = np.array([35615, 264, 5, 6, 7, 8, 9, 10], "<u2")
+    write({"a.bin": like_gzip.tobytes(), "b.npy": npy_of(np.array([1, 1 << 63], np.uint64))})
+    assert TokenDataset(files, "a", length=8, dtype="uint16")[0].tolist() == like_gzip.tolist()
+    with pytest.raises(kvd.FormatError, match=r"'b\.npy' has the token 9223372036854775808"):
+        TokenDataset(files, "b", length=2)[0]
+
+
+def test_the_type_of_tokens_must_be_that_in_megatrons_index(files, write):
+    int32_index = b"MMIDIDX\0\0" + struct.pack("<QBQQ", 1, 4, 1, 2)
+    write({"a.bin": np.array([7, 70000], "<i4").tobytes(), "a.idx": int32_index})
+    assert TokenDataset(files, length=2, dtype="int32")[0].tolist() == [7, 70000]
+    for keys in "", "a.bin", ["a.bin"]:
+        with pytest.raises(kvd.FormatError, match=r"'a\.bin' has tokens of type int32, not uint16"):
+            TokenDataset(files, keys, length=2, dtype="uint16")[0]
 
 
 def test_refusals(files, write, client, key, index_url):
@@ -446,8 +479,9 @@ def test_each_window_is_prefetched_during_the_previous_one(files, write, monkeyp
 def test_workers_that_are_not_forked(files, indexed):
     dataset = TarDataset(files, index=indexed(numbered_tars([20])))
     sampler = Sampler(dataset, window=10_000)
+    copy = pickle.loads(pickle.dumps(sampler))
     samples = read_all(dataset, sampler, 1, multiprocessing_context="spawn")
-    assert list(map(number_of, samples)) == list(pickle.loads(pickle.dumps(sampler)))
+    assert list(map(number_of, samples)) == list(copy)
 
 
 def test_waits_for_the_origin(s3, key, write, caplog):
@@ -487,6 +521,7 @@ def test_a_billion_samples(files, origin, key):
         assert peak < 50 << 20
 
 
+@pytest.mark.filterwarnings("ignore:kvd.torch.Sampler is repeating")
 @pytest.mark.parametrize("kind", ["tar", "tokens"])
 def test_local_sampler_follows_the_owners_of_ranges(files, indexed, write, monkeypatch, kind):
     monkeypatch.setattr("kvd._sampler._SEGMENT", 1)
@@ -537,6 +572,13 @@ def test_the_window_in_the_warning_fetches_each_byte_once(tmp_path, monkeypatch,
         )
         window = int(advice[1]) << 20
         assert size >= 4 * 3 * window
+
+        caplog.clear()  # each of these parts fits in the cache
+        other = kvd.Client("s3://bucket", endpoints=dev.endpoints)
+        options = {"length": 1 << 14, "dtype": "int64"}
+        parts = [TokenDataset(other, [f"{number}.bin"], len, **options) for number in range(16)]
+        list(itertools.islice(DataLoader(ConcatDataset(parts), 16, shuffle=True), 40))
+        assert caplog.text.count("give the files of all its datasets to one") == 1
 
         caplog.clear()
         dataset = TokenDataset(client, "", len, length=1 << 14, dtype="int64")
