@@ -192,7 +192,10 @@ class IndexedSamples(FileSamples):
             raise self._offsets.mismatch(number, "it has no samples, but the file does")
 
     def mismatch(self, sample: EncodedRange, error: ValueError) -> FormatError:
-        """Return the error for a range that does not hold exactly one sample."""
+        """Return the error for a range that does not hold exactly one sample.
+
+        It blames the index, because this version of the file was valid when it was indexed.
+        """
         key, offset, length = sample
         reason = f"in the {length} bytes at offset {offset}, {error}"
         return self._offsets.mismatch(self._keys.index(key), reason)

@@ -69,7 +69,7 @@ def scan(file: BinaryIO, size: int) -> Iterator[int]:
 def decode(data: memoryview, url: str, views: bool) -> dict[str, Any]:
     """Return the one sample that `data` holds, or raise `ValueError`.
 
-    Interpreting each header would take a sixth of the time of a cached epoch. This function only
+    Interpreting each header would take a quarter of the time of a cached epoch. This function only
     recognizes a sample of plain members, and leaves all else, including errors, to `_interpret`.
     """
     sample: dict[str, Any] = {"__key__": None, "__url__": url}

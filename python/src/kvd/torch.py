@@ -498,8 +498,8 @@ class _FileDataset(Dataset[T], abc.ABC):
         super().__init__(client, keys, **options)
 
     @abc.abstractmethod
-    def _decode(self, where: EncodedRange, view: memoryview) -> Any:
-        """Return what the transform gets."""
+    def _convert(self, where: Any, view: memoryview) -> T:
+        """Decode a sample, and pass it to `_apply_transform`."""
 
     def _use(self, source: Source) -> None:
         super()._use(source)
@@ -515,8 +515,7 @@ class _FileDataset(Dataset[T], abc.ABC):
             self._monitor.observe(indices[0], samples)
         return samples
 
-    def _convert(self, where: EncodedRange, view: memoryview) -> T:
-        sample = self._decode(where, view)
+    def _apply_transform(self, where: EncodedRange, sample: Any) -> T:
         if self.transform is None:
             return cast(T, sample)
         try:
@@ -548,10 +547,6 @@ class _IndexedDataset(_FileDataset[T]):
         options = {"revision": revision, "timeout": timeout, "skip_invalid": skip_invalid}
         super().__init__(client, keys, transform, views=views, **options)
 
-    @abc.abstractmethod
-    def _parse(self, key: bytes, view: memoryview) -> Any:
-        """Return the one sample in `view`, or raise `ValueError`."""
-
     def _select(self, source: Source) -> Source:
         with contextlib.ExitStack() as on_error:
             revision = source.revision if self._has_fixed_revision else None
@@ -563,12 +558,6 @@ class _IndexedDataset(_FileDataset[T]):
             samples = IndexedSamples(source, self._format, index, revision)
             on_error.pop_all()
         return samples
-
-    def _decode(self, where: EncodedRange, view: memoryview) -> Any:
-        try:
-            return self._parse(where[0], view)
-        except ValueError as error:  # this version of the file was valid when it was indexed
-            raise self._source.mismatch(where, error) from None
 
 
 class TarDataset(_IndexedDataset[T]):
@@ -595,8 +584,12 @@ class TarDataset(_IndexedDataset[T]):
 
     _format = TAR
 
-    def _parse(self, key: bytes, view: memoryview) -> dict[str, Any]:
-        return _tar.decode(view, decode_key(key), self._views)
+    def _convert(self, where: EncodedRange, view: memoryview) -> T:
+        try:
+            sample = _tar.decode(view, decode_key(where[0]), self._views)
+        except ValueError as error:
+            raise self._source.mismatch(where, error) from None
+        return self._apply_transform(where, sample)
 
 
 class JsonLinesDataset(_IndexedDataset[T]):
@@ -607,8 +600,12 @@ class JsonLinesDataset(_IndexedDataset[T]):
 
     _format = JSON_LINES
 
-    def _parse(self, key: bytes, view: memoryview) -> Any:
-        return json.loads(view.tobytes())
+    def _convert(self, where: EncodedRange, view: memoryview) -> T:
+        try:
+            sample = json.loads(view.tobytes())
+        except ValueError as error:
+            raise self._source.mismatch(where, error) from None
+        return self._apply_transform(where, sample)
 
 
 class TokenDataset(_FileDataset[T]):
@@ -666,7 +663,7 @@ class TokenDataset(_FileDataset[T]):
         self._outages.run(self._source.check_files, [where[0] for where, _ in samples])
         return samples
 
-    def _decode(self, where: EncodedRange, view: memoryview) -> torch.Tensor:
+    def _convert(self, where: EncodedRange, view: memoryview) -> T:
         stored = np.frombuffer(view, self._source.dtype)
         tokens = stored.astype(np.int64)
         if stored.dtype.kind == "u" and stored.itemsize == 8 and tokens.min() < 0:
@@ -674,4 +671,4 @@ class TokenDataset(_FileDataset[T]):
                 f"{decode_key(where[0])!r} has the token {stored.max()}, which does not fit in "
                 "torch.int64; check its dtype"
             )
-        return torch.from_numpy(tokens)
+        return self._apply_transform(where, torch.from_numpy(tokens))
