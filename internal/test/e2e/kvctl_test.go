@@ -295,7 +295,7 @@ func TestKvctlWithoutQuorum(t *testing.T) {
 	require.Zero(t, r.code)
 	require.Equal(t, 2, strings.Count(r.stdout, "unreachable:"), r.stdout)
 	require.NoError(t, c.Node(3).Kill())
-	c.kvctl(t, "get", "half/000003", "--timeout", timeout.String()).failed(t, 5, "connection refused")
+	c.kvctl(t, "get", "key", "--timeout", timeout.String()).failed(t, 5, "connection refused")
 	c.kvctl(t, "status", "--timeout", timeout.String()).failed(t, 5, "connection refused")
 }
 
