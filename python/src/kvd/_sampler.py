@@ -389,9 +389,22 @@ class Sampler(DistributedSampler[int]):
                     "give the sampler the loader's, times the steps of gradient accumulation"
                 )
 
+    def _follow_accelerate(self) -> None:
+        """Select the epoch of accelerate's loader, if one is using the sampler.
+
+        That loader passes its epoch on, except if it both skips batches and shards them, as in a
+        Trainer that has resumed. The job would then skip the batches of another epoch's order.
+        """
+        for wrapper in _accelerate_wrappers():
+            if hasattr(wrapper, "iteration"):
+                self.set_epoch(wrapper.iteration)
+                return
+
     def _begin_pass(self) -> _Pass:
         if self._local:
             self._check_callers()
+        if not self._caller_sets_epoch:
+            self._follow_accelerate()
         start = self._start()
         if self._needs_set_epoch:
             raise InvalidError(
@@ -623,9 +636,14 @@ def _called_by_accelerate() -> bool:
     Such a loader shards whatever its sampler yields, even a `DistributedSampler`, and does not tell
     the sampler. The call stack is the only evidence that holds for all of accelerate's settings.
     """
-    for frame, _ in traceback.walk_stack(None):
-        if frame.f_globals.get("__name__") == "accelerate.data_loader":
-            wrapper = type(frame.f_locals.get("self")).__name__
-            if wrapper != "SkipBatchSampler":  # which also wraps loaders that are not prepared
-                return True
-    return False
+    # SkipBatchSampler also wraps loaders that are not prepared.
+    return any(type(wrapper).__name__ != "SkipBatchSampler" for wrapper in _accelerate_wrappers())
+
+
+def _accelerate_wrappers() -> list[Any]:
+    """Return accelerate's loaders and batch samplers on the call stack, from the innermost."""
+    return [
+        frame.f_locals.get("self")
+        for frame, _ in traceback.walk_stack(sys._getframe())
+        if frame.f_globals.get("__name__") == "accelerate.data_loader"
+    ]

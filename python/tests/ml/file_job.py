@@ -1,7 +1,8 @@
 """The training jobs of test_file_jobs.py. Usage: file_job.py MODEL DATA INDEX DIRECTORY KILL_STEP
 
 A job continues from the checkpoint in DIRECTORY, if there is one, and kills all of its ranks in
-KILL_STEP. Each rank appends the samples of each step to a file there.
+KILL_STEP. Each rank appends the samples of each step to a file there. A classifier reads the
+revision whose tag is MODEL.
 """
 
 import io
@@ -73,7 +74,16 @@ def decode(sample):
     return {"pixels": pixels, "labels": int(sample["cls"]), "ids": int(sample["__key__"])}
 
 
-def train_classifier(client, index, directory, kill_step):
+class WindowTrainer(transformers.Trainer):
+    def _get_train_sampler(self, *args):
+        return kvd.torch.Sampler(self.train_dataset, seed=1, window=50 * WINDOW)
+
+
+def train_classifier_in_windows(*args):
+    train_classifier(*args, trainer_type=WindowTrainer)
+
+
+def train_classifier(client, index, directory, kill_step, trainer_type=transformers.Trainer):
     class Classifier(torch.nn.Linear):
         def forward(self, pixels, labels, ids):
             loss = torch.nn.functional.cross_entropy(super().forward(pixels.flatten(1)), labels)
@@ -91,8 +101,8 @@ def train_classifier(client, index, directory, kill_step):
         disable_tqdm=True,
     )
     torch.manual_seed(0)
-    dataset = kvd.torch.TarDataset(client, "", decode, index=index, revision="run")
-    trainer = transformers.Trainer(Classifier(64, 2), arguments, train_dataset=dataset)
+    dataset = kvd.torch.TarDataset(client, "", decode, index=index, revision=sys.argv[1])
+    trainer = trainer_type(Classifier(64, 2), arguments, train_dataset=dataset)
     trainer.train(resume_from_checkpoint=any(directory.glob("checkpoint-*")))
 
 

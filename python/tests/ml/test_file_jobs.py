@@ -76,7 +76,8 @@ def test_gpt_on_token_files(urls, write, tmp_path):
 
 
 @pytest.mark.timeout(900)
-def test_classifier_on_tar_files_under_the_trainer(urls, write, tmp_path):
+@pytest.mark.parametrize("model", ["classifier", "classifier_in_windows"])
+def test_classifier_on_tar_files_under_the_trainer(urls, write, tmp_path, model):
     def members(numbers):
         for number in numbers:
             pixels = np.random.default_rng(number).integers(128, size=(8, 8), dtype=np.uint8)
@@ -88,10 +89,10 @@ def test_classifier_on_tar_files_under_the_trainer(urls, write, tmp_path):
     write({f"{i}.tar": tar_of(members(range(i, SAMPLES, 5))) for i in range(5)})
     kvd.index.main(list(urls))
     client = kvd.Client(urls[0])
-    client.tag("run")
+    client.tag(model)
 
     def add_a_file():
         write({"00.tar": tar_of(members([1000]))})
         client.refresh()
 
-    check_resumes("classifier", urls, tmp_path, [2], add_a_file)
+    check_resumes(model, urls, tmp_path, [2], add_a_file)
