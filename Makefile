@@ -53,8 +53,9 @@ endif
 endif
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
-# PKGS names the slowest package first, so that the others run beside it.
-PKGS        ?= ./server work
+# PKGS names the slowest packages first, so that the others run beside them.
+SLOWEST_PKGS = ./server ./storage/origin/cloud ./storage/engine ./storage/arena
+PKGS        ?= $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
 RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./client/internal/,chunk lock session upload write) \
@@ -110,7 +111,8 @@ TEST_LINKER = $(if $(filter linux/amd64,$(shell $(GO) env GOOS)/$(shell $(GO) en
 SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
 # The programs that test or measure kvd are linked and tested only by test-full, or if PKGS names them.
-test: PKGS = ./server $(shell $(GO) list work | grep -Ev '^github.com/kvd-io/kvd/(bench|jepsen|model|internal/tools)')
+TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen|model|internal/tools)
+test: PKGS = $(SLOWEST_PKGS) $(shell $(GO) list work | grep -Ev '$(TOOL_PKGS)')
 test: ## tier 1: fast tests with fixed seeds
 	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
 

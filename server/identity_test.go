@@ -34,6 +34,7 @@ func (w *writableFixture) holdUploads() (release func()) {
 }
 
 func TestTouchChangesOnlyTheTime(t *testing.T) {
+	testutil.Slow(t)
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		values := map[string][]byte{
 			"theirs": randomValue(10), "inline": randomValue(600 << 10), "large": randomValue(2 << 20),

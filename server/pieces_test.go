@@ -238,6 +238,7 @@ func TestPiecesLeaveRoomForTheLog(t *testing.T) {
 }
 
 func TestDroppedNamespaceLeavesNoPieces(t *testing.T) {
+	testutil.Slow(t)
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
 		w.store("a", randomValue(smallPiece))
 		multipart, err := w.runs.CreateMultipart(w.ctx, []byte("b"))

@@ -252,6 +252,7 @@ func TestDrainWithUnreachableNode(t *testing.T) {
 
 // Evicted values remain readable over gRPC.
 func TestReadEvictedValues(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	c := startCluster(t, 1, 2, func(cfg *Config) { cfg.ArenaBytes = 1 << 20 })
 	ctx := testContext(t)

@@ -373,6 +373,7 @@ func TestStagedSlotIsKeptWhileItIsRead(t *testing.T) {
 }
 
 func TestStagedSlotIsOverwritten(t *testing.T) {
+	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		var muted atomic.Bool
 		c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {

@@ -406,6 +406,7 @@ func TestReadOnlyURLContainsAWritableOne(t *testing.T) {
 }
 
 func TestURLInsideANamespace(t *testing.T) {
+	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, u.define("out", "out", true))
 		run, err := u.open("out/a", true)

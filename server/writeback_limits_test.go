@@ -119,6 +119,7 @@ func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
 }
 
 func TestOpenUploadsAreBounded(t *testing.T) {
+	testutil.Slow(t)
 	withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
 		const quota = 16 << 20
 		_, err := w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{StorageQuota: new(uint64(quota))})

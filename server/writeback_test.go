@@ -190,6 +190,7 @@ func (w *writableFixture) record(key string) (m layout.Manifest, found bool) {
 
 // This test runs in real time, so that its reads are one-sided.
 func TestWriteBack(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	w := newWritableFixture(t, 3, 0)
 	require.True(t, w.runs.WritesBack())

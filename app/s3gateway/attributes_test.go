@@ -150,6 +150,7 @@ func TestUnknownStorageClassIsRefused(t *testing.T) {
 }
 
 func TestRenameCopiesInsideTheBucket(t *testing.T) {
+	testutil.Slow(t)
 	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)

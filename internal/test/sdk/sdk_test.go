@@ -43,6 +43,9 @@ var kinds = []admin.NamespaceSpec{
 	{Name: "url-writable", Origin: inStore, Writable: true},
 }
 
+// slowKinds are left to the full tier, because each differs in one setting from a kind that is not.
+var slowKinds = []string{"on-disk", "immutable", "cache", "writable", "url-cache"}
+
 // keys are few and sorted, so that operations meet and the model can enumerate them.
 var keys = []string{
 	"a/0", "a/1", "a/10", "a/2", "a/x/0", "a/x/1", "a/y/0", "ab", "b/0", "b/1", "b/2", "b/x/0", "c/0", "c/1", "top",
@@ -106,6 +109,9 @@ func TestModel(t *testing.T) {
 		running.SetLimit(3)
 	}
 	for i, kind := range kinds {
+		if testing.Short() && slices.Contains(slowKinds, kind.Name) {
+			continue
+		}
 		running.Go(func() error {
 			for episode := range episodes {
 				spec := kind

@@ -150,6 +150,7 @@ func TestSpecReplication(t *testing.T) {
 }
 
 func TestEmptySeedsWaitForExistingCluster(t *testing.T) {
+	testutil.Slow(t)
 	// survivor returns a node that outlives the three seeds, which have lost their disks.
 	survivor := func(e *env, role kvdv1.Role) (seeds []*node, other *node) {
 		seeds = e.startCluster(3)
