@@ -159,7 +159,7 @@ func TestStateIsAddedByARollingRestart(t *testing.T) {
 			c.cfgs[i].State = "s3://states/main"
 			c.mustStart(i)
 			if i == 0 {
-				require.Contains(t, c.awaitReasons(health.AwaitingLease), "does not use state states/main yet")
+				require.Contains(t, c.awaitReasons(health.AwaitingLease), "does not use state s3://states/main/ yet")
 				require.NoError(t, c.nodes[i].state.AwaitWritable(c.ctx, id))
 			}
 			require.NoError(t, c.save(runs, fmt.Sprint("step-", i)))
@@ -225,7 +225,7 @@ func TestDeletedStateIsWrittenAgain(t *testing.T) {
 				}
 				if name == "directory" {
 					time.Sleep(2 * testLease)
-					require.Contains(t, c.awaitReasons(health.StateFailing), "create its bucket or the directory states/main/log/")
+					require.Contains(t, c.awaitReasons(health.StateFailing), "create its bucket or the directory s3://states/main/log/")
 					require.NoError(t, os.MkdirAll(filepath.Join(s.states, "main", "log"), 0o700))
 				}
 				time.Sleep(testLease / 2)

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -377,7 +378,7 @@ func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, err
 	switch {
 	case errors.Is(err, origin.ErrMisconfigured) && known > 0:
 		return nil, fmt.Errorf("%w; if the state was deleted, create its bucket or the directory %s/%s again",
-			err, s.name, logDir)
+			err, strings.TrimSuffix(s.name, "/"), logDir)
 	case err != nil:
 		return nil, explainTimeout(s, err)
 	case r != nil && r.GetHashSeed() != cfg.Spec.GetHashSeed():
