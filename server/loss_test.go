@@ -53,6 +53,8 @@ func (w placedFixture) loseCheckpoint(old, lost []byte) {
 	w.stopNode(1)
 	w.awaitReason(health.LackingCopies)
 	w.stopNode(3)
+	// The leader may have read the value already, and holds it until its request has failed for good.
+	time.Sleep(10 * time.Second)
 	w.refusal.Store(nil)
 	w.awaitReason(health.ValueLost)
 	time.Sleep(2 * time.Second)
