@@ -225,7 +225,8 @@ func TestDeletedStateIsWrittenAgain(t *testing.T) {
 				}
 				if name == "directory" {
 					time.Sleep(2 * testLease)
-					require.Contains(t, c.awaitReasons(health.StateFailing), "create its bucket or the directory s3://states/main/log/")
+					reasons := c.awaitReasons(health.StateFailing)
+					require.Contains(t, reasons, "create its bucket or the directory s3://states/main/log/")
 					require.NoError(t, os.MkdirAll(filepath.Join(s.states, "main", "log"), 0o700))
 				}
 				time.Sleep(testLease / 2)
