@@ -90,8 +90,8 @@ type Config struct {
 	// three seconds apart.
 	BootstrapDelay time.Duration
 	// DuplicateTimeout is how long another process may claim this node's identity before this node
-	// fails. It must exceed the time that gRPC keepalives take to detect a dead host. The default
-	// is 20 seconds.
+	// fails. It must exceed the 15 seconds after which peers close the streams of a dead host. The
+	// default is 20 seconds.
 	DuplicateTimeout time.Duration
 
 	// Shards is the number of shards, and Replication the number of replicas of each. Both are

@@ -335,11 +335,11 @@ func TestReadThroughAvoidsSlowNode(t *testing.T) {
 		c.warm(client.WarmOptions{})
 		c.load(c.sdk, c.model)
 		c.lag.Store(int64(2500 * time.Millisecond))
-		var tiers []string
+		began := time.Now()
 		for _, item := range items {
-			tiers = append(tiers, c.readThrough(0, item).GetTier().String())
+			require.Equal(t, kvdv1.Tier_TIER_ORIGIN, c.readThrough(0, item).GetTier())
 		}
-		require.Equal(t, []string{"TIER_PEER", "TIER_PEER", "TIER_PEER", "TIER_ORIGIN", "TIER_ORIGIN"}, tiers)
+		require.Less(t, time.Since(began), 2500*time.Millisecond, "only the first read waits")
 	})
 }
 

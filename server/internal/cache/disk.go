@@ -8,7 +8,6 @@ import (
 
 	"github.com/zeebo/xxh3"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -81,20 +80,20 @@ func (cfg DiskConfig) ownDirs() []string {
 }
 
 // OwnedChunks returns a function that reports whether this node is assigned to cache the chunk with
-// a given placement hash. The assignment considers only connected nodes, so while another node is
+// a given placement hash. The assignment considers only live nodes, so while another node is
 // down, some of its chunks are assigned to this node.
 func OwnedChunks(members *membership.Manager) func(layout.KeyHash) bool {
 	nodes, _ := members.Nodes()
 	shares := meta.CacheShares(nodes)
 	self := shares[members.NodeID()]
-	var connected []meta.CacheShare
+	var live []meta.CacheShare
 	for _, node := range nodes {
-		if node.GetState() != kvdv1.NodeState_NODE_STATE_REMOVED && members.Connected(node.GetNodeId()) {
-			connected = append(connected, shares[node.GetNodeId()])
+		if members.Alive(node.GetNodeId()) {
+			live = append(live, shares[node.GetNodeId()])
 		}
 	}
 	return func(h layout.KeyHash) bool {
 		score := h.Score(self.ID, self.Weight)
-		return !slices.ContainsFunc(connected, func(s meta.CacheShare) bool { return h.Score(s.ID, s.Weight) > score })
+		return !slices.ContainsFunc(live, func(s meta.CacheShare) bool { return h.Score(s.ID, s.Weight) > score })
 	}
 }

@@ -101,6 +101,8 @@ func (t *Topology) Run(ctx context.Context) {
 		select {
 		case <-t.wake:
 		case <-tick.C:
+			t.poll()
+			continue
 		case <-ctx.Done():
 			return
 		}

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -28,11 +29,12 @@ import (
 //
 // Mirrors stay current in two ways:
 //
-//  1. The node that commits a new edition sends it to all connected nodes before Store.Update
+//  1. The node that commits a new edition sends it to all live nodes before Store.Update
 //     returns, and waits up to a second for them (Mirror.Broadcast).
 //  2. Every second, each node asks one random peer for newer editions, consults its own replica if
 //     it has one, and saves the result (Store.SyncMirror). This is anti-entropy (Demers et al.,
-//     1987), and repairs whatever a broadcast has missed.
+//     1987), and repairs whatever a broadcast has missed. A cache node asks a server, or another
+//     cache node if it reaches none.
 //
 // A client uses them as follows:
 //
@@ -84,8 +86,10 @@ type Namespaces interface {
 
 // Members knows which nodes are reachable. membership.Manager implements it.
 type Members interface {
-	// ConnectedPeers returns the IDs of the other nodes that this node is connected to.
-	ConnectedPeers() []uint64
+	// LivePeers returns the IDs of the other nodes that are running.
+	LivePeers() []uint64
+	// Connected reports whether this node keeps a connection to a node even while it is idle.
+	Connected(id uint64) bool
 }
 
 // MirrorConfig configures a Mirror. All fields are required.
@@ -200,7 +204,7 @@ func (m *Mirror) Exchange(req *kvdv1.CatalogExchange) *kvdv1.CatalogExchange {
 	return resp
 }
 
-// Broadcast stores a committed catalog in this mirror, and sends it to all connected nodes. It
+// Broadcast stores a committed catalog in this mirror, and sends it to all live nodes. It
 // waits for them for at most exchangeTimeout.
 func (m *Mirror) Broadcast(ctx context.Context, namespace uint32, c Catalog) {
 	m.adopt(namespace, c)
@@ -208,7 +212,7 @@ func (m *Mirror) Broadcast(ctx context.Context, namespace uint32, c Catalog) {
 	defer cancel()
 	req := &kvdv1.CatalogExchange{Catalogs: map[uint32]*kvdv1.Catalog{namespace: c.forReaders()}}
 	var calls sync.WaitGroup
-	for _, peer := range m.cfg.Members.ConnectedPeers() {
+	for _, peer := range m.cfg.Members.LivePeers() {
 		calls.Go(func() { m.call(ctx, peer, req) })
 	}
 	calls.Wait()
@@ -216,7 +220,7 @@ func (m *Mirror) Broadcast(ctx context.Context, namespace uint32, c Catalog) {
 
 // pull asks a random peer for newer versions of the given namespaces' catalogs.
 func (m *Mirror) pull(ctx context.Context, namespaces []uint32) {
-	peers := m.cfg.Members.ConnectedPeers()
+	peers := m.sources()
 	if len(peers) == 0 || len(namespaces) == 0 {
 		return
 	}
@@ -227,6 +231,16 @@ func (m *Mirror) pull(ctx context.Context, namespaces []uint32) {
 	}
 	m.mu.Unlock()
 	m.call(ctx, peers[rand.N(len(peers))], req)
+}
+
+// sources returns the nodes to pull from. Those that are connected anyway come first, or a cache
+// node would keep opening connections to all others.
+func (m *Mirror) sources() []uint64 {
+	live := m.cfg.Members.LivePeers()
+	if !slices.ContainsFunc(live, m.cfg.Members.Connected) {
+		return live
+	}
+	return slices.DeleteFunc(live, func(id uint64) bool { return !m.cfg.Members.Connected(id) })
 }
 
 // call exchanges catalogs with a peer. It ignores failures, because every node pulls from its peers

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -19,18 +18,17 @@ import (
 )
 
 // A call to another node has no deadline, because its duration depends on the origin and on the
-// load of the network. Instead, the call is canceled when that node stops sending the heartbeats
-// that all nodes exchange anyway.
+// load of the network. Instead, the node is pinged while the call makes no progress, and the call is
+// canceled if the node does not answer.
 const (
-	// checkInterval is how long a call may go without progress before the other node's heartbeats
-	// are checked.
+	// checkInterval is how long a call may go without progress before the other node is pinged.
 	checkInterval = 300 * time.Millisecond
 	// Another node counts as hung if it has been silent for hungAfter, plus hungFactor times the
 	// silence of the node that was heard most recently. If this node was itself paused, or its link
 	// is saturated, all nodes seem silent, and the second term keeps them from counting as hung.
 	hungAfter  = time.Second
 	hungFactor = 4
-	// maxStall is how long a call may go without progress even if the other node sends heartbeats.
+	// maxStall is how long a call may go without progress even if the other node answers pings.
 	maxStall = 30 * time.Second
 )
 
@@ -92,58 +90,12 @@ func (r *Reader) watch(ctx context.Context, node uint64, f func(ctx context.Cont
 
 // hangs reports whether a node has been silent for much longer than the others.
 func (r *Reader) hangs(node uint64) bool {
-	silence, seen := r.cfg.Members.SinceLastSeen(node)
-	if !seen {
-		silence = maxStall
-	}
-	if silence < hungAfter {
+	limit := hungAfter + hungFactor*r.cfg.Members.SinceAnyHeartbeat(node)
+	if !r.cfg.Dialer.Unresponsive(raft.NodeID(node), limit) {
 		return false
 	}
-	// A saturated network link can drop a healthy node's heartbeats while it still delivers data.
-	// Count data that arrived from the node as a heartbeat, so that a busy node is not mistaken for
-	// a hung one.
-	silence = min(silence, time.Since(r.sessions.lastActive(node)))
-	var others []time.Duration
-	members, _ := r.cfg.Members.Members()
-	for _, m := range members {
-		if other, seen := r.cfg.Members.SinceLastSeen(m.GetNodeId()); seen && m.GetNodeId() != node {
-			others = append(others, other)
-		}
-	}
-	if len(others) == 0 {
-		return silence >= hungAfter
-	}
-	return silence >= hungAfter+hungFactor*slices.Min(others)
-}
-
-// A node counts as slow if its first response takes longer than lateAfter in lateCalls consecutive
-// calls. One late response is not enough, because packet loss on a saturated link occasionally
-// delays a healthy node's response that much.
-const (
-	lateAfter = 2 * time.Second
-	lateCalls = 3
-)
-
-// lateResponses counts, for each node, the consecutive calls whose first response took longer than
-// lateAfter.
-type lateResponses struct {
-	mu     sync.Mutex
-	counts map[uint64]int
-}
-
-// observe records the time until a first response, and reports whether the node is slow.
-func (l *lateResponses) observe(node uint64, latency time.Duration) (slow bool) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if latency < lateAfter {
-		delete(l.counts, node)
-		return false
-	}
-	if l.counts == nil {
-		l.counts = map[uint64]int{}
-	}
-	l.counts[node]++
-	return l.counts[node] >= lateCalls
+	// A saturated network link can drop a ping while it still delivers the data of one-sided reads.
+	return time.Since(r.sessions.lastActive(node)) >= limit
 }
 
 // lastResponse skips a stream's heartbeats and returns the response that ends it.

@@ -10,27 +10,30 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/tcpinfo"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
-// silentMember is a cluster in which node 2 has not been heard for some time, but node 3 has.
-type silentMember struct{ silence time.Duration }
-
-func (silentMember) Members() ([]*kvdv1.Member, uint64) {
-	return []*kvdv1.Member{{NodeId: 2}, {NodeId: 3}}, 0
+// silentMember is a cluster in which node 2 has not been heard for some time, but others have.
+type silentMember struct {
+	peer.Dialer
+	silence time.Duration
 }
+
+func (silentMember) Members() ([]*kvdv1.Member, uint64) { return nil, 0 }
 
 func (silentMember) Node(uint64) *kvdv1.NodeRecord { return nil }
 
-func (m silentMember) SinceLastSeen(node uint64) (time.Duration, bool) {
-	if node == 2 {
-		return m.silence, true
-	}
-	return 0, true
+func (silentMember) SinceAnyHeartbeat(uint64) time.Duration { return 0 }
+
+func (m silentMember) Unresponsive(_ raft.NodeID, limit time.Duration) bool {
+	return m.silence >= limit
 }
 
 func newWatchingReader(silence time.Duration) *Reader {
-	return NewReader(Config{Members: silentMember{silence}})
+	cluster := silentMember{silence: silence}
+	return NewReader(Config{Members: cluster, Dialer: cluster})
 }
 
 func TestWaitForMemoryIsNotAStall(t *testing.T) {

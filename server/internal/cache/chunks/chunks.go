@@ -44,6 +44,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
@@ -56,8 +57,16 @@ type Members interface {
 	Members() ([]*kvdv1.Member, uint64)
 	// Node returns a node's entry in the cluster's list of nodes, or nil.
 	Node(id uint64) *kvdv1.NodeRecord
-	// SinceLastSeen returns the time since a node's last heartbeat, or false if there was none.
-	SinceLastSeen(id uint64) (time.Duration, bool)
+	// SinceAnyHeartbeat returns the time since the last heartbeat of any connected node but the
+	// given one, or zero if there is no such node.
+	SinceAnyHeartbeat(except uint64) time.Duration
+}
+
+// Peers reaches the other nodes. peer.Transport implements it.
+type Peers interface {
+	peer.Dialer
+	// Unresponsive pings a node, and reports whether it has been silent for limit. It does not block.
+	Unresponsive(id raft.NodeID, limit time.Duration) bool
 }
 
 // Config configures a Reader. All fields except Providers, ReadBytes and Metrics are required.
@@ -67,7 +76,7 @@ type Config struct {
 	Replicas Replicas
 	Router   *router.Router
 	Members  Members
-	Dialer   peer.Dialer
+	Dialer   Peers
 	Health   *health.Table
 
 	// Providers lists the transports for reading other nodes' memory directly (one-sided READs), in
@@ -87,7 +96,6 @@ type Reader struct {
 	sessions *sessionPool
 	// readMemory limits the total bytes being read from other nodes' memory at once.
 	readMemory *semaphore.Weighted
-	late       lateResponses
 	bytes      *prometheus.CounterVec
 }
 

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"time"
 
 	"google.golang.org/grpc"
 
@@ -125,9 +124,6 @@ func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest
 			c.Err = err
 		}
 	}
-	if err == nil && r.late.observe(node, t.latency) {
-		r.cfg.Health.Of(node).Late()
-	}
 }
 
 // A transfer reads chunks from one node.
@@ -138,10 +134,6 @@ type transfer struct {
 	read     Read
 	client   kvdv1.CacheClient
 	progress func()
-
-	// latency is the time until the first response. It measures the other node alone, because the
-	// first response does not wait for the origin.
-	latency time.Duration
 }
 
 // request sends one Fetch request and reads the chunks in its responses. If s is not nil, the node
@@ -156,7 +148,6 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, s *session) (unr
 	req.OneSided = s != nil
 	req.Revision = t.read.Revision
 	req.ReadAhead = t.read.ReadAhead
-	sent := time.Now()
 	stream, err := t.client.Fetch(ctx)
 	if err != nil {
 		return nil, err
@@ -166,13 +157,10 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, s *session) (unr
 		return nil, err
 	}
 	unanswered := slices.Clone(batch)
-	for first := true; ; first = false {
+	for {
 		resp, err := stream.Recv()
 		if err != nil {
 			return nil, err
-		}
-		if first {
-			t.latency = time.Since(sent)
 		}
 		t.progress()
 		inline, err := receiveInline(stream, resp)

@@ -29,7 +29,7 @@ const (
 	// at least.
 	sessionIdleTime = time.Minute
 	// maxReadSilence is how long a one-sided read of another node's memory may deliver nothing
-	// before its connection is closed, even though the other node still sends heartbeats.
+	// before its connection is closed, even though the other node still answers pings.
 	maxReadSilence = 5 * time.Second
 )
 

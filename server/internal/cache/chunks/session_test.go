@@ -23,10 +23,10 @@ func TestReadsWaitOnceForSessionThatNeverOpens(t *testing.T) {
 		pool := newSessionPool(&Config{
 			Providers: []rdma.Provider{tcp.Provider{}},
 			Logger:    slog.New(slog.DiscardHandler),
-			Dialer: peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) {
+			Dialer: silentMember{Dialer: peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) {
 				time.Sleep(connectTimeout)
 				return nil, errors.New("timed out")
-			}),
+			})},
 		})
 		var waited time.Duration
 		for range 60 {

@@ -45,9 +45,9 @@ import (
 // heap. Ranks that are further apart than that cache reaches each cause a transfer.
 //
 // Suppose that a relay's host loses power while node A waits for it. The transfer has no deadline,
-// because a busy link can be arbitrarily slow. However, A notices that the relay's heartbeats have
-// stopped while those of other nodes continue. It cancels the call, marks the relay as failed, and
-// goes on to step 4. The ranks on A's host see only a delay.
+// because a busy link can be arbitrarily slow. However, A's ping goes unanswered while the servers'
+// heartbeats keep arriving. It cancels the call, marks the relay as failed, and goes on to step 4.
+// The ranks on A's host see only a delay.
 //
 // Two rules keep this safe, besides invariant 9 of the package:
 //

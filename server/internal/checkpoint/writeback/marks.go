@@ -39,14 +39,14 @@ const (
 	seenMarksFile = "marks.json"
 )
 
-// AnnounceMark has all connected nodes look for the mark of a new namespace, the object that
+// AnnounceMark has all live nodes look for the mark of a new namespace, the object that
 // identifies its origin. A node that fails to see the mark retries in watchMarks.
 func (s *Service) AnnounceMark(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 	defer cancel()
 	req := &kvdv1.ProbeOriginRequest{NamespaceId: ns.GetId(), MarkOnly: true}
 	var wg sync.WaitGroup
-	for _, node := range s.connectedNodes() {
+	for _, node := range s.liveNodes() {
 		wg.Go(func() {
 			if node == s.cfg.NodeID {
 				_ = s.checkMark(ctx, ns)

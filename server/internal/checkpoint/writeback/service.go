@@ -81,8 +81,8 @@ type Meta interface {
 type Members interface {
 	// Alone reports whether the cluster has no other member.
 	Alone() bool
-	// ConnectedPeers returns the IDs of the other nodes that this node is connected to.
-	ConnectedPeers() []uint64
+	// LivePeers returns the IDs of the other nodes that are running.
+	LivePeers() []uint64
 }
 
 // A Reader reads large written values from the nodes that store them. holder.Reader implements it.
@@ -332,7 +332,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		replica: r,
 		term:    term,
 		stat:    o.Stat,
-		senders: newSenders(ns.GetId(), s.cfg.NodeID, s.connectedNodes, s.cfg.Health),
+		senders: newSenders(ns.GetId(), s.cfg.NodeID, s.liveNodes, s.cfg.Health),
 	}
 	l.ctx, l.stop = context.WithCancel(ctx)
 	l.uploader = newUploader(uploaderConfig{
@@ -368,9 +368,9 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	})
 }
 
-// connectedNodes returns the IDs of this node and of the nodes that it is connected to.
-func (s *Service) connectedNodes() []uint64 {
-	return append([]uint64{s.cfg.NodeID}, s.cfg.Members.ConnectedPeers()...)
+// liveNodes returns the IDs of this node and of the other nodes that are running.
+func (s *Service) liveNodes() []uint64 {
+	return append([]uint64{s.cfg.NodeID}, s.cfg.Members.LivePeers()...)
 }
 
 func (s *Service) leaderOf(namespace uint32) *leader {

@@ -124,7 +124,7 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 		d := departureOf(ns)
 		d.stop()
 		s.awaitStage(ctx, ns, d, func() bool { return d.isNeeded(s.cfg.IsServer) }, report)
-		if s.cfg.IsServer && d.dependence.GetQuorumDeparts() && len(s.connectedNodes()) > 1 {
+		if s.cfg.IsServer && d.dependence.GetQuorumDeparts() && len(s.liveNodes()) > 1 {
 			syncutil.Sleep(ctx, signalSkew)
 		}
 		switch loss := lossOf(ns); {

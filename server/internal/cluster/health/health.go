@@ -2,7 +2,7 @@
 // place where a node keeps that knowledge, so that reads, uploads and the repair of pieces do not
 // each discover a failure by themselves.
 //
-// Gossip and Raft heartbeats say whether a node is alive; see package membership. A node that is
+// Gossip and heartbeats say whether a node is alive; see package membership. A node that is
 // alive can still be unreachable from here, have a full drive, or be about to stop.
 //
 // A [Table] holds three views of each node, because they lead to different decisions:

@@ -66,7 +66,7 @@
 // memory does not reflect the original's votes, so clients that read it over RDMA could get stale
 // data.
 //
-//  1. Every node keeps a stream open to every other node, even an idle one (ConnectPeers).
+//  1. Every node keeps a stream open to every server, even an idle one (ConnectPeers).
 //  2. A node accepts streams from only one boot ID per node ID. It prefers the process that
 //     responds at the member's address, and otherwise the first to connect (Manager.admit).
 //  3. A starting node asks the servers, and whatever listens at its registered address, whether
@@ -74,8 +74,7 @@
 //  4. A running node whose stream is rejected closes its client sessions at once (beginConflict),
 //     and stops if the conflict lasts for Config.DuplicateTimeout (StreamEnded).
 //
-// A duplicate is not detected while it can reach neither the original nor any of the original's
-// peers.
+// A duplicate is not detected while it can reach neither the original nor any server.
 //
 // # Rolled-back nodes
 //
@@ -104,7 +103,8 @@
 //
 // Keys and tokens expire by wall-clock time, so one clock that jumps ahead could delete data. Each
 // stream carries the sender's time once per second, and Manager.Clock shows the median of the
-// nodes' clocks whenever the local one differs from it by more than clock.MaxSkew. We do not stop a
-// node whose clock is wrong, as CockroachDB does. That costs a replica, and kvd's consistency does
-// not depend on wall clocks.
+// clocks whenever the local one differs from it by more than clock.MaxSkew. A server compares the
+// clocks of all nodes, and a cache node its own and the servers'. We do not stop a node whose clock
+// is wrong, as CockroachDB does. That costs a replica, and kvd's consistency does not depend on
+// wall clocks.
 package membership

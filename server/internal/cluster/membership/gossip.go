@@ -34,8 +34,9 @@ type GossipConfig struct {
 	Timing gossip.Timing
 }
 
-// Gossip reports node liveness to operators and finds nodes whose address changed. It is only a
-// hint: no membership or placement decision depends on it, so it can be enabled node by node.
+// Gossip reports node liveness to operators and to cache nodes (see Manager.Alive), and finds nodes
+// whose address changed. It is only a hint: no membership or placement decision depends on it, so it
+// can be enabled node by node.
 type Gossip struct {
 	members    *Manager
 	cfg        GossipConfig
@@ -175,12 +176,15 @@ func (g *Gossip) forgetDeparted() {
 	agent := g.agent.Load()
 	for _, member := range agent.Members() {
 		r := g.members.Node(member.NodeID)
-		if dead := member.State == gossip.Dead || member.State == gossip.Left; dead && (r == nil || removed(r)) {
+		if departed(member) && (r == nil || removed(r)) {
 			agent.Forget(member.NodeID)
 			g.members.gossiped.Delete(member.NodeID)
 		}
 	}
 }
+
+// departed reports whether a member has died or left.
+func departed(m gossip.Member) bool { return m.State == gossip.Dead || m.State == gossip.Left }
 
 // nextBootSeq increases the boot sequence number, which orders this node's restarts. It
 // saves the updated gossip state to disk and returns it.
@@ -262,11 +266,11 @@ func (g *Gossip) admit(member gossip.Meta) error {
 	return nil
 }
 
-// handleEvent reacts to a change in a peer's gossip state. It records the peer's address,
+// handleEvent reacts to a change in a peer's gossip state. It records that state,
 // reconnects at once to a peer that has returned or moved, and saves the gossip addresses for the
 // next start.
 func (g *Gossip) handleEvent(e gossip.Event, bootSeq uint64) {
-	g.members.gossiped.Store(e.Member.NodeID, e.Member.Address)
+	g.members.gossiped.Store(e.Member.NodeID, e.Member)
 	if (e.Member.State == gossip.Alive && e.Before.State != gossip.Alive) || e.Moved() {
 		g.members.transport.ReportUp(raft.NodeID(e.Member.NodeID))
 	}

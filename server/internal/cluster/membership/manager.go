@@ -98,7 +98,7 @@ type Manager struct {
 	onConflict  []func()
 
 	reported sync.Map // maps a node ID to the address that the node reported in a Hello request
-	gossiped sync.Map // maps a node ID to the address that the node advertises through gossip
+	gossiped sync.Map // maps a node ID to its latest gossip.Member
 	outbound sync.Map // maps a node ID to an *outboundState
 	inbound  *inboundStreams
 	boots    bootLog

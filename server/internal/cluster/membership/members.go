@@ -2,6 +2,7 @@ package membership
 
 import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -30,13 +31,27 @@ func (m *Manager) Members() (ms []*kvdv1.Member, version uint64) {
 	return ms, index
 }
 
-// ConnectedPeers returns the IDs of the other members that this node is connected to.
-func (m *Manager) ConnectedPeers() (ids []uint64) {
-	members, _ := m.Members()
-	for _, member := range members {
-		id := member.GetNodeId()
-		if id != m.NodeID() && m.Connected(id) {
-			ids = append(ids, id)
+// Alive reports whether another member is running, as far as this node knows. Between nodes that
+// exchange streams, that means that it is connected. A cache node takes another for alive until
+// gossip says otherwise or the servers take it off the member list. A request to it may still fail,
+// which package health records.
+func (m *Manager) Alive(id uint64) bool {
+	r := m.Node(id)
+	if r == nil || removed(r) || id == m.NodeID() {
+		return false
+	}
+	if m.exchangesStreams(r) {
+		return m.Connected(id)
+	}
+	member, known := m.gossiped.Load(id)
+	return !known || !departed(member.(gossip.Member))
+}
+
+// LivePeers returns the IDs of the other members that are alive.
+func (m *Manager) LivePeers() (ids []uint64) {
+	for _, p := range m.Peers() {
+		if m.Alive(p.NodeID) {
+			ids = append(ids, p.NodeID)
 		}
 	}
 	return ids

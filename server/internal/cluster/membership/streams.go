@@ -8,23 +8,36 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
-// ConnectPeers opens a Raft stream to every current and future member. Even nodes that exchange no
-// Raft messages need a stream, because the streams reveal when two processes run with the same node
-// ID.
+// maxSilence is how long a node may send nothing before its streams are closed. A running node sends
+// its clock every second. gRPC's keepalive cannot take the place of this limit, because its interval
+// also applies to thousands of clients.
+const maxSilence = 15 * time.Second
+
+var errSilent = status.Errorf(codes.Unavailable, "the stream has carried nothing for %v", maxSilence)
+
+// exchangesStreams reports whether this node and a member keep streams open to each other, which
+// they do unless both are cache nodes.
+func (m *Manager) exchangesStreams(r *kvdv1.NodeRecord) bool { return !m.isCache() || !meta.IsCache(r) }
+
+// ConnectPeers opens a Raft stream from a server to every current and future member, and from a
+// cache node to every server. These streams are needed even if they carry no Raft messages, because
+// they carry clocks, and reveal when two processes run with the same node ID.
 func (m *Manager) ConnectPeers() {
 	connect := func() {
 		nodes, _ := m.Nodes()
 		for _, r := range nodes {
-			if r.GetNodeId() != m.NodeID() && !removed(r) {
+			if r.GetNodeId() != m.NodeID() && !removed(r) && m.exchangesStreams(r) {
 				m.transport.Connect(raft.NodeID(r.GetNodeId()))
 			}
 		}
@@ -34,9 +47,9 @@ func (m *Manager) ConnectPeers() {
 }
 
 // ServeStream checks the handshake of an inbound Raft stream and delivers its messages to the
-// handler that h returns. It returns when the stream fails, when another process proves that the
-// sender's node ID is its own, or at shutdown. h is not called before the node has opened its Raft
-// groups.
+// handler that h returns. It returns when the stream fails, when the sender falls silent, when
+// another process proves that the sender's node ID is its own, or at shutdown. h is not called
+// before the node has opened its Raft groups.
 func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) error {
 	handshake, err := s.Recv()
 	if err != nil {
@@ -64,14 +77,18 @@ func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) er
 			}
 		})
 	})
-	select {
-	case err := <-done:
-		return err
-	case <-stream.evicted:
-		return DuplicateStatus(id)
-	case <-m.cfg.Life.Stopping():
-		return rpcerr.ErrShuttingDown
+	for silence := time.Duration(0); silence < maxSilence; silence, _ = m.SinceLastSeen(id) {
+		select {
+		case <-time.After(maxSilence - silence):
+		case err := <-done:
+			return err
+		case <-stream.evicted:
+			return DuplicateStatus(id)
+		case <-m.cfg.Life.Stopping():
+			return rpcerr.ErrShuttingDown
+		}
 	}
+	return errSilent
 }
 
 // admit registers an inbound stream. If two processes claim the same identity, the one that
@@ -127,12 +144,17 @@ func (m *Manager) HasOtherBoot(from *kvdv1.Identity) bool {
 	return len(m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())) > 0
 }
 
-// Connected reports whether a node has an open Raft stream to this one.
+// Connected reports whether a node has an open Raft stream to this one. That is never so between two
+// cache nodes; see Alive.
 func (m *Manager) Connected(id uint64) bool { return m.inbound.connected(id) }
 
 // SinceLastSeen returns the time since the last message from a node, or false if there was none.
-// Healthy nodes send regular heartbeats.
+// A connected node sends one every second.
 func (m *Manager) SinceLastSeen(id uint64) (time.Duration, bool) { return m.inbound.sinceLastSeen(id) }
+
+// SinceAnyHeartbeat returns the time since the last message from any connected node but the given
+// one, or zero if there is no such node. It is long if this node's own link is congested.
+func (m *Manager) SinceAnyHeartbeat(except uint64) time.Duration { return m.inbound.sinceAny(except) }
 
 // outboundState tracks why one peer has been rejecting this node's streams.
 type outboundState struct {
@@ -281,6 +303,23 @@ func (in *inboundStreams) connected(node uint64) bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return len(in.open[node]) > 0
+}
+
+func (in *inboundStreams) sinceAny(except uint64) time.Duration {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	var last time.Time
+	for node, streams := range in.open {
+		for _, s := range streams {
+			if at := *s.lastSeen.Load(); node != except && at.After(last) {
+				last = at
+			}
+		}
+	}
+	if last.IsZero() {
+		return 0
+	}
+	return max(in.now().Sub(last), 0)
 }
 
 func (in *inboundStreams) sinceLastSeen(node uint64) (time.Duration, bool) {

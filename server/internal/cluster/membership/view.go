@@ -13,6 +13,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -194,7 +195,7 @@ func (m *Manager) Resolve(to raft.NodeID) (string, bool) {
 	id := uint64(to)
 	addr, ok := m.AddressOf(id)
 	if hint, hinted := m.gossiped.Load(id); ok && hinted && m.transport.Failing(addr) {
-		return cmp.Or(hint.(string), addr), true
+		return cmp.Or(hint.(gossip.Member).Address, addr), true
 	}
 	return addr, ok
 }

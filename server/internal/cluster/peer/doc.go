@@ -20,6 +20,13 @@
 //
 // When either stream fails, both are closed and their queues are emptied.
 //
+// # Cache nodes
+//
+// A cache node sends no Raft messages, so it exchanges a single stream with each server, for the
+// handshake and the stamps, and none with other cache nodes. It connects to those for its first
+// request, and disconnects after [IdleTimeout] without one. While a request is late,
+// [Transport.Unresponsive] pings the other node.
+//
 // # Congestion and stalls
 //
 // On a congested network, entries can wait for seconds. Heartbeats that waited behind them would

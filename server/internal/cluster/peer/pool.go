@@ -23,6 +23,8 @@ const (
 	// writeBufferBytes is the size of gRPC's write buffer. It is large so that a big message takes
 	// few system calls.
 	writeBufferBytes = 256 << 10
+	// IdleTimeout is how long a connection without any RPC stays open. The next RPC opens it again.
+	IdleTimeout = 30 * time.Second
 	// targetScheme makes gRPC pass an address to the dialer without resolving it.
 	targetScheme = "passthrough:///"
 )
@@ -52,6 +54,7 @@ func dialOptions() []grpc.DialOption {
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
 			Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true,
 		}),
+		grpc.WithIdleTimeout(IdleTimeout),
 	}
 }
 

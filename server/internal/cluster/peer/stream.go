@@ -62,7 +62,7 @@ func (t *Transport) run(ctx context.Context, snd *sender) {
 }
 
 // stream opens one stream for each of the sender's two queues, and sends their messages until
-// either stream fails.
+// either stream fails. A cache node takes no part in Raft, so a single stream to or from it suffices.
 func (t *Transport) stream(ctx context.Context, snd *sender) error {
 	// Another node may have taken over the peer's address, so connections from ConnTo name the
 	// intended node in each RPC for the receiver to check. A Raft stream's handshake already names
@@ -79,12 +79,20 @@ func (t *Transport) stream(ctx context.Context, snd *sender) error {
 	if err != nil {
 		return err
 	}
-	control.Go(func() { fail(t.streamControl(ctx, snd, shared)) })
-	if conn, ok := shared.(*grpc.ClientConn); ok {
-		control.Go(func() { t.watchEntries(ctx, snd, conn) })
+	if t.carriesRaft(snd.to) {
+		control.Go(func() { fail(t.streamControl(ctx, snd, shared)) })
+		if conn, ok := shared.(*grpc.ClientConn); ok {
+			control.Go(func() { t.watchEntries(ctx, snd, conn) })
+		}
 	}
 	fail(t.sendLoop(ctx, snd.entries, entries))
 	return context.Cause(ctx)
+}
+
+// carriesRaft reports whether this node and the given one can exchange Raft messages.
+func (t *Transport) carriesRaft(to raft.NodeID) bool {
+	const cache = kvdv1.Role_ROLE_CACHE
+	return t.cfg.Members.Self().GetRole() != cache && t.cfg.Members.Node(uint64(to)).GetRole() != cache
 }
 
 // streamControl sends the queued heartbeats and votes until the stream fails. It opens a connection

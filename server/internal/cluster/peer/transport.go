@@ -74,6 +74,7 @@ type Transport struct {
 		sync.Mutex
 		conns   map[string]*grpc.ClientConn
 		senders map[raft.NodeID]*sender
+		pings   map[raft.NodeID]time.Time // when each outstanding ping was sent
 		closed  bool
 	}
 }
@@ -84,6 +85,7 @@ func New(cfg Config) *Transport {
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.mu.conns = map[string]*grpc.ClientConn{}
 	t.mu.senders = map[raft.NodeID]*sender{}
+	t.mu.pings = map[raft.NodeID]time.Time{}
 	return t
 }
 
@@ -151,18 +153,18 @@ func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
 // ReportUp resets the reconnection backoff for a node that is known to be running. Otherwise a
 // restarted node would receive nothing from its leaders until the backoff expired.
 func (t *Transport) ReportUp(id raft.NodeID) {
+	addr, _ := t.cfg.Members.Resolve(id)
 	t.mu.Lock()
 	if snd := t.mu.senders[id]; snd != nil {
 		notify(snd.retry)
 	}
+	c := t.mu.conns[addr]
 	t.mu.Unlock()
-	if c, err := t.uncheckedConn(id); err == nil {
-		// Reset gRPC's own reconnection delay too, but only if the connection has failed. In other
-		// states there is no delay to reset, and calling ResetConnectBackoff on a connection that
-		// is still connecting causes a data race in gRPC v1.85.
-		if c, ok := c.(*grpc.ClientConn); ok && c.GetState() == connectivity.TransientFailure {
-			c.ResetConnectBackoff()
-		}
+	// Reset gRPC's own reconnection delay too, but only if the connection has failed. In other
+	// states there is no delay to reset, and calling ResetConnectBackoff on a connection that is
+	// still connecting causes a data race in gRPC v1.85.
+	if c != nil && c.GetState() == connectivity.TransientFailure {
+		c.ResetConnectBackoff()
 	}
 }
 
