@@ -10,6 +10,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -207,7 +208,7 @@ func checkInPieces(m layout.Manifest) error {
 // Either the origin has that key's value and can copy it itself, or the upload queue is already
 // waiting for the same pieces.
 func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error {
-	if !m.ID.InPieces() {
+	if !m.ID.InPieces() || chaos.Broken(chaos.CommitUncovered) {
 		return nil
 	}
 	r := s.replicas.Get(s.ShardOf(key))
