@@ -15,7 +15,7 @@ import (
 
 const (
 	kvdNodes           = 3
-	kvdShards          = 128 // kvd's default
+	kvdShards          = 16 // kvd's default
 	immutableNamespace = "immutable"
 )
 

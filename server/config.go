@@ -47,7 +47,10 @@ const (
 	MaxInlineLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize -
 		layout.MaxAttributesSize - layout.MaxBlockSumsSize
 
-	defaultShards = 128
+	// DefaultShards is the default of Config.Shards. It gives each of three to five servers several
+	// shards to lead. More would slow down puts, because fewer of them would share a Raft message.
+	DefaultShards = 16
+
 	// minSnapshotRate is the lowest valid Config.SnapshotRate, in bytes per second. A slower
 	// transfer could take so long that the Raft log entries following the snapshot are truncated
 	// before it ends.
@@ -95,7 +98,7 @@ type Config struct {
 	DuplicateTimeout time.Duration
 
 	// Shards is the number of shards, and Replication the number of replicas of each. Both are
-	// fixed when the cluster is created. The defaults are 128 and 3.
+	// fixed when the cluster is created. The defaults are DefaultShards and 3.
 	Shards, Replication uint32
 	// Zone, Rack and Host are the node's failure domains, from largest to smallest. The replicas of
 	// a shard are spread across them. An empty field keeps the value that the cluster has recorded
@@ -258,7 +261,7 @@ func (c Config) withDefaults() Config {
 		c.BootstrapExpect = 0
 	}
 	c.DuplicateTimeout = cmp.Or(c.DuplicateTimeout, 20*time.Second)
-	c.Shards = cmp.Or(c.Shards, defaultShards)
+	c.Shards = cmp.Or(c.Shards, DefaultShards)
 	c.Replication = cmp.Or(c.Replication, 3)
 	c.ReplaceAfter = cmp.Or(c.ReplaceAfter, 10*time.Minute)
 	c.ArenaBytes = cmp.Or(c.ArenaBytes, c.Memory.Arena, 1<<30)

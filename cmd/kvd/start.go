@@ -105,7 +105,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"servers of the cluster, as HOST[:PORT],...; a DNS name may have several addresses (default: run alone)")
 		fs.IntVar(&s.BootstrapExpect, "bootstrap-expect", 0,
 			"create a cluster once this many nodes in --join are up and none has data (default: only join an existing cluster)")
-		fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
+		fs.Uint32Var(&s.Shards, "shards", server.DefaultShards, "number of shards; fixed at bootstrap")
 		fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
 		fs.DurationVar(&s.LockTTL, "lock-ttl", 30*time.Second,
 			"how long a mount can be unreachable before others may take its file locks; must be the same on all nodes")

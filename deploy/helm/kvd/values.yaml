@@ -101,7 +101,7 @@ clusterDomain: cluster.local
 # Run the servers' pods without kvd, to work on their volumes. See docs/guides/recovery.md.
 maintenance: false
 
-# More flags for `kvd start`, such as --shards=256, and more settings for the pods of all nodes.
+# More flags for `kvd start`, such as --shards=64, and more settings for the pods of all nodes.
 extraArgs: []
 extraEnv: []
 extraVolumes: []
