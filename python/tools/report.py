@@ -52,18 +52,39 @@ CHECKPOINT = {  # label: section and name of the result
     "One host saves: CPU of the nodes": ("save", "save a checkpoint: CPU, all nodes"),
     "One host flushes: throughput": ("save", "flush a checkpoint"),
 }
+
+
+def with_both_buckets(task):
+    return {
+        "a slow bucket": ("hosts", f"{task}, slow bucket", "direct S3"),
+        "a fast one": ("hosts", f"{task}, fast bucket", "direct S3"),
+    }
+
+
+TAR_EPOCH = "samples", "cached epoch of tar files, fully shuffled"
+HEADLINE = {  # the rows of README.md; in each, a label: section, name and baseline of the result
+    "First epoch": with_both_buckets("first epoch"),
+    "Later epoch": with_both_buckets("later epoch"),
+    "Later epoch, each host reading what it has cached": with_both_buckets(
+        "later epoch with the local sampler"
+    ),
+    "Save a checkpoint": with_both_buckets("save"),
+    "Save it and wait for the bucket": with_both_buckets("save and flush"),
+    "Shuffled epoch of cached tar files": {
+        "WebDataset": (*TAR_EPOCH, "WebDataset, local files shuffled"),
+        "LitData": (*TAR_EPOCH, "LitData"),
+    },
+    "Get 1 KiB": {
+        "memcached if kvd uses shared memory": ("ops", "shm GetInto, 1 caller", "memcached"),
+        "if it uses TCP": ("ops", "TCP get, linearizable, 16 processes", "memcached"),
+    },
+    "Put 1 KiB durably": {
+        "etcd with one caller": ("ops", "durable put, 1 caller", "etcd"),
+        "with 256": ("ops", "durable put, 256 callers", "etcd"),
+    },
+}
 BUCKET_LINKS = "slow", "fast"
 HOSTS_BASELINES = {"s3": "direct S3", "rclone": "rclone mount"}
-HEADLINE_TASKS = [  # those that README.md shows
-    "first epoch",
-    "later epoch",
-    "later epoch with the local sampler",
-    "cold model",
-    "cached model",
-    "save",
-    "save and flush",
-    "restore",
-]
 CPU_BOUND = 10  # percent of idle CPU time
 FASTER, SLOWER, FLOOR = "kvd is faster", "kvd is slower", "floor, without kvd"
 COLORS = {FASTER: "#2b7bba", SLOWER: "#e08214", FLOOR: "#aaaaaa"}
@@ -184,8 +205,8 @@ def render_losses(reports):
     return table(["Section", "Measurement", "Result", "Range of rounds"], rows)
 
 
-def render_hosts(report, tasks, systems):
-    """Return a table of kvd's ratios for some tasks or all, and for both of the bucket's links."""
+def render_hosts(report):
+    """Return a table of kvd's ratios for each task, and for both of the bucket's links."""
     ratios = {(r["name"], r["unit"]): r["value"] for r in speed_ratios(report)}
     idle = {tuple(row[:3]): row[-1] for row in report.get("rows", [])}  # by task, link and system
 
@@ -196,9 +217,9 @@ def render_hosts(report, tasks, systems):
         cpu_bound = min(idle[task, link, "kvd"], idle[task, link, system]) < CPU_BOUND
         return f"{cell(value)}{TIMES}" + (" \N{DAGGER}" if cpu_bound else "")
 
-    columns = [(link, system) for link in BUCKET_LINKS for system in systems]
+    columns = [(link, system) for link in BUCKET_LINKS for system in HOSTS_BASELINES]
     headings = [f"{link.capitalize()} bucket: {HOSTS_BASELINES[s]}" for link, s in columns]
-    tasks = tasks or dict.fromkeys(task for task, _, _ in idle)
+    tasks = dict.fromkeys(task for task, _, _ in idle)
     rows = [(task.capitalize(), *(ratio(task, *column) for column in columns)) for task in tasks]
     return table(["Task", *headings], rows)
 
@@ -216,14 +237,27 @@ def render_checkpoint(reports):
     return table(["Measurement", "Result", "Range of rounds"], rows)
 
 
-def summarize(reports):
-    """Return the results in SUMMARY that exist, by label."""
+def select(reports, keys):
+    """Return those ratios in keys, a table such as SUMMARY, that exist, by label."""
     ratios = {
         (section, result["name"], result["unit"].removeprefix("of ")): result
         for section, report in reports.items()
         for result in speed_ratios(report)
     }
-    return {label: ratios[key] for label, key in SUMMARY.items() if key in ratios}
+    return {label: ratios[key] for label, key in keys.items() if key in ratios}
+
+
+def render_headline(reports):
+    """Return a table of the results in HEADLINE."""
+
+    def compare(keys):
+        results = select(reports, keys)
+        if len(results) < len(keys):
+            return "not measured"
+        return ", ".join(f"{cell(r['value'])}{TIMES} {label}" for label, r in results.items())
+
+    rows = [(task, compare(keys)) for task, keys in HEADLINE.items()]
+    return table(["Task", "kvd's speed"], rows)
 
 
 def render_summary(summary):
@@ -248,12 +282,12 @@ def main():
     reports = {section: load(section) for section in SECTIONS}
     regions = {s: "\n\n".join(render_section(s, r)) for s, r in reports.items()}
     regions["losses"] = render_losses(reports)
-    regions["links"] = render_hosts(reports["hosts"], None, HOSTS_BASELINES)
+    regions["links"] = render_hosts(reports["hosts"])
     regions["checkpoint"] = render_checkpoint(reports)
-    summary = summarize(reports)
+    summary = select(reports, SUMMARY)
     regions["summary"] = render_summary(summary)
     replace_regions(ROOT / "docs/performance.md", regions)
-    regions["headline"] = render_hosts(reports["hosts"], HEADLINE_TASKS, ["s3"])
+    regions["headline"] = render_headline(reports)
     replace_regions(ROOT / "README.md", regions)
     missing = [section for section, report in reports.items() if not report]
     missing += [label for label in SUMMARY if label not in summary]
