@@ -102,11 +102,11 @@ demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	bin/demo $(DEMO_ARGS)
 
 .PHONY: test check check-full
-# Many packages mostly wait for timers, so one more runs at once than there are cores. Further ones would
+# Many packages mostly wait for timers, so two more run at once than there are cores. Further ones would
 # take CPU time from the slowest package, which decides when the run ends. Linking over a hundred test
 # binaries takes as long as running them, and Go's own linker is much faster than the C compiler's,
 # which it would otherwise call for the binaries that have C code.
-TEST_PACKAGES_AT_ONCE = $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
+TEST_PACKAGES_AT_ONCE = $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 TEST_LINKER = $(if $(filter linux/amd64,$(shell $(GO) env GOOS)/$(shell $(GO) env GOARCH)),-ldflags=-linkmode=internal)
 SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
