@@ -170,6 +170,7 @@ func (n *Node) newStore(sim simulation) *store.Store {
 		Arena: arena.Config{
 			LimitBytes:      cfg.ArenaBytes,
 			Limit:           cfg.ArenaLimit,
+			Prefault:        cfg.Prefault,
 			StagingBytes:    readthrough.StagingBytes(cfg.ArenaBytes),
 			MaxRegionBytes:  cfg.MaxRegionBytes,
 			HugePages:       cfg.HugePages,

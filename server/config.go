@@ -123,6 +123,9 @@ type Config struct {
 	// ArenaLimit, if set, returns a further limit on the arena, which may change while the node runs. See
 	// arena.Config.Limit.
 	ArenaLimit func() uint64
+	// Prefault makes the node take all of ArenaBytes from the host in the background after it has
+	// started, so that jobs do not wait for page faults. It cannot be combined with ArenaLimit.
+	Prefault bool
 	// MaxRegionBytes limits the size of one memory region. The default is 64 MiB.
 	MaxRegionBytes uint64
 	// HugePages requests huge pages for the memory that clients read directly.

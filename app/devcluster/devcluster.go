@@ -104,6 +104,8 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	}
 	// The ports were free, so no earlier cluster can be using them.
 	cfg.Env = append([]string{"KVD_BOOTSTRAP_DELAY=1ms"}, cfg.Env...)
+	// The nodes share a host with their user, so they take memory only as they need it.
+	cfg.Env = append([]string{"KVD_PREFAULT=false"}, cfg.Env...)
 	c := &Cluster{cfg: cfg}
 	addrs, err := chooseAddrs(cfg)
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -218,4 +219,22 @@ func TestLogHasNoStackTraces(t *testing.T) {
 	log.Error("x", "err", traced{})
 	require.Contains(t, out.String(), "err=plain")
 	require.NotContains(t, out.String(), "goroutine")
+}
+
+func TestPrefaultsOnlyMemoryThatWasGiven(t *testing.T) {
+	const limit = 2 << 30
+	for args, want := range map[string]bool{
+		"":                               false,
+		"--arena-size=1GiB":              false,
+		"--memory=2GiB":                  true,
+		"--memory=3GiB":                  false,
+		"--memory=2GiB --prefault=false": false,
+		"--prefault":                     true,
+	} {
+		var s startSettings
+		fs := pflag.NewFlagSet("start", pflag.ContinueOnError)
+		s.define(fs)
+		require.NoError(t, fs.Parse(strings.Fields(args)))
+		require.Equal(t, want, s.prefaults(fs, s.sizes.Total, limit, slog.New(slog.DiscardHandler)), args)
+	}
 }

@@ -70,6 +70,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"total memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
 		fs.Var(newBytes(&s.sizes.Arena, 0), "arena-size",
 			"maximum registered memory for one-sided reads (default: derived from --memory)")
+		fs.BoolVar(&s.Prefault, "prefault", false,
+			"take the arena's memory from the host at startup instead of on first use (default: true if --memory is set)")
 		fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
 		fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk",
 			"reject writes when free disk space falls below this size")
@@ -270,6 +272,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	clearFixedDefaults(&cfg, fs)
+	cfg.Prefault = s.prefaults(fs, cfg.Memory.Total, memory.Limit(), log)
 	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
 		return err
@@ -421,6 +424,22 @@ func plainErrors(_ []string, a slog.Attr) slog.Attr {
 		return slog.String(a.Key, err.Error())
 	}
 	return a
+}
+
+// prefaults reports whether a node with the given budget takes its memory at startup. A budget that the
+// user chose is meant for kvd, whereas a default one may be needed by jobs. The limit is that of the
+// cgroup or host, or 0 if it is unknown.
+func (s *startSettings) prefaults(fs *pflag.FlagSet, budget, limit uint64, log *slog.Logger) bool {
+	wanted := s.sizes.Total != 0
+	if fs.Changed("prefault") {
+		wanted = s.Prefault
+	}
+	if wanted && limit != 0 && budget > limit {
+		log.Warn("not prefaulting memory, because the node would be killed once it has all of it; lower --memory",
+			"memory", humanize.IBytes(budget), "limit", humanize.IBytes(limit))
+		return false
+	}
+	return wanted
 }
 
 func (s *startSettings) config(log *slog.Logger) (server.Config, error) {

@@ -150,6 +150,14 @@ func Default(n int) uint64 {
 	return defaultTotal(cgroup, host, uint64(n))
 }
 
+// Limit returns the bytes of memory that this process can have at most, or 0 if that is unknown.
+func Limit() uint64 {
+	// Both calls return 0 if there is no limit or the platform does not report one.
+	cgroup, _ := memlimit.FromCgroup()
+	host, _ := memlimit.FromSystem()
+	return min(cmp.Or(cgroup, host), cmp.Or(host, cgroup))
+}
+
 // defaultTotal returns the budget for each of n processes. A cgroup limit well below the host's
 // memory is assumed to be meant for kvd and is divided evenly. Otherwise each process gets at most
 // a quarter of the host, which it shares with training jobs and the page cache.

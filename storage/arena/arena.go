@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -30,6 +31,8 @@ type Config struct {
 	HugePages      bool
 	Name           string // prefix of the memfd names in /proc/PID/maps
 
+	// Prefault lets Arena.Prefault fault in all of LimitBytes before it is needed. It excludes Limit.
+	Prefault bool
 	// Limit, if set, returns a further limit on the total size of all regions, which may change. After it has
 	// fallen, Tick releases the coldest regions. It must leave room for StagingBytes and the index tables.
 	Limit func() uint64
@@ -96,6 +99,8 @@ func (c Config) Validate() error {
 		return fmt.Errorf("arena: LimitBytes is %d: want at least one page of %d", c.LimitBytes, pageSize)
 	case c.StagingBytes > c.LimitBytes/2:
 		return fmt.Errorf("arena: StagingBytes is %d: want at most half of LimitBytes (%d)", c.StagingBytes, c.LimitBytes)
+	case c.Prefault && c.Limit != nil:
+		return errors.New("arena: Prefault and Limit are both set: only a fixed amount of memory can be prefaulted")
 	case c.ReuseDelay < 0:
 		return fmt.Errorf("arena: ReuseDelay is %v: want a positive duration", c.ReuseDelay)
 	}
@@ -112,6 +117,9 @@ type Arena struct {
 	staged     atomic.Uint64 // total bytes of the staging regions; at most cfg.StagingBytes
 	accesses   atomic.Uint32 // number of reads and writes; the clock of the admission policy
 	tables     atomic.Uint64 // number of table IDs issued
+
+	spareObjects, spareStaging sparePool
+	released                   syncutil.Signal // a region has been freed
 
 	// hook, if set, is called after each memory write that readers can observe.
 	hook func(event)
@@ -132,7 +140,9 @@ func New(cfg Config) (*Arena, error) {
 	if err != nil {
 		return nil, err
 	}
-	a := &Arena{cfg: cfg, control: control}
+	a := &Arena{cfg: cfg, control: control, released: syncutil.NewSignal()}
+	a.spareObjects = sparePool{size: cfg.spareRegionSize(), limit: cfg.LimitBytes - cfg.StagingBytes, used: &a.registered}
+	a.spareStaging = sparePool{size: cfg.stagingRegionSize(), limit: cfg.StagingBytes, used: &a.staged}
 	if cfg.OnStore != nil {
 		a.hook = func(event) { cfg.OnStore(false) }
 	}
@@ -150,6 +160,8 @@ func (a *Arena) Close() error {
 		err = errors.Join(err, n.free())
 	}
 	clear(a.mu.namespaces)
+	a.spareObjects.trim(0)
+	a.spareStaging.trim(0)
 	return err
 }
 

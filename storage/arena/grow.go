@@ -15,6 +15,9 @@ const regionRetry = time.Second
 // object's worth of space goes unused at the end of a region, and this keeps that fraction small.
 const objectsPerRegion = 64
 
+// growthDivisor is the size of a namespace divided by that of its next region.
+const growthDivisor = 16
+
 // growLocked adds a region of at least the given number of pages and reports whether the namespace
 // grew. If the limits allow, the region is count times that large. It temporarily releases the
 // lock.
@@ -38,11 +41,11 @@ func (n *Namespace) regionSize(pages, count int) uint64 {
 	cfg := &n.a.cfg
 	need := uint64(pages) << pageShift
 	total := n.registered.Load()
-	size := cfg.MinRegionBytes
-	if total > 0 {
-		size = min(max((total/16+hugePage/2)/hugePage*hugePage, cfg.MinRegionBytes), cfg.MaxRegionBytes)
+	size := cfg.preferredRegionSize(total, uint64(count)*need)
+	if size > cfg.MinRegionBytes && n.takesSpares() {
+		size = n.a.spareObjects.size
 	}
-	size = max(size, need, min(uint64(count)*need, cfg.LimitBytes/8, 8*hugePage, cfg.MaxRegionBytes)/hugePage*hugePage)
+	size = max(size, need)
 	available := remaining(n.a.objectLimit(), n.a.registered.Load())
 	if quota := n.objectQuota(); quota > 0 {
 		available = min(available, remaining(quota, total))
@@ -52,6 +55,25 @@ func (n *Namespace) regionSize(pages, count int) uint64 {
 		return 0
 	}
 	return size
+}
+
+// preferredRegionSize returns the size of the next region of a namespace that has total bytes and
+// would like wanted more.
+func (c *Config) preferredRegionSize(total, wanted uint64) uint64 {
+	proportional := (total/growthDivisor + hugePage/2) / hugePage * hugePage
+	forObjects := min(wanted, c.LimitBytes/8, 8*hugePage, c.MaxRegionBytes) / hugePage * hugePage
+	return max(c.MinRegionBytes, min(proportional, c.MaxRegionBytes), forObjects)
+}
+
+// spareRegionSize returns the size of the prefaulted regions for objects. It is what a namespace
+// with large objects and a quarter of the arena would choose.
+func (c *Config) spareRegionSize() uint64 { return c.preferredRegionSize(c.LimitBytes/4, c.LimitBytes) }
+
+// takesSpares reports whether the namespace grows by prefaulted regions once the smallest ones no
+// longer suit it. They would be too coarse for a small quota.
+func (n *Namespace) takesSpares() bool {
+	quota := n.quota.Load()
+	return n.a.cfg.Prefault && (quota == 0 || quota/growthDivisor >= n.a.spareObjects.size)
 }
 
 func remaining(limit, used uint64) uint64 {
@@ -77,7 +99,7 @@ func (n *Namespace) addRegion(seen uint64, pages, count int) bool {
 		n.a.registered.Add(-size)
 		return false
 	}
-	mem, err := n.allocRegion(id, size)
+	mem, err := n.allocRegion(id, size, &n.a.spareObjects)
 	if err != nil {
 		n.a.registered.Add(-size)
 		n.a.cfg.Logger.Warn("arena: failed to add memory region; continuing with existing memory",
@@ -117,15 +139,21 @@ func (n *Namespace) reserve(pages, count int) uint64 {
 	}
 }
 
-// allocRegion maps a region and passes it to OnRegionAdded.
-func (n *Namespace) allocRegion(id uint32, size uint64) (*rdma.Memory, error) {
-	mem, err := rdma.AllocMemory(fmt.Sprintf("%sns%d-region%d", n.a.cfg.Name, n.id, id), size, rdma.MemoryOptions{
+// allocMemory maps the memory of a region.
+func (a *Arena) allocMemory(name string, size uint64) (*rdma.Memory, error) {
+	return rdma.AllocMemory(a.cfg.Name+name, size, rdma.MemoryOptions{
 		Shareable:  true,
 		Interleave: true,
-		HugePages:  n.a.cfg.HugePages && size%hugePage == 0, // rounding up to a huge page could exceed LimitBytes
+		HugePages:  a.cfg.HugePages && size%hugePage == 0, // rounding up to a huge page could exceed LimitBytes
 	})
-	if err != nil {
-		return nil, err
+}
+
+// allocRegion takes a region from spares or maps a new one, and passes it to OnRegionAdded.
+func (n *Namespace) allocRegion(id uint32, size uint64, spares *sparePool) (mem *rdma.Memory, err error) {
+	if mem = spares.take(size); mem == nil {
+		if mem, err = n.a.allocMemory(fmt.Sprintf("ns%d-region%d", n.id, id), size); err != nil {
+			return nil, err
+		}
 	}
 	rid := rdma.RegionID(id)
 	n.list.Store(rid, mem)
@@ -173,5 +201,6 @@ func (n *Namespace) releaseRegions(now time.Time) {
 		n.discard(rdma.RegionID(c.id), c.mem)
 		n.registered.Add(-size)
 		n.a.registered.Add(-size)
+		n.a.released.Notify()
 	}
 }

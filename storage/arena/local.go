@@ -24,7 +24,7 @@ func (n *Namespace) OpenLocal() *Shard {
 }
 
 // HasSpareMemory reports whether the namespace has not run out of memory, so that an item evicts
-// nothing but may have to be written to pages that are not populated yet.
+// nothing.
 func (s *Shard) HasSpareMemory() bool {
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()

@@ -147,7 +147,7 @@ func (n *Namespace) addStagingRegion(pages int) bool {
 	if size == 0 {
 		return false
 	}
-	mem, err := n.allocRegion(id, size)
+	mem, err := n.allocRegion(id, size, &n.a.spareStaging)
 	n.mu.Lock()
 	n.mu.regions = append(n.mu.regions, nil) // the ID is taken
 	if err != nil {
@@ -167,11 +167,16 @@ func (n *Namespace) addStagingRegion(pages int) bool {
 	return true
 }
 
+// stagingRegionSize returns the size of a staging region, unless a limit leaves less.
+func (c *Config) stagingRegionSize() uint64 {
+	return min(max(c.StagingBytes/stagingRegions/hugePage*hugePage, minStagingRegion), c.MaxRegionBytes)
+}
+
 // reserveStaging charges the next staging region against the arena's limit and returns its size,
 // or 0 if there is no room for need bytes.
 func (n *Namespace) reserveStaging(need uint64) uint64 {
 	cfg := &n.a.cfg
-	wanted := min(max(cfg.StagingBytes/stagingRegions/hugePage*hugePage, minStagingRegion), cfg.MaxRegionBytes)
+	wanted := cfg.stagingRegionSize()
 	if quota := n.quota.Load(); quota > 0 {
 		wanted = min(wanted, remaining(quota/stagingQuotaShare, n.staged.Load()))
 	}
@@ -259,6 +264,7 @@ func (n *Namespace) releaseStaging(now time.Time) {
 		n.discard(rdma.RegionID(c.id), c.mem)
 		n.staged.Add(-size)
 		n.a.staged.Add(-size)
+		n.a.released.Notify()
 	}
 	if len(gone) > 0 {
 		n.mu.Lock()

@@ -141,14 +141,6 @@ func (c *Cache) ReadAt(ctx context.Context, k Key, dst []byte, off int) bool {
 	return ok && p.readVerified(ctx, &h, dst, off)
 }
 
-// Peek is like ReadAt for a whole chunk that no client has asked for. It does not count as a repeated
-// read.
-func (c *Cache) Peek(ctx context.Context, k Key, dst []byte) bool {
-	h := k.hash()
-	p, ok := c.find(&h, true)
-	return ok && p.readVerified(ctx, &h, dst, 0)
-}
-
 func (p place) readVerified(ctx context.Context, k *hashedKey, dst []byte, off int) bool {
 	start, end := layout.BlockRange(k.Size, off, len(dst))
 	class := bits.Len(uint(max(end-start, 1) - 1))

@@ -1,12 +1,10 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"sync/atomic"
 
-	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/dustin/go-humanize"
 
 	"github.com/kvd-io/kvd/app/local"
@@ -59,10 +57,7 @@ func memoryBudget() (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	// Both calls return 0 if there is no limit or the platform does not report one.
-	cgroup, _ := memlimit.FromCgroup()
-	host, _ := memlimit.FromSystem()
-	return chooseMemory(chosen, min(cmp.Or(cgroup, host), cmp.Or(host, cgroup)))
+	return chooseMemory(chosen, memory.Limit())
 }
 
 func chooseMemory(chosen, limit uint64) (uint64, error) {

@@ -32,6 +32,7 @@ func (s *Store) Start() {
 			s.cfg.Logger.Warn("failed to reclaim disk space; will retry", "err", err)
 		}
 	})
+	s.cfg.Life.Go(s.Arena.Prefault)
 	s.cfg.Life.Go(s.Integrity.Run)
 	s.cfg.Life.Go(s.Integrity.RunScrubber)
 	s.cfg.Life.Go(s.Reconciler.Run)

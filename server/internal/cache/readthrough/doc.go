@@ -24,8 +24,7 @@
 //     flight. Concurrent requests for a chunk join one flight (loader.loadRun), so a thousand
 //     clients cause one request to the origin. Neighboring chunks share a request too
 //     (store.readOrigin).
-//  4. store.keep offers each loaded chunk to both tiers. During a burst of misses, most chunks go
-//     only to disk at first (backfill.go).
+//  4. store.keep offers each loaded chunk to both tiers.
 //  5. gather sends the hits after at most 5 ms, and then a response every 250 ms until all misses
 //     are answered. These responses double as heartbeats, because no fixed timeout would suit both
 //     a hung node and a slow origin. Step 2 sends heartbeats too, if it takes that long.

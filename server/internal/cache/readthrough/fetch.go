@@ -190,8 +190,8 @@ func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
 
 // expectSlots prepares slots, the temporary buffers that clients read directly, for cache misses
 // that total size bytes, plus those of other waiting requests. It faults in the slots' pages, so
-// that this cost overlaps with the wait for the origin. Faulting them in at startup would waste
-// memory on idle nodes. Call done when the misses have been answered.
+// that this cost overlaps with the wait for the origin. Only nodes that prefault their arena have
+// done that at startup. Call done when the misses have been answered.
 func (st *store) expectSlots(memory *arena.Namespace, size int) (done func()) {
 	memory.PrepareSlots(int(st.awaitedBytes.Add(int64(size))))
 	return func() { st.awaitedBytes.Add(-int64(size)) }

@@ -78,7 +78,7 @@ func newLoadFixture(t *testing.T) *loadFixture {
 	require.NoError(t, err)
 	counts := newMetrics(prometheus.NewRegistry()).forNamespace("data")
 	return &loadFixture{
-		t, &store{origin: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}, backfill: &backfill{}}, object,
+		t, &store{origin: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}}, object,
 	}
 }
 

@@ -222,7 +222,6 @@ func (s *Service) OriginFaults() []*kvdv1.OriginFault {
 
 // Close closes the origins. Call it when no request or job is running.
 func (s *Service) Close() {
-	s.backfill.close()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, st := range s.mu.stores {

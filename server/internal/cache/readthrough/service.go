@@ -74,7 +74,6 @@ type Service struct {
 	originMemory *origin.Memory
 	metrics      *metrics
 	slotQuotas   *slotQuotas
-	backfill     backfill
 	overflow     overflowCache
 	recentMisses recentMisses
 
@@ -95,11 +94,6 @@ func New(cfg Config) *Service {
 		slotQuotas:   &slotQuotas{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}},
 	}
 	s.overflow.limit = int(cmp.Or(cfg.OverflowBytes, defaultOverflowBytes))
-	s.backfill.load = func(key diskcache.Key) {
-		if st := s.openStore(key.Namespace); st != nil {
-			st.fillSpareMemory(key)
-		}
-	}
 	s.mu.stores = map[uint32]*store{}
 	registerDiskMetrics(cfg.Metrics, cfg.Disk)
 	return s
@@ -137,7 +131,6 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		cluster:           s.cfg.Chunks,
 		disk:              s.cfg.Disk,
 		memory:            s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
-		backfill:          &s.backfill,
 		counts:            counts,
 		log:               s.cfg.Logger,
 		owned:             s.cfg.Owned,

@@ -28,7 +28,6 @@ type store struct {
 	disk      *diskcache.Cache
 	memory    *arena.Shard
 	memoryMu  sync.Mutex // serializes writes to the arena
-	backfill  *backfill  // shared by all namespaces
 	counts    *namespaceMetrics
 	log       *slog.Logger
 	owned     func() func(layout.KeyHash) bool // see Config.Owned
@@ -250,7 +249,6 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 	// The buffer is allocated only once the origin has begun to answer. Buffers that clients can
 	// read directly are scarce, so a slow origin must not tie them up.
 	var buf *buffer
-	st.backfill.expected.Add(int64(size))
 	alloc := func(o origin.Object) []byte {
 		answered()
 		if first.index == 0 {
@@ -266,7 +264,6 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 	err = st.readVersion(ctx, first.object, first.revision, func(o origin.Object) error {
 		return st.origin.readRange(ctx, o, first.index*layout.ChunkSize, size, alloc)
 	})
-	st.backfill.expected.Add(-int64(size))
 	if buf != nil {
 		defer buf.release()
 	}
@@ -302,27 +299,10 @@ func withGracePeriod(ctx context.Context) (_ context.Context, answered func(), c
 	return request, answered, cancel
 }
 
-// keep offers a whole chunk to the memory and disk caches, without waiting for the disk. During a
-// burst of misses, the chunk goes only to disk, and is copied to memory later.
+// keep offers a whole chunk to the memory and disk caches, without waiting for the disk.
 func (st *store) keep(c *chunk, data []byte) {
-	key := st.diskKey(c)
-	queued := st.disk.Put(key, data)
-	if !queued || !st.memory.HasSpareMemory() || !st.backfill.postpone(key) {
-		st.admit(c, data)
-	}
-}
-
-// fillSpareMemory copies a chunk from the disk tier to the memory cache, unless that cache has it
-// already or has become full.
-func (st *store) fillSpareMemory(key diskcache.Key) {
-	if _, ok := st.memory.Lookup(key.ID[:]); ok || !st.memory.HasSpareMemory() {
-		return
-	}
-	buf := newHeapBuffer(key.Size)
-	defer buf.release()
-	if st.disk.Peek(context.Background(), key, buf.data) {
-		st.admit(&chunk{key: key.ID}, buf.data)
-	}
+	st.disk.Put(st.diskKey(c), data)
+	st.admit(c, data)
 }
 
 // admit tries to cache a verified chunk in memory. The cache's admission policy may reject it.

@@ -1,0 +1,101 @@
+package arena
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+
+	"github.com/kvd-io/kvd/rdma"
+)
+
+// Prefault backs the memory that no namespace has yet with physical pages, and does so again for
+// memory that namespaces release, until ctx is done. It uses one thread, and holds no lock that
+// readers or writers need. It returns at once unless Config.Prefault is set, and must have returned
+// before Close is called.
+//
+// The first touch of a page costs more than receiving its contents from the network, above all in a
+// virtual machine. A job would otherwise pay for that while it fills the cache.
+func (a *Arena) Prefault(ctx context.Context) {
+	if !a.cfg.Prefault {
+		return
+	}
+	for ctx.Err() == nil {
+		// Staging memory goes first, because it is small and every miss and save needs it.
+		if a.addSpare(&a.spareStaging) || a.addSpare(&a.spareObjects) {
+			continue
+		}
+		select {
+		case <-a.released:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// addSpare adds one region to a pool, and reports whether the pool had room for it.
+func (a *Arena) addSpare(p *sparePool) bool {
+	if !p.hasRoom() {
+		return false
+	}
+	mem, err := a.allocMemory("spare", p.size)
+	if err != nil {
+		a.cfg.Logger.Warn("arena: failed to prefault memory; allocating it on demand", "bytes", p.size, "err", err)
+		return false
+	}
+	mem.Populate(0, p.size)
+	p.put(mem)
+	return true
+}
+
+// A sparePool holds regions that have been faulted in but have never belonged to a namespace. They
+// are zero and no client has had access to them, so any namespace may take one.
+//
+// Spares fill only what the regions in use leave of a limit. A namespace never waits for them or
+// is denied memory because of them: if it needs a region of another size, spares are freed instead.
+type sparePool struct {
+	size  uint64         // of each region, in bytes
+	limit uint64         // on the total bytes of the spares and the regions in use
+	used  *atomic.Uint64 // total bytes of the regions in use
+
+	mu     sync.Mutex
+	spares []*rdma.Memory
+}
+
+func (p *sparePool) hasRoom() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.spares) < p.capacity()
+}
+
+// capacity returns the number of spares that fit beside the regions in use.
+func (p *sparePool) capacity() int { return int(remaining(p.limit, p.used.Load()) / p.size) }
+
+func (p *sparePool) put(mem *rdma.Memory) {
+	p.mu.Lock()
+	p.spares = append(p.spares, mem)
+	p.mu.Unlock()
+	p.trim(p.capacity())
+}
+
+// take returns a spare of the given size, or nil if the caller must allocate the region. The size
+// must already be included in p.used.
+func (p *sparePool) take(size uint64) (mem *rdma.Memory) {
+	p.mu.Lock()
+	if last := len(p.spares) - 1; last >= 0 && size == p.size {
+		mem = p.spares[last]
+		p.spares = p.spares[:last]
+	}
+	p.mu.Unlock()
+	p.trim(p.capacity())
+	return mem
+}
+
+// trim frees spares until at most n are left.
+func (p *sparePool) trim(n int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for len(p.spares) > n {
+		last := len(p.spares) - 1
+		_ = p.spares[last].Free() // Free fails only for an invalid address
+		p.spares = p.spares[:last]
+	}
+}

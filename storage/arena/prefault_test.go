@@ -1,0 +1,61 @@
+package arena
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
+)
+
+func (p *sparePool) list() []*rdma.Memory {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Clone(p.spares)
+}
+
+// Namespaces get prefaulted memory, and the spares never take the arena beyond its limit.
+func TestPrefault(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		const limit, staging = 32<<20 + minStagingRegion, minStagingRegion
+		r := newFixture(t, Config{LimitBytes: limit, StagingBytes: staging, Prefault: true})
+		ctx, cancel := context.WithCancel(t.Context())
+		defer synctest.Wait()
+		defer cancel()
+		go r.a.Prefault(ctx)
+		pool := &r.a.spareObjects
+		total := func() uint64 {
+			synctest.Wait()
+			return r.a.registered.Load() + uint64(len(pool.list()))*pool.size
+		}
+		require.EqualValues(t, limit-staging, total())
+		spares := slices.Concat(pool.list(), r.a.spareStaging.list())
+
+		slot := r.n.NewSlot(1)
+		require.True(t, slices.Contains(spares, slot.region.mem))
+		slot.Free()
+		require.True(t, r.put("small", "value", 1))
+		require.EqualValues(t, r.a.cfg.MinRegionBytes, r.n.registered.Load(), "a small namespace stays small")
+
+		value := string(make([]byte, 100<<10))
+		for i := range 400 {
+			r.put(fmt.Sprint(i), value, uint64(i+2))
+			require.LessOrEqual(t, total(), uint64(limit-staging))
+		}
+		require.Empty(t, pool.list())
+		isSpare := func(m *rdma.Memory) bool { return slices.Contains(spares, m) }
+		unprepared := slices.DeleteFunc(slices.Collect(maps.Values(r.n.Regions())), isSpare)
+		require.Len(t, unprepared, 2, "only the first region, and what it leaves of a spare")
+
+		r.shards[0].Drop()
+		r.wait(30)
+		require.Zero(t, r.a.registered.Load())
+		require.EqualValues(t, limit-staging, total(), "released memory is prefaulted again")
+	})
+}
