@@ -382,29 +382,31 @@ func TestSessionMemberEvents(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 2)
 		s := openTopology(t, c, 0)
+		routes := openTopology(t, c, 0)
 		version := s.opened.GetMembersVersion()
 		for want := 2; want <= 3; want++ {
 			by := c.grow(c.nodes[0].Address())
 			require.NoError(t, c.start(by))
-			e := s.awaitTopology(func(e *kvdv1.Topology) bool {
-				if e.GetMembersVersion() != 0 {
-					require.Greater(t, e.GetMembersVersion(), version)
-					version = e.GetMembersVersion()
-				}
-				return len(e.GetMembers()) == want
-			})
-			require.Equal(t, c.nodes[by].Address(), e.GetMembers()[want-1].GetAddress())
+			var members []*kvdv1.Member
+			for len(members) < want {
+				e := s.awaitTopology(func(e *kvdv1.Topology) bool { return e.GetMembersVersion() != 0 })
+				require.Greater(t, e.GetMembersVersion(), version)
+				require.Empty(t, e.GetMembers())
+				version = e.GetMembersVersion()
+				r, err := s.access.Routes(testContext(t), &kvdv1.RoutesRequest{SessionId: s.opened.GetSessionId()})
+				require.NoError(t, err)
+				require.GreaterOrEqual(t, r.GetMembersVersion(), version)
+				members = r.GetMembers()
+			}
+			require.Equal(t, c.nodes[by].Address(), members[want-1].GetAddress())
 		}
 		moved := map[uint32]bool{}
-		s.awaitTopology(func(e *kvdv1.Topology) bool {
+		routes.awaitTopology(func(e *kvdv1.Topology) bool {
 			for _, r := range e.GetRoutes() {
 				moved[r.GetShard()] = len(r.GetVoters()) == 3 && len(r.GetVotersOutgoing()) == 0
 			}
 			return moved[1] && moved[2]
 		})
-		r, err := s.access.Routes(testContext(t), &kvdv1.RoutesRequest{SessionId: s.opened.GetSessionId()})
-		require.NoError(t, err)
-		require.GreaterOrEqual(t, r.GetMembersVersion(), version)
 	})
 }
 

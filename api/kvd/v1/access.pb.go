@@ -77,8 +77,9 @@ type OpenSessionRequest struct {
 	Topology      bool                   `protobuf:"varint,5,opt,name=topology,proto3" json:"topology,omitempty"`                      // Subscribes to Topology events.
 	// If set, the node ignores namespace and chooses the one that covers this URL, which it may create.
 	Url           string    `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
-	Writable      bool      `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"` // With a URL, the namespace must accept writes.
-	Timeline      *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // The client's, unless it is new.
+	Writable      bool      `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"`                          // With a URL, the namespace must accept writes.
+	OmitMembers   bool      `protobuf:"varint,8,opt,name=omit_members,json=omitMembers,proto3" json:"omit_members,omitempty"` // The caller has a member list, and wants only the version of the node's.
+	Timeline      *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                          // The client's, unless it is new.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -158,6 +159,13 @@ func (x *OpenSessionRequest) GetUrl() string {
 func (x *OpenSessionRequest) GetWritable() bool {
 	if x != nil {
 		return x.Writable
+	}
+	return false
+}
+
+func (x *OpenSessionRequest) GetOmitMembers() bool {
+	if x != nil {
+		return x.OmitMembers
 	}
 	return false
 }
@@ -603,8 +611,10 @@ func (x *SessionOpened) GetTimeline() *Timeline {
 // node coalesces events for a slow client, which always receives the latest state.
 type Topology struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The full member list, if members_version is nonzero. The version is a log index of the meta
-	// group, so versions from different nodes are comparable.
+	// A nonzero members_version says that the member list has changed. The version is a log index of
+	// the meta group, so versions from different nodes are comparable. Every node announces a new
+	// version, so the list is left out, and the client asks one of them for it with Routes. The list
+	// is included only if an address has changed within a version.
 	Members        []*Member `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
 	MembersVersion uint64    `protobuf:"varint,2,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"`
 	// The sending node's current routes for the shards that changed.
@@ -1066,6 +1076,7 @@ type RoutesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SessionId     []byte                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	Shards        []uint32               `protobuf:"varint,2,rep,packed,name=shards,proto3" json:"shards,omitempty"` // Empty means all shards.
+	OmitMembers   bool                   `protobuf:"varint,3,opt,name=omit_members,json=omitMembers,proto3" json:"omit_members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1112,6 +1123,13 @@ func (x *RoutesRequest) GetShards() []uint32 {
 		return x.Shards
 	}
 	return nil
+}
+
+func (x *RoutesRequest) GetOmitMembers() bool {
+	if x != nil {
+		return x.OmitMembers
+	}
+	return false
 }
 
 type RoutesResponse struct {
@@ -1923,7 +1941,7 @@ var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/access.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x91\x02\n" +
+	"\x13kvd/v1/access.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xb4\x02\n" +
 	"\x12OpenSessionRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
@@ -1933,7 +1951,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"clientName\x12\x1a\n" +
 	"\btopology\x18\x05 \x01(\bR\btopology\x12\x10\n" +
 	"\x03url\x18\x06 \x01(\tR\x03url\x12\x1a\n" +
-	"\bwritable\x18\a \x01(\bR\bwritable\x12,\n" +
+	"\bwritable\x18\a \x01(\bR\bwritable\x12!\n" +
+	"\fomit_members\x18\b \x01(\bR\vomitMembers\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\xec\x01\n" +
 	"\fSessionEvent\x12/\n" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
@@ -2013,11 +2032,12 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06Region\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n" +
 	"\x06length\x18\x02 \x01(\x04R\x06length\x12\x12\n" +
-	"\x04attr\x18\x03 \x01(\fR\x04attr\"F\n" +
+	"\x04attr\x18\x03 \x01(\fR\x04attr\"i\n" +
 	"\rRoutesRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x16\n" +
-	"\x06shards\x18\x02 \x03(\rR\x06shards\"\x8a\x01\n" +
+	"\x06shards\x18\x02 \x03(\rR\x06shards\x12!\n" +
+	"\fomit_members\x18\x03 \x01(\bR\vomitMembers\"\x8a\x01\n" +
 	"\x0eRoutesResponse\x12%\n" +
 	"\x06routes\x18\x01 \x03(\v2\r.kvd.v1.RouteR\x06routes\x12(\n" +
 	"\amembers\x18\x02 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +

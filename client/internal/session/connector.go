@@ -33,6 +33,7 @@ type memberList interface {
 	Node(id uint64) *Node
 	Sessions() []*Session
 	applyFrom(from *conn.Remote, members []*kvdv1.Member, version uint64)
+	catchUp(node, version uint64)
 	replace(successor *kvdv1.SessionOpened)
 	keepInTouch()
 }
@@ -56,7 +57,9 @@ func (c *connector) openSession(
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	st, err := c.startStream(ctx, lifetime, r, r.Access)
+	req := c.sessionRequest()
+	req.OmitMembers = len(c.members.Sessions()) > 0
+	st, err := c.startStream(ctx, lifetime, r, r.Access, req)
 	if errors.Is(err, conn.ErrWrongCluster) {
 		err = c.followSuccessor(ctx, r, err)
 	}
@@ -128,7 +131,7 @@ func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 
 // startStream opens the session's stream and waits for its first event.
 func (c *connector) startStream(
-	ctx, lifetime context.Context, r *conn.Remote, access kvdv1.AccessClient,
+	ctx, lifetime context.Context, r *conn.Remote, access kvdv1.AccessClient, req *kvdv1.OpenSessionRequest,
 ) (*stream, error) {
 	streamCtx, stop := context.WithCancel(lifetime)
 	// ctx may cancel the stream only until the first event arrives.
@@ -142,7 +145,7 @@ func (c *connector) startStream(
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}
-	in, err := access.OpenSession(streamCtx, c.sessionRequest())
+	in, err := access.OpenSession(streamCtx, req)
 	if err != nil {
 		return fail(err)
 	}

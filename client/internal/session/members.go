@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // Members holds the nodes of the cluster. It is safe for concurrent use.
@@ -22,12 +23,14 @@ type Members struct {
 	version uint64     // meta group log index of the newest list, or zero if unknown
 	newest  uint64     // highest node ID known at that version
 
+	fetching chan struct{} // admits one request for the member list at a time
+
 	mu     sync.Mutex
 	closed bool
 }
 
 func newMembers(c *connector) *Members {
-	ms := &Members{connector: c}
+	ms := &Members{connector: c, fetching: make(chan struct{}, 1)}
 	ms.nodes.Store(new([]*Node))
 	return ms
 }
@@ -104,6 +107,44 @@ func (ms *Members) applyFrom(from *conn.Remote, members []*kvdv1.Member, version
 	if from.Succession == ms.connector.pool.Succession() {
 		ms.applyLocked(members, version)
 	}
+}
+
+// catchUp fetches the member list in the background from a node that has announced a version, unless
+// another node supplies that version first. It gives up if the node's session ends, since the next
+// session announces a version too.
+func (ms *Members) catchUp(node, version uint64) {
+	n := ms.Node(node)
+	if n == nil || ms.has(version) {
+		return
+	}
+	ms.connector.tasks.Go(func() {
+		for ms.fetch(n, version) != nil && syncutil.Sleep(n.ctx, reopenMax) {
+		}
+	})
+}
+
+// fetch makes one attempt for catchUp.
+func (ms *Members) fetch(n *Node, version uint64) error {
+	select {
+	case ms.fetching <- struct{}{}:
+		defer func() { <-ms.fetching }()
+	case <-n.ctx.Done():
+		return n.ctx.Err()
+	}
+	s := n.Live()
+	if s == nil || ms.has(version) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(n.ctx, ms.connector.cfg.ConnectTimeout)
+	defer cancel()
+	return s.FetchRoutes(ctx, []uint32{1}) // The routes of one shard are the least to ask for.
+}
+
+// has reports whether the member list is at least as new as a version.
+func (ms *Members) has(version uint64) bool {
+	ms.listMu.Lock()
+	defer ms.listMu.Unlock()
+	return ms.version >= version
 }
 
 // replace binds the client to another cluster, whose node IDs and versions are unrelated to the known ones.

@@ -212,7 +212,7 @@ func (n *Node) publish(s, before *Session) {
 		n.c.routes.reroute(before)
 	} else {
 		n.health.Answered()
-		n.c.members.applyFrom(s.remote, s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
+		n.c.applyMembers(s.stream, s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
 		n.c.applyPendingMembers(s.stream)
 	}
 	n.logTransport(s)

@@ -331,7 +331,9 @@ func (s *Session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 // given.
 func (s *Session) FetchRoutes(ctx context.Context, shards []uint32) error {
 	began := s.c.steady.Nanos()
-	resp, err := s.remote.Access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: s.id, Shards: shards})
+	published := s.published.Load()
+	req := &kvdv1.RoutesRequest{SessionId: s.id, Shards: shards, OmitMembers: !published}
+	resp, err := s.remote.Access.Routes(ctx, req)
 	if err != nil {
 		err = conn.FromRPC(s.remote.Addr, err)
 		if conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED {
@@ -345,7 +347,7 @@ func (s *Session) FetchRoutes(ctx context.Context, shards []uint32) error {
 	for _, r := range resp.GetRoutes() {
 		s.applyRoute(r, began)
 	}
-	if s.published.Load() {
+	if published {
 		s.c.members.applyFrom(s.remote, resp.GetMembers(), resp.GetMembersVersion())
 	}
 	return nil

@@ -63,7 +63,7 @@ func (c *connector) followSuccessor(ctx context.Context, r *conn.Remote, rejecti
 		return rejection
 	}
 	var opened *kvdv1.SessionOpened
-	st, err := c.startStream(ctx, ctx, r, r.AnyCluster())
+	st, err := c.startStream(ctx, ctx, r, r.AnyCluster(), c.sessionRequest())
 	switch {
 	case err == nil:
 		st.stop()

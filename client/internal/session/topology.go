@@ -6,7 +6,8 @@ import (
 
 // Nodes push route and membership changes on their session streams. Updates from different nodes
 // may arrive in any order, so routes are ordered by term and configuration ID, and member lists by
-// the meta group's log index.
+// the meta group's log index. A client may have a session with each of hundreds of nodes, so those
+// announce only the version of a new member list, and the client fetches the list from one of them.
 
 // listen processes the stream's events in the background. s is the stream's first session.
 func (st *stream) listen(s *Session) {
@@ -58,6 +59,15 @@ func (c *connector) applyTopology(first *Session, t *kvdv1.Topology) {
 // applyPendingMembers applies the stream's deferred member list, if any.
 func (c *connector) applyPendingMembers(st *stream) {
 	if t := st.pendingMembers.Swap(nil); t != nil {
-		c.members.applyFrom(st.remote, t.GetMembers(), t.GetMembersVersion())
+		c.applyMembers(st, t.GetMembers(), t.GetMembersVersion())
 	}
+}
+
+// applyMembers acts on what a stream has said about the members, which may be only a version.
+func (c *connector) applyMembers(st *stream, members []*kvdv1.Member, version uint64) {
+	if len(members) == 0 {
+		c.members.catchUp(st.opened.GetNodeId(), version)
+		return
+	}
+	c.members.applyFrom(st.remote, members, version)
 }

@@ -2,6 +2,7 @@ package session
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 
@@ -83,11 +84,24 @@ func TestPushedMembers(t *testing.T) {
 		require.Equal(t, []uint64{1, 2, 3, 6}, f.c.known(), "an unversioned list can add a higher node ID")
 		push(1, 21, of(1, 2, 3))
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-		push(1, 22, nil)
-		require.Equal(t, []uint64{1, 2, 3}, f.c.known(), "an empty member list must be ignored")
 		push(3, 23, of(1, 2, 3, 5))
 		require.NoError(t, f.c.Members.Node(5).Connect(t.Context()))
 		require.NotNil(t, f.c.Members.Session(5))
+	})
+}
+
+// Every node announces a new version of the member list, and the client fetches the list once.
+func TestAnnouncedMembers(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{Nodes: 5}, nil)
+		f.c.Members.applyFrom(&conn.Remote{}, f.Nodes[0].MemberList()[:4], 20)
+		f.Locked(func() { f.Version, f.Cluster.Routes = 21, 0 })
+		for _, n := range f.Nodes[:4] {
+			n.Push(&kvdv1.Topology{MembersVersion: 21})
+		}
+		synctest.Wait()
+		require.Equal(t, []uint64{1, 2, 3, 4, 5}, f.c.known())
+		f.Locked(func() { require.EqualValues(t, 1, f.Cluster.Routes) })
 	})
 }
 

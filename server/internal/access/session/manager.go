@@ -197,7 +197,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	// Note the topology's current sequence number, so that the client is later sent events only for
 	// topology changes that happen from now on.
 	_, _, sent, _ := m.cfg.Topology.since(0)
-	members, version := m.cfg.Members.Members()
+	members, version := m.members(req.GetOmitMembers())
 	opened := &kvdv1.SessionOpened{
 		SessionId:      []byte(s.id),
 		ClusterId:      spec.GetClusterId(),
@@ -371,7 +371,7 @@ func (m *Manager) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.
 	if err != nil {
 		return nil, err
 	}
-	members, version := m.cfg.Members.Members()
+	members, version := m.members(req.GetOmitMembers())
 	r := &kvdv1.RoutesResponse{Members: members, MembersVersion: version}
 	shards := req.GetShards()
 	if len(shards) > maxRoutesPerRequest {
@@ -388,6 +388,15 @@ func (m *Manager) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.
 		}
 	}
 	return r, nil
+}
+
+// members returns the version of the member list and, unless the caller has asked to omit it, the
+// list. A list without a version is always returned, since nothing else can tell whether it is news.
+func (m *Manager) members(omit bool) ([]*kvdv1.Member, uint64) {
+	if version := m.cfg.Topology.membersVersion(); omit && version != 0 {
+		return nil, version
+	}
+	return m.cfg.Members.Members()
 }
 
 // ReportReads accepts a client's report of the reads that it made directly from this node's memory.

@@ -59,7 +59,11 @@ type Topology struct {
 		routes     map[uint32]routeState
 		removed    map[uint32]uint64 // sequence number of each local replica's removal, by shard
 		members    []*kvdv1.Member
-		membersSeq uint64 // sequence number of the latest membership change
+		version    uint64    // of members
+		membersAt  time.Time // when the latest membership change was recorded
+		membersSeq uint64    // sequence number of that change
+		// addressSeq is the sequence number of the latest change that did not raise the version.
+		addressSeq uint64
 	}
 }
 
@@ -82,6 +86,9 @@ const (
 	// idleInterval is the polling interval for changes that come without a notification, such as an
 	// address learned through gossip.
 	idleInterval = time.Second
+	// membersInterval is the least time between two announcements of a new member list. Each goes
+	// to every session, and hundreds of hosts may join at once.
+	membersInterval = time.Second
 )
 
 // NewTopology returns a Topology. The caller notifies wake whenever the topology may have changed.
@@ -145,8 +152,14 @@ func (t *Topology) poll() (changed bool) {
 		}
 	}
 	same := func(a, b *kvdv1.Member) bool { return proto.Equal(a, b) }
-	if version != 0 && !slices.EqualFunc(members, t.mu.members, same) {
+	due := time.Since(t.mu.membersAt) >= membersInterval
+	if due && version != 0 && !slices.EqualFunc(members, t.mu.members, same) {
+		if version == t.mu.version {
+			t.mu.addressSeq = next
+		}
 		t.mu.members = members
+		t.mu.version = version
+		t.mu.membersAt = time.Now()
 		t.mu.membersSeq = next
 		changed = true
 	}
@@ -179,6 +192,24 @@ func (t *Topology) since(sent uint64) (shards []uint32, members bool, current ui
 	return shards, t.mu.membersSeq > sent, t.mu.seq, t.mu.changed
 }
 
+// membersVersion returns the version of the member list that sessions were last told of, or zero.
+func (t *Topology) membersVersion() uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.mu.version
+}
+
+// membersSince describes the member list to a session that has been sent the changes up to a
+// sequence number. It leaves the list out if the version is enough for the client to notice the change.
+func (t *Topology) membersSince(sent uint64) (members []*kvdv1.Member, version uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.mu.addressSeq > sent {
+		return t.mu.members, t.mu.version
+	}
+	return nil, t.mu.version
+}
+
 // eventSince is like Topology.since, but returns the changes as an event, or nil if there are none.
 func (t *Topology) eventSince(
 	sent uint64, namespace uint32,
@@ -189,7 +220,7 @@ func (t *Topology) eventSince(
 	}
 	event = &kvdv1.Topology{}
 	if members {
-		event.Members, event.MembersVersion = t.members.Members()
+		event.Members, event.MembersVersion = t.membersSince(sent)
 	}
 	for _, number := range shards {
 		if r := t.Route(number, namespace); r != nil {

@@ -178,6 +178,7 @@ func (pool *sessionPool) open(ctx context.Context, endSession func(), node uint6
 		Namespace:     namespace,
 		LayoutVersion: layout.Version,
 		ClientName:    fmt.Sprint("node ", pool.cfg.NodeID),
+		OmitMembers:   true,
 	})
 	if err != nil {
 		return err
