@@ -22,9 +22,10 @@ import (
 const (
 	// pollTimeout bounds one request of a cache node for the cluster's metadata.
 	pollTimeout = metadataWait + 2*time.Second
-	// pollDelay is the time between a cache node's requests for the cluster's metadata, so that a
-	// burst of changes causes only a few transfers of all of it.
-	pollDelay = 50 * time.Millisecond
+	// See pollDelay.
+	minPollDelay     = 50 * time.Millisecond
+	maxPollDelay     = time.Second
+	pollDelayPerNode = 4 * time.Millisecond
 	// noLeaderDelay is the time to wait after every server has failed to respond or has reported
 	// that the meta group has no leader.
 	noLeaderDelay = 250 * time.Millisecond
@@ -134,10 +135,18 @@ func (m *Mirror) pollWhileLeaderKnown(ctx context.Context, server *kvdv1.NodeRec
 		m.save()
 		leader := raft.NodeID(resp.GetLeaderNode())
 		m.noteLeader(leader, sent)
-		if leader == 0 || !syncutil.Sleep(ctx, pollDelay) {
+		if leader == 0 || !syncutil.Sleep(ctx, pollDelay(resp.GetMetadata())) {
 			return answered
 		}
 	}
+}
+
+// pollDelay returns the time to wait after a response with md, which may be nil, so that a burst of
+// changes causes only a few transfers of all metadata. The more nodes ask, the longer each waits, so
+// the servers send about as many copies per second in a large cluster as in a small one.
+func pollDelay(md *kvdv1.Metadata) time.Duration {
+	delay := time.Duration(len(md.GetNodes())) * pollDelayPerNode
+	return min(max(delay, minPollDelay), maxPollDelay)
 }
 
 func (m *Mirror) poll(ctx context.Context, server *kvdv1.NodeRecord) (*kvdv1.GetMetadataResponse, error) {
