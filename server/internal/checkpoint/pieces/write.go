@@ -30,6 +30,10 @@ const (
 	maxHints = 256
 	// maxCauses limits the number of nodes whose failures one error message lists.
 	maxCauses = 3
+	// maxRefusals is the number of refusals after which Open no longer asks the nodes that have
+	// lately refused another piece. Otherwise every writer that waits for room would ask every
+	// node, at each retry. A node that has room again is found once its penalty has ended.
+	maxRefusals = 6
 
 	applied = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
 )
@@ -157,12 +161,16 @@ func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusal
 		RequiredCopies: uint32(v.required),
 		OpenedUnixMs:   m.cfg.Clock.Now().UnixMilli(),
 	}
+	eligible := func(m *member) bool {
+		penalized := v.health[m.GetNodeId()] == health.Penalized
+		return refused.allows(m) && (!penalized || len(refused) < maxRefusals)
+	}
 	local := req.GetLocalNodes()
 	c := choice{
 		piece:    id,
 		local:    local[:min(len(local), maxHints)],
 		failed:   req.GetFailedNodes(),
-		eligible: refused.allows,
+		eligible: eligible,
 	}
 	for range min(v.required, writtenCopies) {
 		holder := v.choose(c)
