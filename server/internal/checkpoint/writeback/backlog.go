@@ -53,6 +53,7 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 	if b.GetLastRollback() != known {
 		return nil, rpcerr.RolledBack(ns.GetName())
 	}
+	b.Pieces = nil // It lists most nodes of the cluster, and a flush has no use for it.
 	if b.GetChanges() == 0 && s.queueIsEmpty(ns) {
 		s.cfg.Permits.ReportClean(ctx, ns.GetId())
 	}
@@ -106,14 +107,15 @@ func (s *Service) backlog(
 		return nil, rpcerr.FromEngine(err)
 	}
 	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: through, LimitBytes: meta.DirtyLimit(ns)}
-	err = queue.Scan(0, func(c *kvdv1.Change) bool {
-		if c.Index > through {
-			return false
+	// Every host of a job may be waiting here, so only the oldest change is read. That record, and
+	// not the count in memory, decides whether any change is left.
+	err = queue.Scan(0, func(oldest *kvdv1.Change) bool {
+		if oldest.Index <= through {
+			b.Changes, b.Bytes = queue.SizeThrough(through)
+			b.Changes = max(b.Changes, 1)
+			b.AgeMs = s.ageMs(oldest)
 		}
-		b.Changes++
-		b.Bytes += c.Size
-		b.AgeMs = max(b.AgeMs, s.ageMs(c))
-		return true
+		return false
 	})
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)

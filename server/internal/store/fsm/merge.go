@@ -81,15 +81,11 @@ func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.C
 	// value that was lost when the shard was recovered from a loss of quorum.
 	hasLast := old.Version == last.Version
 	extends := hasLast && c.Log && isInline(c) && isInline(last) && bytes.HasPrefix(data, old.Data)
-	merge, err := canMerge(b, namespace, last, c)
-	if err != nil {
-		return err
-	}
 	// When a file grows by appending (Change.Log), an earlier write that is queued for upload may
 	// store no bytes of its own, and upload a prefix of last's inline value instead. Merging c into
 	// last replaces that value. For such a file, merge only if the new value begins with the old
 	// one, because otherwise the earlier write would upload the wrong bytes.
-	if merge && (extends || !last.Log || !isInline(last)) {
+	if s.canMerge(namespace, last, c) && (extends || !last.Log || !isInline(last)) {
 		return s.merge(b, namespace, last, c)
 	}
 	last.Next = c.Index
@@ -122,11 +118,7 @@ func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error
 			// quorum, so there is nothing more to merge.
 			break
 		}
-		merge, err := canMerge(b, namespace, c, next)
-		if err != nil {
-			return err
-		}
-		if !merge {
+		if !s.canMerge(namespace, c, next) {
 			break
 		}
 		if err := errors.Join(s.merge(b, namespace, c, next), s.deleteChange(b, namespace, next)); err != nil {
@@ -141,23 +133,15 @@ func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error
 // of next, the following write of the same key, in place of its own. That moves next ahead of the
 // writes of other keys that are queued between the two. It is allowed only if all of those are to
 // appended files (Change.Log), whose upload order is not guaranteed.
-func canMerge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) (bool, error) {
+func (s *Shard) canMerge(namespace uint32, c, next *kvdv1.Change) bool {
 	// Merging moves next forward to c's position in the upload queue. A delete, or a copy from
 	// another key, cannot move, because it may have to wait for writes that are queued in between.
 	// c cannot take another value if its upload may have begun (Frozen), or if it is a server-side
 	// copy (Stub), because later copies may need the object that it creates.
 	if c.Frozen || len(c.Stub) > 0 || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
-		return false, nil
+		return false
 	}
-	adjacent := true
-	err := scanChanges(b, auxChange, namespace, c.Index+1, func(other *kvdv1.Change) bool {
-		if other.Index >= next.Index {
-			return false
-		}
-		adjacent = other.Log
-		return adjacent
-	})
-	return adjacent || chaos.Broken(chaos.MergedAcross), err
+	return !s.outline.hasOrderedBetween(namespace, c.Index, next.Index) || chaos.Broken(chaos.MergedAcross)
 }
 
 // merge makes the queued write c upload the value of next, the following write of the same key, and

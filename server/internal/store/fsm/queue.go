@@ -170,6 +170,12 @@ func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
 	return scanChanges(q.shard.Store, auxChange, q.namespace, max(from, watermark), f)
 }
 
+// SizeThrough returns the number of queued changes up to a Raft log index, and the sum of their
+// sizes. It reads no record, and may already omit a change that Scan still finds.
+func (q Queue) SizeThrough(index uint64) (changes, bytes int64) {
+	return q.shard.outline.sizeThrough(q.namespace, index)
+}
+
 // ScanClean calls f for each value that can be evicted because the origin has it too, in the order
 // of their versions, until f returns false. Each Change has only its Index (the value's version),
 // Key and Size set.

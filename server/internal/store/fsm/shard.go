@@ -56,6 +56,7 @@ type Shard struct {
 	spaces  atomic.Pointer[map[uint32]*arena.Shard] // by namespace; copy-on-write
 	retired atomic.Bool
 	usage   usageTable
+	outline queueOutline
 
 	// lastWrite is indexed by key hash. Each element holds the log index of the latest write to any
 	// key that hashes to it, which lets Readmit detect a stale value without reading the engine.
@@ -155,6 +156,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		return loads[namespace]
 	}
 	var usage usageTable
+	var outline queueOutline
 	// Leave values of layout.BulkSize bytes or more on disk, because only the leader keeps them in
 	// memory, and a replica is never the leader while it loads.
 	skip := func(namespace uint32, key []byte, v engine.Value, size int) bool {
@@ -179,13 +181,14 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	if err = usage.addUploads(s.Store); err != nil {
 		return err
 	}
-	if err = usage.addChanges(s.Store); err != nil {
+	if err = usage.addChanges(s.Store, &outline); err != nil {
 		return err
 	}
 	if err = usage.addPieces(s.Store); err != nil {
 		return err
 	}
 	s.usage.set(&usage)
+	s.outline.set(&outline)
 	for id, l := range loads {
 		l.Commit()
 		delete(loads, id)

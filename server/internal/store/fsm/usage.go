@@ -160,14 +160,19 @@ func (t *usageTable) isQueued(id []byte) bool {
 	return t.queuedChunks[string(id)] > 0
 }
 
-func (t *usageTable) addChanges(store *engine.Group) error {
+// addChanges adds all stored changes to the usage, and the queued ones to outline too.
+func (t *usageTable) addChanges(store *engine.Group, outline *queueOutline) error {
 	for _, kind := range []byte{auxChange, auxClean} {
 		err := store.ScanAux(kind, nil, nil, func(key, value []byte) (bool, error) {
 			c := &kvdv1.Change{}
 			if err := decodeRecord(value, c); err != nil {
 				return false, err
 			}
-			t.addChange(binary.BigEndian.Uint32(key), kind, c, +1)
+			namespace := binary.BigEndian.Uint32(key)
+			t.addChange(namespace, kind, c, +1)
+			if kind == auxChange {
+				outline.save(namespace, c)
+			}
 			return true, nil
 		})
 		if err != nil {

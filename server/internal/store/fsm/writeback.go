@@ -207,6 +207,7 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 	if old != nil {
 		s.usage.addChange(namespace, auxChange, old, -1)
 	}
+	s.outline.save(namespace, c)
 	return putRecord(b, auxChange, changeKey(namespace, c.Index), c)
 }
 
@@ -214,6 +215,7 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 // usage. c must equal the stored record, or the wrong amount would be subtracted.
 func (s *Shard) deleteChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	s.usage.addChange(namespace, auxChange, c, -1)
+	s.outline.delete(namespace, c)
 	return b.DeleteAux(auxChange, changeKey(namespace, c.Index))
 }
 
