@@ -86,8 +86,39 @@ func (o *epochBench) direct(ctx context.Context) error {
 	return nil
 }
 
-// settle waits until the nodes have stored a first epoch and loaded it into memory. They do that
-// after it ends, which would slow down whatever is measured next.
+// second measures how soon a job reaches its full speed. Its epochs follow each other without a pause.
+func (o *epochBench) second(ctx context.Context) error {
+	d := o.images()
+	if err := d.write(o.root); err != nil {
+		return err
+	}
+	origin := o.startOrigin(s3test.Dir(o.root)).BucketURL(originBucket)
+	budget := 640*mib + 3*o.size/2/kvdNodes
+	c, err := o.startCluster(ctx, d, origin, fmt.Sprintf("--memory=%d", budget), "--prefault")
+	if err != nil {
+		return err
+	}
+	pool := readerPool{readerConfig: c.readers("tcp", "listed")}
+	defer pool.stop()
+	if err := pool.start(ctx, o.readers); err != nil {
+		return err
+	}
+	c.settle(ctx)
+	var seconds []float64
+	for epoch := 1; epoch <= 2+o.rounds; epoch++ {
+		r, err := pool.read(o.rng.Perm(d.Files))
+		if err != nil {
+			return err
+		}
+		o.record(fmt.Sprint("second: epoch ", epoch), r)
+		seconds = append(seconds, r.took.Seconds())
+	}
+	o.add(cost("second epoch over TCP: time", seconds[1]/median(seconds[2:]), "times that of a later one"))
+	return nil
+}
+
+// settle waits until the nodes have prefaulted their memory and stored what they have fetched, which
+// would slow down whatever is measured next.
 func (c *epochCluster) settle(ctx context.Context) {
 	const interval, attempts = time.Second, 30
 	for range attempts {

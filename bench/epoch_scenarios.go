@@ -22,6 +22,8 @@ var epochScenarios = []struct {
 	run           func(*epochBench, context.Context) error
 }{
 	{"direct", "first and later epochs, in memory and not, compared with reading an origin like S3", (*epochBench).direct},
+	{"second", "the second epoch over TCP, compared with later ones, on nodes that prefault their memory",
+		(*epochBench).second},
 	{"resident", "compare cache warming with cp, and in-memory epochs with local files and Valkey",
 		(*epochBench).resident},
 	{"small", "like resident, with 1 KiB samples", func(o *epochBench, ctx context.Context) error {

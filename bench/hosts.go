@@ -50,7 +50,7 @@ func (k trialKey) String() string {
 }
 
 func newHosts() *cobra.Command {
-	o := &hostsBench{modelSize: 96 * mib, checkpointSize: 16 * mib}
+	o := &hostsBench{modelSize: 48 * mib, checkpointSize: 24 * mib}
 	var names []string
 	var list strings.Builder
 	for _, s := range hostsScenarios {
@@ -67,7 +67,7 @@ each request by 30 ms. Every scenario starts with new hosts:
 ` + list.String() + `
 Needs root, ip and tc. rclone needs FUSE, and is taken from PATH or installed from conda-forge.`,
 		Example: `  go run ./bench hosts
-  go run ./bench hosts --scenarios cached-model --systems kvd --buckets slow --hosts 16 --rate 80`,
+  go run ./bench hosts --scenarios cached-model --systems kvd --buckets slow --hosts 16 --rate 16`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := o.validate(names); err != nil {
@@ -81,14 +81,14 @@ Needs root, ip and tc. rclone needs FUSE, and is taken from PATH or installed fr
 	fs.StringSliceVar(&o.systems, "systems", hostsSystems, "systems to measure")
 	fs.StringSliceVar(&o.buckets, "buckets", bucketLinks,
 		"links of the bucket: slow has a quarter of the rate of all hosts together, and fast all of it")
-	fs.IntVar(&o.hosts, "hosts", 8, "number of hosts")
+	fs.IntVar(&o.hosts, "hosts", 4, "number of hosts")
 	fs.IntVar(&o.ranks, "ranks", 4, "number of client processes per host")
-	fs.IntVar(&o.rate, "rate", 200, "rate of each host's link in Mbit/s, in each direction")
+	fs.IntVar(&o.rate, "rate", 64, "rate of each host's link in Mbit/s, in each direction")
 	fs.IntVar(&o.samples, "samples", samplesPerStep, "number of samples per host, of 55-165 KiB each")
-	fs.IntVar(&o.tarSamples, "tar-samples", 16*samplesPerStep, "number of samples per host in tar files")
+	fs.IntVar(&o.tarSamples, "tar-samples", 8*samplesPerStep, "number of samples per host in tar files")
 	fs.Var(&o.modelSize, "model", "size of the model")
 	fs.Var(&o.checkpointSize, "checkpoint", "size of each host's part of the checkpoint")
-	fs.IntVar(&o.shards, "shards", 32, "number of shards")
+	fs.IntVar(&o.shards, "shards", 16, "number of shards")
 	fs.StringVar(&o.python, "python", "python/.venv/bin/python",
 		"interpreter with the packages kvd and torch, for the local sampler")
 	o.define(cmd)
@@ -111,28 +111,38 @@ func (o *hostsBench) validate(scenarios []string) error {
 		checkChoices("--buckets", o.buckets, bucketLinks))
 }
 
-// bucketRate returns the rate of one of bucketLinks in Mbit/s.
-func (o *hostsBench) bucketRate(link string) int { return o.hosts * o.rate / bucketDivisor[link] }
+// linkRates holds the rates of each host's link and of the bucket's, in Mbit/s.
+type linkRates struct{ host, bucket int }
+
+// rates returns the rates in a scenario with one of bucketLinks.
+func (o *hostsBench) rates(s hostsScenario, bucket string) linkRates {
+	host := o.rate
+	if s.tar {
+		host *= tarRateFactor
+	}
+	return linkRates{host: host, bucket: o.hosts * host / bucketDivisor[bucket]}
+}
 
 // batchSize returns the number of samples that a rank requests at once.
 func (o *hostsBench) batchSize() int { return max(samplesPerStep/o.ranks, 1) }
 
 func (o *hostsBench) settings() map[string]string {
 	settings := map[string]string{
-		"hosts":                fmt.Sprint(o.hosts),
-		"ranks per host":       fmt.Sprint(o.ranks),
-		"host link":            fmt.Sprint(o.rate, " Mbit/s"),
-		"samples":              fmt.Sprint(o.samples * o.hosts),
-		"samples in tar files": fmt.Sprint(o.tarSamples * o.hosts),
-		"model":                o.modelSize.String(),
-		"checkpoint per host":  o.checkpointSize.String(),
-		"shards":               fmt.Sprint(o.shards),
+		"hosts":                   fmt.Sprint(o.hosts),
+		"ranks per host":          fmt.Sprint(o.ranks),
+		"host link":               fmt.Sprint(o.rate, " Mbit/s"),
+		"host link for tar files": fmt.Sprint(o.rate*tarRateFactor, " Mbit/s"),
+		"samples":                 fmt.Sprint(o.samples * o.hosts),
+		"samples in tar files":    fmt.Sprint(o.tarSamples * o.hosts),
+		"model":                   o.modelSize.String(),
+		"checkpoint per host":     o.checkpointSize.String(),
+		"shards":                  fmt.Sprint(o.shards),
 	}
 	if name, err := os.ReadFile("/proc/sys/net/ipv4/tcp_congestion_control"); err == nil {
 		settings["congestion control"] = strings.TrimSpace(string(name))
 	}
 	for _, link := range o.buckets {
-		settings[link+" bucket"] = fmt.Sprint(o.bucketRate(link), " Mbit/s")
+		settings[link+" bucket"] = fmt.Sprint(o.rates(hostsScenario{}, link).bucket, " Mbit/s")
 	}
 	return settings
 }
@@ -159,13 +169,9 @@ func (o *hostsBench) measure(ctx context.Context, r *benchRun) (err error) {
 		if !slices.Contains(o.scenarios, s.name) {
 			continue
 		}
-		buckets := o.buckets
-		if s.oneLink {
-			buckets = buckets[:1]
-		}
-		for _, bucket := range buckets {
+		for _, bucket := range s.bucketsOf(o.buckets) {
 			for _, system := range o.systems {
-				if s.tar && system != systemKVD {
+				if len(s.phasesOf(system)) == 0 {
 					continue
 				}
 				key := trialKey{s.name, bucket, system}
@@ -235,55 +241,92 @@ var hostsColumns = []string{
 	"seconds", "links allow", "ratio",
 	"MiB between hosts", "minimum", "ratio",
 	"MiB of the bucket", "minimum", "requests",
-	"MiB dropped", "busiest link %", "elections", "cache CPU s", "ranks' CPU s", "idle CPU %",
+	"MiB dropped", "busiest link %", "elections", "cache CPU s", "ranks' CPU s", "idle CPU %", "limit",
 }
 
 // baselineNames are the names by which results refer to the systems other than kvd.
 var baselineNames = map[string]string{systemS3: "direct S3", systemRclone: "rclone mount"}
 
 func (o *hostsBench) reportScenario(s hostsScenario) {
-	sizes := o.sizes(o.datasetOf(s))
-	for i, p := range s.phases {
-		for _, bucket := range o.buckets {
-			name := fmt.Sprintf("%s, %s bucket", p.name, bucket)
-			kvd := o.trials[trialKey{s.name, bucket, systemKVD}]
-			for _, system := range o.systems {
-				usages := o.trials[trialKey{s.name, bucket, system}]
-				if usages == nil {
-					continue
-				}
-				u := usages[i]
-				o.addRow(p, sizes, bucket, system, u)
-				o.report.Links = append(o.report.Links, linkReport{name + ", " + system, u.bucket, u.hosts})
-				if kvd != nil && system != systemKVD {
-					o.add(measured(name, u.took.Seconds()/kvd[i].took.Seconds(), "of "+baselineNames[system]))
-				}
-			}
-			if kvd != nil && p.costs != nil {
-				for _, c := range p.costs(kvd[i], sizes) {
-					c.Name = name + ": " + c.Name
-					o.add(c)
-				}
+	for i := range s.phases {
+		for _, bucket := range s.bucketsOf(o.buckets) {
+			if s.unlimited {
+				o.reportCosts(s, i, bucket, s.phases[i].name)
+			} else {
+				o.reportPhase(s, i, bucket)
 			}
 		}
 	}
 }
 
-func (o *hostsBench) addRow(p hostsPhase, sizes workSizes, bucket, system string, u usage) {
-	least := p.minimum(sizes)
-	allowed := max(transferTime(least.busiestHost, o.rate), transferTime(least.bucket, o.bucketRate(bucket)))
-	busiest := transferTime(busierDirection(u.bucket), o.bucketRate(bucket))
+// reportPhase adds the rows and results of a scenario's ith phase.
+func (o *hostsBench) reportPhase(s hostsScenario, i int, bucket string) {
+	p := s.phases[i]
+	name := fmt.Sprintf("%s, %s bucket", p.name, bucket)
+	rates := o.rates(s, bucket)
+	kvd := o.trials[trialKey{s.name, bucket, systemKVD}]
+	for _, system := range o.systems {
+		usages := o.trials[trialKey{s.name, bucket, system}]
+		if i >= len(usages) {
+			continue
+		}
+		u := &usages[i]
+		least := p.minimum(o.sizes(o.datasetOf(s))).times(u.runs)
+		u.allowed = max(transferTime(least.busiestHost, rates.host), transferTime(least.bucket, rates.bucket))
+		o.addRow(p, least, rates, bucket, system, *u)
+		o.report.Links = append(o.report.Links, linkReport{name + ", " + system, u.bucket, u.hosts})
+		if kvd != nil && system != systemKVD {
+			o.add(measured(name, u.secondsPerRun()/kvd[i].secondsPerRun(), "of "+baselineNames[system]))
+		}
+	}
+	o.reportCosts(s, i, bucket, name)
+}
+
+// reportCosts adds kvd's costs in a scenario's ith phase, under the given name.
+func (o *hostsBench) reportCosts(s hostsScenario, i int, bucket, name string) {
+	kvd := o.trials[trialKey{s.name, bucket, systemKVD}]
+	if kvd == nil || s.phases[i].costs == nil {
+		return
+	}
+	for _, c := range s.phases[i].costs(kvd[i], o.sizes(o.datasetOf(s))) {
+		c.Name = name + ": " + c.Name
+		o.add(c)
+	}
+}
+
+// A measurement shows what the links allow only if it is at least this long, and leaves this much of the
+// CPUs idle.
+const (
+	minDuration    = 2 * time.Second
+	minIdlePercent = 20
+)
+
+// limitOf names what limited a measurement. python/tools/report.py knows these names.
+func limitOf(p hostsPhase, u usage) string {
+	switch {
+	case p.local:
+		return "local"
+	case u.idlePercent < minIdlePercent:
+		return "CPUs"
+	case u.took < minDuration:
+		return "too short"
+	}
+	return "links"
+}
+
+func (o *hostsBench) addRow(p hostsPhase, least minimum, rates linkRates, bucket, system string, u usage) {
+	busiest := transferTime(busierDirection(u.bucket), rates.bucket)
 	for _, link := range u.hosts {
-		busiest = max(busiest, transferTime(busierDirection(link), o.rate))
+		busiest = max(busiest, transferTime(busierDirection(link), rates.host))
 	}
 	between := float64(u.betweenHosts())
 	// A ratio to a minimum of zero is not finite, which leaves its cell empty.
 	o.report.row(p.name, bucket, system,
-		u.took.Seconds(), allowed.Seconds(), u.took.Seconds()/allowed.Seconds(),
+		u.took.Seconds(), u.allowed.Seconds(), u.took.Seconds()/u.allowed.Seconds(),
 		between/mib, least.betweenHosts/mib, between/least.betweenHosts,
 		busierDirection(u.bucket)/mib, least.bucket/mib, u.requests,
 		float64(u.dropped())/mib, 100*busiest.Seconds()/u.took.Seconds(),
-		u.elections, u.cacheCPU.Seconds(), u.ranksCPU.Seconds(), u.idlePercent)
+		u.elections, u.cacheCPU.Seconds(), u.ranksCPU.Seconds(), u.idlePercent, limitOf(p, u))
 }
 
 func busierDirection(t netns.Traffic) float64 { return float64(max(t.Sent, t.Received)) }

@@ -25,8 +25,10 @@ type hostsScenario struct {
 	// sameAs names, by system, a scenario that is the same work for it, because it lacks the cache that
 	// makes the difference.
 	sameAs map[string]string
-	// oneLink saves time by running the scenario only with the first of the selected bucket links.
-	oneLink bool
+	// onlyBucket saves time by running the scenario with only this link of the bucket, if that is selected.
+	onlyBucket string
+	// unlimited leaves the links without limits. Only kvd runs such a scenario, and only its costs are reported.
+	unlimited bool
 	// tar selects the dataset in tar files, which only kvd reads.
 	tar      bool
 	nodeArgs func(*hostsBench) []string // further flags of kvd's nodes; may be nil
@@ -38,9 +40,15 @@ type hostsPhase struct {
 	name    string
 	prepare []step // not measured; the links have no limit before the first measurement
 	run     []step
+	// kvdRuns, if set, is how often kvd repeats work that it does too quickly to be timed. Its row covers all
+	// runs, and its ratios compare their mean.
+	kvdRuns int
 	// continues adds the phase to the previous measurement instead of starting a new one.
 	continues bool
-	minimum   func(workSizes) minimum
+	// local means that kvd needs next to no link for the work, so that its speed would show only the number
+	// of CPUs. Its bytes are reported instead, and other systems end the scenario before the phase.
+	local   bool
+	minimum func(workSizes) minimum
 	// floor is the same transfer without any system. It is timed on kvd's hosts, just before the phase.
 	floor step
 	costs func(usage, workSizes) []result // of kvd
@@ -70,26 +78,40 @@ var hostsScenarios = []hostsScenario{
 			prepare: []step{(*trial).startAll, (*trial).readEpoch},
 			run:     []step{(*trial).readEpoch},
 			minimum: workSizes.laterEpoch,
+			costs:   linkCosts,
+		}},
+	},
+	{
+		name:    "local-first",
+		summary: "a first epoch with kvd.torch.Sampler(local=True), which only kvd can use",
+		bucket:  datasetBucket,
+		sameAs:  map[string]string{systemS3: "first-epoch", systemRclone: "first-epoch"},
+		phases: []hostsPhase{{
+			name:    "first epoch with the local sampler",
+			prepare: []step{(*trial).startAll, (*trial).planLocalEpoch},
+			run:     []step{(*trial).readPlannedEpoch},
+			minimum: workSizes.firstEpoch,
 		}},
 	},
 	{
 		name:    "local-epoch",
-		summary: "the same with kvd.torch.Sampler(local=True), which only kvd can use",
+		summary: "later epochs with that sampler",
 		bucket:  datasetBucket,
 		sameAs:  map[string]string{systemS3: "first-epoch", systemRclone: "later-epoch"},
 		phases: []hostsPhase{{
 			name:    "later epoch with the local sampler",
-			prepare: []step{(*trial).startAll, (*trial).warm, (*trial).readEpoch, (*trial).planLocalEpoch},
+			prepare: []step{(*trial).startAll, (*trial).readEpoch, (*trial).planLocalEpoch},
 			run:     []step{(*trial).readPlannedEpoch},
+			kvdRuns: 40,
 			minimum: workSizes.localEpoch,
 		}},
 	},
 	{
-		name:    "tar-epochs",
-		summary: "the epochs above with the samples in tar files, and a first epoch with the local sampler",
-		oneLink: true,
-		tar:     true,
-		bucket:  tarBucket,
+		name:       "tar-epochs",
+		summary:    "the epochs above with the samples in tar files",
+		onlyBucket: "fast",
+		tar:        true,
+		bucket:     tarBucket,
 		phases: []hostsPhase{
 			{
 				name:    "first epoch of tar files",
@@ -108,6 +130,7 @@ var hostsScenarios = []hostsScenario{
 				name:    "later epoch of tar files with the local sampler",
 				prepare: []step{(*trial).liftLimits, (*trial).planLocalEpoch},
 				run:     []step{(*trial).readPlannedEpoch},
+				local:   true,
 				minimum: workSizes.localEpoch,
 				costs:   localCosts,
 			},
@@ -121,12 +144,12 @@ var hostsScenarios = []hostsScenario{
 		},
 	},
 	{
-		name:     "tar-windows",
-		summary:  "two epochs in windows, of tar files that are four times as large as all memory and drives",
-		oneLink:  true,
-		tar:      true,
-		nodeArgs: smallCache,
-		bucket:   tarBucket,
+		name:       "tar-windows",
+		summary:    "two epochs in windows, of tar files that are four times as large as all memory and drives",
+		onlyBucket: "fast",
+		tar:        true,
+		nodeArgs:   smallCache,
+		bucket:     tarBucket,
 		phases: []hostsPhase{
 			{
 				name:    "first epoch in windows",
@@ -170,18 +193,19 @@ var hostsScenarios = []hostsScenario{
 		name:    "reload-model",
 		summary: "the same in a new job, after every host has read the file",
 		bucket:  modelBucket,
-		sameAs:  map[string]string{systemS3: "cold-model"},
 		phases: []hostsPhase{{
 			name:    "model again",
 			prepare: []step{(*trial).startAll, (*trial).loadModel, (*trial).restartRanks},
 			run:     []step{(*trial).loadModel},
+			local:   true,
 			minimum: workSizes.local,
+			costs:   reloadCosts,
 		}},
 	},
 	{
 		name:    "checkpoint",
 		summary: "each rank saves a file twice, the bucket gets it, and a new job reads it on the same host",
-		bucket:  func(*hostsBench) (s3test.Bucket, error) { return new(s3test.Memory), nil },
+		bucket:  emptyBucket,
 		phases: []hostsPhase{
 			{
 				name:    "first save",
@@ -197,7 +221,7 @@ var hostsScenarios = []hostsScenario{
 				run:     []step{(*trial).save},
 				minimum: workSizes.save,
 				floor:   (*trial).sendToNeighbors,
-				costs:   saveCosts,
+				costs:   laterSaveCosts,
 			},
 			{
 				name:      "save and flush",
@@ -208,6 +232,7 @@ var hostsScenarios = []hostsScenario{
 			{
 				name:    "restore",
 				prepare: []step{(*trial).verifyBucket, (*trial).restartRanks},
+				local:   true,
 				run:     []step{(*trial).restore},
 				minimum: workSizes.local,
 				costs:   restoreCosts,
@@ -215,11 +240,11 @@ var hostsScenarios = []hostsScenario{
 		},
 	},
 	{
-		name:    "join",
-		summary: "a later epoch after the last host has joined with an empty cache",
-		oneLink: true,
-		bucket:  datasetBucket,
-		sameAs:  map[string]string{systemS3: "first-epoch"},
+		name:       "join",
+		summary:    "a later epoch after the last host has joined with an empty cache",
+		onlyBucket: "slow",
+		bucket:     datasetBucket,
+		sameAs:     map[string]string{systemS3: "first-epoch"},
 		phases: []hostsPhase{{
 			name:    "epoch after a host joins",
 			prepare: []step{(*trial).startAllButLast, (*trial).readEpoch, (*trial).joinLast},
@@ -228,10 +253,10 @@ var hostsScenarios = []hostsScenario{
 		}},
 	},
 	{
-		name:    "death",
-		summary: "a later epoch that begins as the last host loses power",
-		oneLink: true,
-		bucket:  datasetBucket,
+		name:       "death",
+		summary:    "a later epoch that begins as the last host loses power",
+		onlyBucket: "slow",
+		bucket:     datasetBucket,
 		phases: []hostsPhase{{
 			name:    "epoch as a host dies",
 			prepare: []step{(*trial).startAll, (*trial).readEpoch},
@@ -239,7 +264,74 @@ var hostsScenarios = []hostsScenario{
 			minimum: workSizes.afterDeath,
 		}},
 	},
+	{
+		name:       "cpu-epoch",
+		summary:    "the CPU time of later epochs and of plain TCP, without limits on the links",
+		onlyBucket: "fast",
+		unlimited:  true,
+		bucket:     datasetBucket,
+		phases: []hostsPhase{{
+			name:    "CPU of later epochs",
+			prepare: []step{(*trial).startAll, (*trial).readEpoch},
+			run:     []step{(*trial).readEpoch},
+			kvdRuns: 32,
+			floor:   (*trial).streamToNeighbors,
+			costs:   epochCPU,
+		}},
+	},
+	{
+		name:       "cpu-model",
+		summary:    "the same for a model that each host has read before",
+		onlyBucket: "fast",
+		unlimited:  true,
+		bucket:     modelBucket,
+		phases: []hostsPhase{{
+			name:    "CPU of local reads",
+			prepare: []step{(*trial).startAll, (*trial).loadModel},
+			run:     []step{(*trial).loadModel},
+			kvdRuns: 12,
+			costs:   modelCPU,
+		}},
+	},
+	{
+		name:       "cpu-save",
+		summary:    "the same for checkpoints, until the bucket has them",
+		onlyBucket: "fast",
+		unlimited:  true,
+		bucket:     emptyBucket,
+		phases: []hostsPhase{{
+			name:    "CPU of saves and flushes",
+			prepare: []step{(*trial).startAll, (*trial).save, (*trial).flush},
+			run:     []step{(*trial).save, (*trial).flush},
+			kvdRuns: 8,
+			costs:   saveCPU,
+		}},
+	},
 }
+
+// phasesOf returns the phases that a system runs.
+func (s hostsScenario) phasesOf(system string) []hostsPhase {
+	if system == systemKVD {
+		return s.phases
+	}
+	if s.tar || s.unlimited {
+		return nil
+	}
+	if i := slices.IndexFunc(s.phases, func(p hostsPhase) bool { return p.local }); i >= 0 {
+		return s.phases[:i]
+	}
+	return s.phases
+}
+
+// bucketsOf returns those of the selected links of the bucket with which the scenario runs.
+func (s hostsScenario) bucketsOf(selected []string) []string {
+	if slices.Contains(selected, s.onlyBucket) {
+		return []string{s.onlyBucket}
+	}
+	return selected
+}
+
+func emptyBucket(*hostsBench) (s3test.Bucket, error) { return new(s3test.Memory), nil }
 
 func datasetBucket(o *hostsBench) (s3test.Bucket, error) {
 	root := filepath.Join(o.benchRun.dir, "dataset")
@@ -308,7 +400,11 @@ func (t *trial) save(ctx context.Context) error {
 
 // sendToNeighbors has each host send as many bytes as its part of a checkpoint to the next, over plain TCP.
 func (t *trial) sendToNeighbors(ctx context.Context) error {
-	part := largeFile{Size: int64(t.bench.checkpointSize)}
+	return t.toNeighbors(ctx, largeFile{Size: int64(t.bench.checkpointSize)}.writeTo)
+}
+
+// toNeighbors calls send on each host, with a TCP connection to the next.
+func (t *trial) toNeighbors(ctx context.Context, send func(io.Writer) error) error {
 	var g errgroup.Group
 	for i, from := range t.hosts {
 		to := t.hosts[(i+1)%len(t.hosts)]
@@ -322,10 +418,7 @@ func (t *trial) sendToNeighbors(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			return transfer(out, l, part.writeTo, func(r io.Reader) error {
-				_, err := io.Copy(io.Discard, r)
-				return err
-			})
+			return transfer(out, l, send, discard)
 		})
 	}
 	return g.Wait()
@@ -336,6 +429,19 @@ func saveCosts(u usage, s workSizes) []result {
 		checkpointTraffic(u, s),
 		cost("time", u.took.Seconds()/u.floor.Seconds(), "times that of sending it to a neighbor"),
 	}
+}
+
+func laterSaveCosts(u usage, s workSizes) []result {
+	first := cost("time of the first save", u.previous.Seconds()/u.took.Seconds(), "times that of this one")
+	return append(saveCosts(u, s), first)
+}
+
+func linkCosts(u usage, _ workSizes) []result {
+	return []result{cost("time", u.took.Seconds()/u.allowed.Seconds(), "times what the links allow")}
+}
+
+func reloadCosts(u usage, s workSizes) []result {
+	return []result{cost("bytes between hosts", float64(u.betweenHosts())/s.model, "times the model's size")}
 }
 
 func restoreCosts(u usage, s workSizes) []result { return []result{checkpointTraffic(u, s)} }
@@ -385,11 +491,16 @@ type minimum struct {
 	busiestHost  float64 // in one direction
 }
 
-// workSizes holds the number of hosts and the total bytes of each kind of data.
-type workSizes struct{ hosts, dataset, model, checkpoint float64 }
+func (m minimum) times(runs int) minimum {
+	n := float64(runs)
+	return minimum{betweenHosts: n * m.betweenHosts, bucket: n * m.bucket, busiestHost: n * m.busiestHost}
+}
+
+// workSizes holds the number of hosts and of all ranks, and the total bytes of each kind of data.
+type workSizes struct{ hosts, ranks, dataset, model, checkpoint float64 }
 
 func (o *hostsBench) sizes(data *dataset) workSizes {
-	s := workSizes{hosts: float64(o.hosts), model: float64(o.modelSize)}
+	s := workSizes{hosts: float64(o.hosts), ranks: float64(o.hosts * o.ranks), model: float64(o.modelSize)}
 	s.checkpoint = s.hosts * float64(o.checkpointSize)
 	for i := range data.Files {
 		s.dataset += float64(data.size(i))

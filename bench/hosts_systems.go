@@ -154,6 +154,7 @@ func (s *kvdHosts) found(ctx context.Context, hosts []*host) (err error) {
 	}
 	if err := s.addNodes(
 		ctx, hosts, fmt.Sprint("--bootstrap-expect=", len(hosts)), fmt.Sprint("--shards=", s.shards),
+		"--bootstrap-delay=1ms", // the network is new, so it has no earlier cluster
 	); err != nil {
 		return err
 	}

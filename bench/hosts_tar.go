@@ -20,6 +20,8 @@ const (
 	tarPrefix     = "tar/"
 	tarBlock      = 512
 	samplesPerTar = 1024
+	// tarRateFactor speeds up the links for tar files, which are larger and take less CPU time per byte.
+	tarRateFactor = 3
 	// spanSize is the unit in which files are dealt to windows.
 	spanSize = 8 * client.RunSize
 	// overcommit is the size of the tar files divided by that of all memory and drives, for a window.

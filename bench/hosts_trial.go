@@ -78,10 +78,11 @@ func (h *host) cacheCPU() (time.Duration, error) {
 
 // A trial is one run of a scenario with one system, on hosts of its own.
 type trial struct {
-	bench      *hostsBench
-	bucketRate int
-	rng        *rand.Rand
-	data       *dataset
+	bench     *hostsBench
+	rates     linkRates
+	unlimited bool // the links never get limits
+	rng       *rand.Rand
+	data      *dataset
 
 	hosts      []*host
 	bucketHost *netns.Host
@@ -97,8 +98,9 @@ type trial struct {
 func runTrial(ctx context.Context, o *hostsBench, s hostsScenario, key trialKey, dir string) (_ []usage, err error) {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
-	t := &trial{bench: o, bucketRate: o.bucketRate(key.bucket), rng: rand.New(rand.NewPCG(o.seed, 0))}
+	t := &trial{bench: o, rates: o.rates(s, key.bucket), rng: rand.New(rand.NewPCG(o.seed, 0))}
 	t.data = o.datasetOf(s)
+	t.unlimited = s.unlimited
 	if t.contents, err = s.bucket(o); err != nil {
 		return nil, err
 	}
@@ -122,7 +124,7 @@ func runTrial(ctx context.Context, o *hostsBench, s hostsScenario, key trialKey,
 			h.stop()
 		}
 	}()
-	return t.runPhases(ctx, s.phases)
+	return t.runPhases(ctx, s.phasesOf(key.system))
 }
 
 func (t *trial) addHosts(network *netns.Network, dir string) (err error) {
@@ -163,7 +165,7 @@ func (t *trial) runPhases(ctx context.Context, phases []hostsPhase) (usages []us
 		if err := t.runSteps(ctx, p.prepare); err != nil {
 			return nil, fmt.Errorf("prepare %s: %w", p.name, err)
 		}
-		floor, err := t.timeFloor(ctx, p)
+		floor, floorCPU, err := t.timeFloor(ctx, p)
 		if err != nil {
 			return nil, fmt.Errorf("measure the floor of %s: %w", p.name, err)
 		}
@@ -172,13 +174,22 @@ func (t *trial) runPhases(ctx context.Context, phases []hostsPhase) (usages []us
 				return nil, err
 			}
 		}
-		runErr := t.runSteps(ctx, p.run)
+		runs := 1
+		if _, isKVD := t.system.(*kvdHosts); isKVD {
+			runs = max(p.kvdRuns, 1)
+		}
+		runErr := t.runSteps(ctx, slices.Repeat(p.run, runs))
 		end, err := t.readCounters(ctx)
 		if err != nil {
 			return nil, errors.Join(runErr, err)
 		}
 		u := end.since(begin)
+		u.runs = runs
 		u.floor = floor
+		u.floorCPU = floorCPU
+		if len(usages) > 0 {
+			u.previous = usages[len(usages)-1].took
+		}
 		if runErr != nil {
 			return nil, fmt.Errorf("%s, after %v: %w", p.name, u, runErr)
 		}
@@ -188,17 +199,20 @@ func (t *trial) runPhases(ctx context.Context, phases []hostsPhase) (usages []us
 	return usages, nil
 }
 
-// timeFloor returns the time of a phase's floor, or zero if the trial needs none.
-func (t *trial) timeFloor(ctx context.Context, p hostsPhase) (time.Duration, error) {
+// timeFloor returns the duration and the CPU time of a phase's floor, or zeros if the trial needs none.
+func (t *trial) timeFloor(ctx context.Context, p hostsPhase) (took, cpu time.Duration, err error) {
 	if _, isKVD := t.system.(*kvdHosts); !isKVD || p.floor == nil {
-		return 0, nil
+		return 0, 0, nil
 	}
 	begin, err := t.begin(ctx)
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
+	self := []int{os.Getpid()}
+	before, _ := cpuTime(self)
 	err = p.floor(t, ctx)
-	return time.Since(begin.at), err
+	after, _ := cpuTime(self)
+	return time.Since(begin.at), after - before, err
 }
 
 func (t *trial) runSteps(ctx context.Context, steps []step) error {
@@ -213,7 +227,7 @@ func (t *trial) runSteps(ctx context.Context, steps []step) error {
 // begin waits until the preparations have died down, limits the links and starts a measurement.
 func (t *trial) begin(ctx context.Context) (counters, error) {
 	t.settle(ctx)
-	if err := t.limit(t.bucketRate, t.bench.rate); err != nil {
+	if err := t.limit(t.rates.bucket, t.rates.host); err != nil {
 		return counters{}, err
 	}
 	c, err := t.readCounters(ctx)
@@ -223,6 +237,9 @@ func (t *trial) begin(ctx context.Context) (counters, error) {
 
 // limit sets the rates of the links, in Mbit/s.
 func (t *trial) limit(bucketRate, hostRate int) error {
+	if t.unlimited {
+		return nil
+	}
 	var g errgroup.Group
 	g.Go(func() error { return t.bucketHost.Limit(bucketRate) })
 	for _, h := range t.hosts {
@@ -234,12 +251,13 @@ func (t *trial) limit(bucketRate, hostRate int) error {
 // liftLimits speeds up the preparations for the next measurement.
 func (t *trial) liftLimits(context.Context) error {
 	const factor = 10
-	return t.limit(factor*t.bucketRate, factor*t.bench.rate)
+	return t.limit(factor*t.rates.bucket, factor*t.rates.host)
 }
 
-// settle waits a few seconds at most until the servers use little more CPU than idle nodes do.
+// settle waits until the servers use little more CPU than idle nodes do, or gives up. New nodes are busy
+// until they have prefaulted their memory.
 func (t *trial) settle(ctx context.Context) {
-	const interval, attempts, idleShare = 250 * time.Millisecond, 20, 16
+	const interval, attempts, idleShare = 250 * time.Millisecond, 120, 16
 	var pids []int
 	for _, h := range t.hosts {
 		if h.cache != nil {
@@ -348,7 +366,11 @@ func (t *trial) readCounters(ctx context.Context) (c counters, err error) {
 
 // usage is what one phase took.
 type usage struct {
-	took, floor        time.Duration
+	runs               int // of the phase's work; the other fields cover all of them
+	took               time.Duration
+	allowed            time.Duration // by the links, for the phase's minimum
+	previous           time.Duration // what the phase before took
+	floor, floorCPU    time.Duration
 	bucket             netns.Traffic
 	hosts              []netns.Traffic
 	requests           int64 // to the bucket
@@ -374,6 +396,8 @@ func (c counters) since(begin counters) usage {
 	}
 	return u
 }
+
+func (u usage) secondsPerRun() float64 { return u.took.Seconds() / float64(u.runs) }
 
 func (u usage) String() string {
 	return fmt.Sprintf("%.2f s, %d MiB between hosts, %d requests to the bucket, %d elections",

@@ -85,7 +85,12 @@ HEADLINE = {  # the rows of README.md; in each, a label: section, name and basel
 }
 BUCKET_LINKS = "slow", "fast"
 HOSTS_BASELINES = {"s3": "direct S3", "rclone": "rclone mount"}
-CPU_BOUND = 10  # percent of idle CPU time
+CPU_WORK = {  # label: name of the phase in the hosts section
+    "Later epoch, mostly over TCP": "CPU of later epochs",
+    "Model again, over shared memory": "CPU of local reads",
+    "Save and flush": "CPU of saves and flushes",
+}
+PLAIN_TCP = "CPU of later epochs: plain TCP"
 FASTER, SLOWER, FLOOR = "kvd is faster", "kvd is slower", "floor, without kvd"
 COLORS = {FASTER: "#2b7bba", SLOWER: "#e08214", FLOOR: "#aaaaaa"}
 TIMES = "\N{MULTIPLICATION SIGN}"
@@ -208,20 +213,40 @@ def render_losses(reports):
 def render_hosts(report):
     """Return a table of kvd's ratios for each task, and for both of the bucket's links."""
     ratios = {(r["name"], r["unit"]): r["value"] for r in speed_ratios(report)}
-    idle = {tuple(row[:3]): row[-1] for row in report.get("rows", [])}  # by task, link and system
+    limits = {tuple(row[:3]): row[-1] for row in report.get("rows", [])}  # by task, link and system
 
     def ratio(task, link, system):
+        # The names of the limits are those of limitOf in bench/hosts.go.
+        if limits.get((task, link, "kvd")) == "local":
+            return "local reads"
         value = ratios.get((f"{task}, {link} bucket", f"of {HOSTS_BASELINES[system]}"))
         if value is None:
             return "not measured"
-        cpu_bound = min(idle[task, link, "kvd"], idle[task, link, system]) < CPU_BOUND
-        return f"{cell(value)}{TIMES}" + (" \N{DAGGER}" if cpu_bound else "")
+        by_links = limits[task, link, "kvd"] == limits[task, link, system] == "links"
+        return f"{cell(value)}{TIMES}" + ("" if by_links else " \N{DAGGER}")
 
     columns = [(link, system) for link in BUCKET_LINKS for system in HOSTS_BASELINES]
     headings = [f"{link.capitalize()} bucket: {HOSTS_BASELINES[s]}" for link, s in columns]
-    tasks = dict.fromkeys(task for task, _, _ in idle)
+    # A task that no other system runs belongs in the table only if it is local with both links.
+    compared = {task for task, _, system in limits if system != "kvd"}
+    local = {task for task, _, _ in limits if limits.get((task, "slow", "kvd")) == "local"}
+    tasks = dict.fromkeys(task for task, _, _ in limits if task in compared | local)
     rows = [(task.capitalize(), *(ratio(task, *column) for column in columns)) for task in tasks]
     return table(["Task", *headings], rows)
+
+
+def render_cpu(report):
+    """Return a table of the CPU seconds per GiB on links without limits."""
+    seconds = {result["name"]: result["value"] for result in report.get("results") or []}
+    if PLAIN_TCP not in seconds:
+        return "**This was not measured.**"
+    plain = seconds[PLAIN_TCP]
+    rows = [("Plain TCP, both ends", "", "", plain, 1)]
+    for label, phase in CPU_WORK.items():
+        nodes, ranks = seconds.get(f"{phase}: nodes"), seconds.get(f"{phase}: ranks")
+        if nodes is not None:
+            rows.append((label, nodes, ranks, nodes + ranks, (nodes + ranks) / plain))
+    return table(["CPU seconds per GiB", "Nodes", "Ranks", "Total", "Times plain TCP"], rows)
 
 
 def render_checkpoint(reports):
@@ -283,6 +308,7 @@ def main():
     regions = {s: "\n\n".join(render_section(s, r)) for s, r in reports.items()}
     regions["losses"] = render_losses(reports)
     regions["links"] = render_hosts(reports["hosts"])
+    regions["cpu"] = render_cpu(reports["hosts"])
     regions["checkpoint"] = render_checkpoint(reports)
     summary = select(reports, SUMMARY)
     regions["summary"] = render_summary(summary)
