@@ -46,11 +46,12 @@ unset $(env | sed -n '/^KVD_RDMA_/d; s/^\(KVD_[A-Z0-9_]*\)=.*/\1/p') KVD_TOKEN
 `
 
 // nodeScript runs a node until standard input is closed, which also happens if kvctl or the launcher is
-// killed. The braces make the shell read all of it first. Its argument is the node's flags.
+// killed. The braces make the shell read all of it first. Its argument is the node's flags. The node does
+// not prefault its memory, which would compete with the measurements.
 const nodeScript = `{
 dir=$(mktemp -d) || exit
 kvd start --data-dir "$dir/data" --shm-dir "$dir/shm" --memory 2GiB --shards 8 --http-listen off \
-	--log-level warn %s </dev/null &
+	--prefault=false --log-level warn %s </dev/null &
 node=$!
 exec 3<&0
 { cat <&3; kill $node; } >/dev/null 2>&1 &
