@@ -195,7 +195,9 @@ func (p *Pool) options() []grpc.DialOption {
 				Jitter:     0.2,
 				MaxDelay:   time.Second,
 			},
-			MinConnectTimeout: p.cfg.ConnectTimeout,
+			// Pool.dial limits the TCP handshake, which takes only the kernels. The handshakes of TLS
+			// and HTTP/2 get longer, since starting them again would add to a busy host's load.
+			MinConnectTimeout: 5 * p.cfg.ConnectTimeout,
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes), grpc.MaxCallSendMsgSize(maxMessageBytes)),
 	}

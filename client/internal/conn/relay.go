@@ -53,12 +53,12 @@ func (p *Pool) dial(ctx context.Context, addr string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+	ctx, cancel := context.WithTimeout(ctx, p.cfg.ConnectTimeout)
+	defer cancel() // also called by the first of two attempts that succeeds
 	via := p.relayFor(r)
 	if via == nil {
 		return p.dialDirect(ctx, r)
 	}
-	ctx, cancel := context.WithCancel(ctx) // the first attempt to succeed cancels the other
-	defer cancel()
 	var tunnel net.Conn
 	directDone := make(chan struct{})
 	tunnelDone := make(chan struct{})

@@ -1,6 +1,7 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"sync/atomic"
@@ -109,5 +110,53 @@ func TestVerdictBudget(t *testing.T) {
 		require.Equal(t, 1, available(8))
 		time.Sleep(time.Hour)
 		require.Equal(t, 16, available(64))
+	})
+}
+
+// A starvedConn leads to a process that takes delay to send each response.
+type starvedConn struct {
+	net.Conn
+	ctx   context.Context
+	delay time.Duration
+	info  atomic.Pointer[tcpinfo.Info]
+}
+
+func (c *starvedConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	syncutil.Sleep(c.ctx, c.delay)
+	c.info.Store(&tcpinfo.Info{Active: time.Now(), Received: c.TCPInfo().Received + uint64(n)})
+	return n, err
+}
+
+func (c *starvedConn) TCPInfo() tcpinfo.Info { return *cmp.Or(c.info.Load(), &tcpinfo.Info{}) }
+
+// A node that counts as failed loses its chunks to other nodes, which fetch them again.
+func TestSlowHandshakeIsNotAFailure(t *testing.T) {
+	connect := func(t *testing.T, delay time.Duration) (took time.Duration, err error) {
+		f := start(t, clienttest.Options{}, nil)
+		c := f.dial(t, f.net, func(cfg *Config) {
+			cfg.Endpoints = []string{f.Nodes[0].Addr}
+			cfg.ConnectTimeout = 2 * time.Second
+			cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+				c, err := clienttest.Network.Dial(ctx, addr)
+				if err != nil || addr != f.Nodes[2].Addr {
+					return c, err
+				}
+				return &starvedConn{Conn: c, ctx: t.Context(), delay: delay}, nil
+			}
+		})
+		began := time.Now()
+		err = c.Members.Node(3).Connect(t.Context())
+		return time.Since(began), err
+	}
+	runVirtual(t, "busy", func(t *testing.T) {
+		took, err := connect(t, 1100*time.Millisecond)
+		require.NoError(t, err)
+		require.Greater(t, took, 2*time.Second)
+	})
+	runVirtual(t, "hung", func(t *testing.T) {
+		took, err := connect(t, time.Hour)
+		require.ErrorIs(t, err, conn.ErrUnavailable)
+		require.LessOrEqual(t, took, 2*time.Second)
 	})
 }

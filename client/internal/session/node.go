@@ -101,6 +101,11 @@ func (n *Node) run(lifetime context.Context, first *Session) {
 				n.publish(s, nil)
 			} else if time.Since(began) >= timeout {
 				timeouts++
+				// A node that has sent something is only slow, or this process is. Counting it as
+				// failed would have other nodes fetch its chunks from the origin again.
+				if timeouts < maxOpenDoublings && n.heardSince(began) {
+					continue
+				}
 			}
 		}
 		if err == nil {
@@ -122,6 +127,13 @@ func (n *Node) run(lifetime context.Context, first *Session) {
 			return
 		}
 	}
+}
+
+// heardSince reports whether the node has sent anything on its gRPC connection after t. Accepting the
+// connection does not count, because the kernel of a hung process does that too.
+func (n *Node) heardSince(t time.Time) bool {
+	link := n.linkInfo()
+	return link.Received > 0 && link.Active.After(t)
 }
 
 // need starts to maintain a session with the node, unless that has been done. It does not block.

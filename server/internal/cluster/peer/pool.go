@@ -23,6 +23,10 @@ const (
 	// writeBufferBytes is the size of gRPC's write buffer. It is large so that a big message takes
 	// few system calls.
 	writeBufferBytes = 256 << 10
+	// dialTimeout limits the TCP handshake, which takes only the kernels. handshakeTimeout also covers
+	// those of TLS and HTTP/2, for which the processes of busy hosts must get their turns.
+	dialTimeout      = 2 * time.Second
+	handshakeTimeout = 10 * time.Second
 	// IdleTimeout is how long a connection without any RPC stays open. The next RPC opens it again.
 	IdleTimeout = 30 * time.Second
 	// targetScheme makes gRPC pass an address to the dialer without resolving it.
@@ -49,7 +53,7 @@ func dialOptions() []grpc.DialOption {
 				Jitter:     0.2,
 				MaxDelay:   time.Second,
 			},
-			MinConnectTimeout: 2 * time.Second,
+			MinConnectTimeout: handshakeTimeout,
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
 			Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true,
@@ -84,9 +88,7 @@ func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.Client
 	if len(t.cfg.Credentials) == 0 {
 		opts = append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	}
-	if t.cfg.Dial != nil {
-		opts = append(opts, grpc.WithContextDialer(t.cfg.Dial))
-	}
+	opts = append(opts, grpc.WithContextDialer(t.DialTCP))
 	c, err := grpc.NewClient(targetScheme+addr, append(opts, extra...)...)
 	if err != nil {
 		return nil, fmt.Errorf("connect to peer at %q: %w", addr, err)
@@ -96,6 +98,8 @@ func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.Client
 
 // DialTCP opens a plain connection to addr that carries none of this node's credentials.
 func (t *Transport) DialTCP(ctx context.Context, addr string) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	defer cancel()
 	if t.cfg.Dial != nil {
 		return t.cfg.Dial(ctx, addr)
 	}
