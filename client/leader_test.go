@@ -139,7 +139,7 @@ func TestLargeWriteOverSlowLink(t *testing.T) {
 	})
 }
 
-// Keepalives detect a connection that silently drops all data, as after a host loses power.
+// Probes detect a connection that silently drops all data, as after a host loses power.
 func TestBlackholedConnection(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		// Use the same keepalive policy as the kvd server.

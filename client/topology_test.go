@@ -112,7 +112,8 @@ func TestOnlyEndpointLeaves(t *testing.T) {
 		f.Locked(func() { f.Version, f.Removed[4], f.Removed[5] = 1, true, true })
 		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.Nodes[0].Addr} })
-		testutil.Eventually(t, "sessions with three nodes", func() bool { return len(f.c.cluster.Members.Sessions()) == 3 })
+		f.c.cluster.Members.ConnectAll(t.Context())
+		require.Len(t, f.c.cluster.Members.Sessions(), 3)
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 
@@ -131,7 +132,10 @@ func TestOnlyEndpointLeaves(t *testing.T) {
 			n := f.Nodes[from-1]
 			n.Push(&kvdv1.Topology{Members: n.MemberList(), MembersVersion: f.Version})
 			for _, id := range join {
-				testutil.Eventually(t, "a session with the new node", func() bool { return f.c.cluster.Members.Session(id) != nil })
+				testutil.Eventually(t, "a session with the new node", func() bool {
+					f.c.cluster.Members.ConnectAll(t.Context())
+					return f.c.cluster.Members.Session(id) != nil
+				})
 			}
 			f.PushRoute(leader)
 			for _, id := range leave {
@@ -156,7 +160,8 @@ func TestRediscoverReplacedCluster(t *testing.T) {
 		f.Locked(func() { f.Version, f.Removed[4], f.Removed[5] = 1, true, true })
 		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.Nodes[0].Addr, f.Nodes[3].Addr} })
-		testutil.Eventually(t, "sessions with three nodes", func() bool { return len(f.c.cluster.Members.Sessions()) == 3 })
+		f.c.cluster.Members.ConnectAll(t.Context())
+		require.Len(t, f.c.cluster.Members.Sessions(), 3)
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 

@@ -105,3 +105,19 @@ func TestCopyOfACacheNodeDoesNotStart(t *testing.T) {
 		require.ErrorContains(t, c.start(duplicate), "reported by node 1")
 	})
 }
+
+func TestIdleClientIsQuiet(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		var dialer watchedDialer
+		c.cfg.Dialer = dialer.dial
+		key := c.write("sample", 100)
+		job := c.dial("data")
+		c.epoch(job, key)
+		time.Sleep(5 * time.Second)
+
+		dialer.writes.Store(0)
+		time.Sleep(70 * time.Second)
+		require.EqualValues(t, 1, dialer.writes.Load(), "one ping")
+		require.EqualValues(t, 1, dialer.open.Load())
+	})
+}

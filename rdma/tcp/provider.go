@@ -120,7 +120,9 @@ func (p Provider) Validate() error {
 // It does not detect a paused process, whose kernel still acknowledges.
 const deadPeerTimeout = 30 * time.Second
 
-var keepAlive = net.KeepAliveConfig{Enable: true, Idle: deadPeerTimeout / 4, Interval: deadPeerTimeout / 4, Count: 3}
+// keepAlive probes rarely, because a node has thousands of idle connections. Those of a dead host end
+// sooner, with the sessions that they belong to.
+var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 2 * time.Minute, Interval: 10 * time.Second, Count: 3}
 
 func orDiscard(l *slog.Logger) *slog.Logger {
 	if l == nil {

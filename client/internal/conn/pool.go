@@ -84,6 +84,14 @@ func (r *Remote) Ping(ctx context.Context) bool {
 	return code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled
 }
 
+// Disconnect closes the current direct connection, which fails its requests. The next request opens
+// another.
+func (r *Remote) Disconnect() {
+	if c := r.reach.socket.Load(); c != nil {
+		_ = (*c).Close()
+	}
+}
+
 // AnyCluster returns a client whose requests the node accepts whichever cluster it belongs to.
 func (r *Remote) AnyCluster() kvdv1.AccessClient { return kvdv1.NewAccessClient(r.cc) }
 
@@ -180,10 +188,11 @@ func (p *Pool) options() []grpc.DialOption {
 		grpc.WithDisableServiceConfig(),
 		// Hosts often set https_proxy for internet access. It must not capture cluster traffic.
 		grpc.WithNoProxy(),
-		// Without keepalives, a connection to a host that lost power looks healthy for up to 15
-		// minutes. Servers allow one ping every 5 s.
+		// Pings are rare, because a node answers those of thousands of idle clients, and patient,
+		// because it may be short of CPU time. A host that has lost power is noticed sooner: gRPC also
+		// makes the timeout the socket's TCP_USER_TIMEOUT, which applies to the kernel's keepalives.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
-			Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true,
+			Time: time.Minute, Timeout: 20 * time.Second, PermitWithoutStream: true,
 		}),
 		grpc.WithInitialWindowSize(flowWindow), grpc.WithInitialConnWindowSize(flowWindow),
 		grpc.WithWriteBufferSize(128 << 10), // fewer system calls for large values

@@ -29,6 +29,9 @@ const (
 	probeFactor  = 4
 	// pingTimeout is short enough to renew the record of a hung node before it expires.
 	pingTimeout = nodehealth.Penalty / 2
+	// disconnectAfter is how long a failed node may answer no probe before its connection is closed,
+	// in case only that connection is broken.
+	disconnectAfter = 15 * time.Second
 	// pollInterval is how often the connections of a node are looked at while a probe is late.
 	pollInterval = 50 * time.Millisecond
 
@@ -90,6 +93,7 @@ func (n *Node) fail() {
 	}
 	n.c.Go(func() {
 		defer n.probes.monitoring.Store(false)
+		heard := time.Now()
 		for n.Live() != nil && !n.healthy() {
 			start := time.Now()
 			answered := n.answersWithin(n.ctx, pingTimeout)
@@ -99,6 +103,10 @@ func (n *Node) fail() {
 			}
 			if answered {
 				n.health.Answered()
+				heard = time.Now()
+			}
+			if r, err := n.Remote(); err == nil && time.Since(latest(heard, r.LinkInfo().Active)) > disconnectAfter {
+				r.Disconnect()
 			}
 			if !syncutil.Sleep(n.ctx, probeInterval) {
 				return

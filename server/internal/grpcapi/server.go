@@ -207,7 +207,11 @@ func (s *Server) Serve(l net.Listener) {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: 5 * time.Second, PermitWithoutStream: true,
 		}),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+		// kvd's clients ping more often than this, so only a paused one is pinged. The kernel's
+		// keepalives notice a dead host within 30 seconds, because gRPC also makes the timeout the
+		// socket's TCP_USER_TIMEOUT. The client of a busy host must not be disconnected for being slow,
+		// since connecting again costs both sides far more.
+		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 90 * time.Second, Timeout: 20 * time.Second}),
 	)
 	s.register(rejectingRegistrar{s})
 	kvdv1.RegisterBackupServer(rejectingRegistrar{s}, newBackupService(s))
