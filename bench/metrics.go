@@ -19,6 +19,7 @@ func readMetrics(ctx context.Context, url string) (map[string]float64, error) {
 	if err != nil {
 		return nil, err
 	}
+	req.Close = true // so that the connection is not counted as one of the node's
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return nil, err

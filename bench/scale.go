@@ -5,9 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -32,9 +35,10 @@ const (
 // scale measures what many client processes cost a cluster. docs/guides/sizing.md is based on it.
 type scale struct {
 	nodeFlags
-	nodes, shards, clients, wave int
-	interval, duration           time.Duration
-	reader                       readerConfig
+	servers, cacheNodes   int
+	shards, clients, wave int
+	interval, duration    time.Duration
+	reader                readerConfig
 
 	*benchRun
 	cluster *devcluster.Cluster
@@ -48,12 +52,17 @@ func newScale() *cobra.Command {
 		Short: "Measure the memory, connections and CPU that many client processes need",
 		Long: `Starts a local cluster with a warm cache namespace and connects the client processes in
 waves. Measures the nodes without clients, with idle clients, and while each client reads
-110 KiB samples. The defaults need about 12 GiB of memory and more than two cores.`,
+110 KiB samples. The defaults need about 12 GiB of memory and more than two cores.
+
+Connections and packets are those of the whole network namespace, so run it in one of its own:
+
+  unshare --net sh -c 'ip link set lo up && bench scale --servers 3 --cache-nodes 45 --clients 0 --duration 40s'`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return o.run(cmd) },
 	}
 	fs := cmd.Flags()
-	fs.IntVar(&o.nodes, "nodes", 16, "number of nodes")
+	fs.IntVar(&o.servers, "servers", 16, "number of servers")
+	fs.IntVar(&o.cacheNodes, "cache-nodes", 0, "number of cache nodes")
 	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
 	fs.IntVar(&o.clients, "clients", 1000, "number of client processes")
 	fs.IntVar(&o.wave, "wave", 8, "number of clients that connect at the same moment")
@@ -65,12 +74,20 @@ waves. Measures the nodes without clients, with idle clients, and while each cli
 }
 
 func (o *scale) run(cmd *cobra.Command) error {
-	if min(o.nodes, o.shards, o.clients, o.wave) < 1 || min(o.interval, o.duration) <= 0 {
-		return errors.New("--nodes, --shards, --clients, --wave, --interval and --duration must be positive")
+	if min(o.servers, o.shards, o.wave) < 1 || min(o.interval, o.duration) <= 0 {
+		return errors.New("--servers, --shards, --wave, --interval and --duration must be positive")
+	}
+	if min(o.cacheNodes, o.clients) < 0 {
+		return errors.New("--cache-nodes and --clients must not be negative")
 	}
 	settings := map[string]string{
-		"nodes": fmt.Sprint(o.nodes), "shards": fmt.Sprint(o.shards), "clients": fmt.Sprint(o.clients),
-		"wave": fmt.Sprint(o.wave), "transport": o.reader.Source, "read interval": o.interval.String(),
+		"servers":       fmt.Sprint(o.servers),
+		"cache nodes":   fmt.Sprint(o.cacheNodes),
+		"shards":        fmt.Sprint(o.shards),
+		"clients":       fmt.Sprint(o.clients),
+		"wave":          fmt.Sprint(o.wave),
+		"transport":     o.reader.Source,
+		"read interval": o.interval.String(),
 	}
 	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *benchRun) (err error) {
 		origin := filepath.Join(r.dir, "origin")
@@ -81,12 +98,15 @@ func (o *scale) run(cmd *cobra.Command) error {
 		if err := o.reader.Data.init().write(origin); err != nil {
 			return err
 		}
-		c, err := o.start(ctx, r.dir, o.nodes, o.shards, "--memory", "4GiB", "--store", "file://"+origin)
+		c, err := o.start(ctx, r.dir, o.servers, o.shards, "--store", "file://"+origin)
 		if err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, c.Kill()) }()
-		o.reader.Addresses = c.Endpoints()[:min(3, o.nodes)]
+		if _, err := c.JoinCache(ctx, o.cacheNodes); err != nil {
+			return err
+		}
+		o.reader.Addresses = c.Endpoints()[:min(3, o.servers)]
 		if err := waitReady(ctx, "the cache", nil, o.warm); err != nil {
 			return err
 		}
@@ -115,22 +135,28 @@ func (o *scale) warm(ctx context.Context) error {
 func (o *scale) measure(ctx context.Context) error {
 	defer o.workers.stop()
 	o.report.Columns = []string{
-		"phase", "seconds", "node MiB", "node files", "node CPU %", "client MiB", "client CPU %", "leader changes",
+		"phase", "seconds", "node MiB", "node files", "node CPU %", "node connections", "node packets/s",
+		"client MiB", "client CPU %", "leader changes", "dead nodes",
 	}
 	wait := func(ctx context.Context) error {
 		syncutil.Sleep(ctx, o.duration)
 		return ctx.Err()
 	}
-	for _, phase := range []struct {
+	type phase struct {
 		name string
 		run  func(context.Context) error
-	}{
+	}
+	phases := []phase{
 		{"starting processes", o.startClients},
 		{"no clients", wait},
 		{"connecting", o.connect},
 		{"idle clients", wait},
 		{"reading", o.read},
-	} {
+	}
+	if o.clients == 0 {
+		phases = []phase{{"settling", wait}, {"no clients", wait}}
+	}
+	for _, phase := range phases {
 		o.logf("%s", phase.name)
 		if err := o.measurePhase(ctx, phase.name, phase.run); err != nil {
 			return fmt.Errorf("%s: %w", phase.name, err)
@@ -239,6 +265,8 @@ type scaleUsage struct {
 	at                   time.Time
 	nodeCPU, clientCPU   time.Duration
 	files, leaderChanges float64
+	connections, packets float64
+	deadNodes            float64 // the most that any node's gossip reports
 }
 
 func (o *scale) usage(ctx context.Context) (u scaleUsage, err error) {
@@ -249,11 +277,35 @@ func (o *scale) usage(ctx context.Context) (u scaleUsage, err error) {
 		}
 		u.files += metrics["process_open_fds"]
 		u.leaderChanges += metrics[leaderChanges]
+		u.deadNodes = max(u.deadNodes, metrics[`kvd_gossip_members{state="dead"}`])
+	}
+	if u.connections, u.packets, err = loopbackUsage(); err != nil {
+		return u, err
 	}
 	u.at = time.Now()
 	u.nodeCPU, _ = cpuTime(clusterPIDs(o.cluster))
 	u.clientCPU, _ = cpuTime(o.workers.pids())
 	return u, nil
+}
+
+// loopbackUsage returns the open TCP connections and the total IP packets of this network namespace.
+func loopbackUsage() (connections, packets float64, err error) {
+	text, err := os.ReadFile("/proc/net/snmp")
+	if err != nil {
+		return 0, 0, err
+	}
+	// For each protocol, a line of names is followed by a line of values.
+	counters := map[string]float64{}
+	for pair := range slices.Chunk(strings.Split(strings.TrimSpace(string(text)), "\n"), 2) {
+		names, values := strings.Fields(pair[0]), strings.Fields(pair[1])
+		for i := 1; i < len(names); i++ {
+			if counters[names[0]+names[i]], err = strconv.ParseFloat(values[i], 64); err != nil {
+				return 0, 0, fmt.Errorf("read /proc/net/snmp: %w", err)
+			}
+		}
+	}
+	// Both ends of each connection are on this host.
+	return counters["Tcp:CurrEstab"] / 2, counters["Ip:InReceives"], nil
 }
 
 // measurePhase runs f and adds a row with the mean usage of a node and of a client.
@@ -271,13 +323,15 @@ func (o *scale) measurePhase(ctx context.Context, name string, f func(context.Co
 	}
 	elapsed := after.at.Sub(before.at).Seconds()
 	meanPercent := func(cpu time.Duration, processes int) float64 {
-		return 100 * cpu.Seconds() / elapsed / float64(processes)
+		return 100 * cpu.Seconds() / elapsed / float64(max(processes, 1))
 	}
+	nodes := o.servers + o.cacheNodes
 	o.report.row(name, elapsed,
-		meanPrivateMiB(clusterPIDs(o.cluster)), after.files/float64(o.nodes),
-		meanPercent(after.nodeCPU-before.nodeCPU, o.nodes),
+		meanPrivateMiB(clusterPIDs(o.cluster)), after.files/float64(nodes),
+		meanPercent(after.nodeCPU-before.nodeCPU, nodes),
+		after.connections/float64(nodes), (after.packets-before.packets)/elapsed/float64(nodes),
 		meanPrivateMiB(o.workers.pids()), meanPercent(after.clientCPU-before.clientCPU, len(o.workers)),
-		after.leaderChanges-before.leaderChanges)
+		after.leaderChanges-before.leaderChanges, after.deadNodes)
 	return nil
 }
 
