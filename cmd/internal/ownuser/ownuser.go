@@ -112,12 +112,21 @@ func (l *oneConnection) Accept() (net.Conn, error) {
 
 func (*oneConnection) Close() error { return nil }
 
-// peerUser returns the owner of the other end of a local TCP connection. See proc_net(5).
+// peerUser returns the owner of the other end of a local TCP connection.
 func peerUser(c net.Conn) (user int, found bool) {
-	const localField, remoteField, stateField, userField = 1, 2, 3, 7
-	const established = "01" // a socket that is closing appears to be root's
 	peer := c.RemoteAddr().(*net.TCPAddr).AddrPort()
 	self := c.LocalAddr().(*net.TCPAddr).AddrPort()
+	if user, found := queryOwner(peer, self); found {
+		return user, true
+	}
+	return scanForOwner(peer, self)
+}
+
+// scanForOwner is like queryOwner, for kernels and sandboxes that lack sock_diag. It reads the table
+// of all sockets, which is too slow for a host with thousands. See proc_net(5).
+func scanForOwner(peer, self netip.AddrPort) (user int, found bool) {
+	const localField, remoteField, stateField, userField = 1, 2, 3, 7
+	const established = "01" // a socket that is closing appears to be root's
 	// gRPC for C and Java reaches IPv4 addresses through IPv6 sockets.
 	for file, form := range map[string]func(netip.Addr) []byte{"/proc/net/tcp": as4, "/proc/net/tcp6": as16} {
 		table, _ := os.ReadFile(file)
