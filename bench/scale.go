@@ -98,7 +98,7 @@ func (o *scale) run(cmd *cobra.Command) error {
 		if err := o.reader.Data.init().write(origin); err != nil {
 			return err
 		}
-		c, err := o.start(ctx, r.dir, o.servers, o.shards, "--store", "file://"+origin)
+		c, err := o.start(ctx, r.dir, o.servers, o.shards, "--memory", "4GiB", "--store", "file://"+origin)
 		if err != nil {
 			return err
 		}
