@@ -347,15 +347,10 @@ func test256Nodes(t *testing.T, fake *fakeState) {
 	p.targets = nodes
 	nodeBytes := fake.relaxedBytes.Load()
 	conns := make([]*conn, nodes)
-	errs := make([]error, nodes)
-	var wg sync.WaitGroup
+	// A handshake expires in real time, so none may have to wait for the CPU behind hundreds of others.
 	for i := range conns {
-		wg.Go(func() { conns[i], _, errs[i] = p.dial() })
-	}
-	wg.Wait()
-	for i, c := range conns {
-		require.NoError(t, errs[i])
-		awaitRails(t, c, 2)
+		conns[i], _ = p.connect()
+		awaitRails(t, conns[i], 2)
 	}
 	idle := fake.relaxedBytes.Load() - nodeBytes
 	require.EqualValues(t, 2*nodes, queuePairs(p.rig.Initiator))
