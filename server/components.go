@@ -217,6 +217,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 		Clock:             n.cfg.Clock,
 		Logger:            n.log,
 		Metrics:           n.metrics.registry,
+		Stats:             n.cfg.rpcStats,
 	})
 }
 

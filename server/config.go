@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"google.golang.org/grpc/stats"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -253,6 +254,8 @@ type Config struct {
 	DiskCacheFS vfs.FS // file system of the cached chunks
 	Clock       clock.Clock
 	Logger      *slog.Logger
+
+	rpcStats stats.Handler // lets tests count the messages of the RPCs that the node serves
 }
 
 func (c Config) withDefaults() Config {

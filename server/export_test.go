@@ -4,8 +4,11 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"google.golang.org/grpc/stats"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/memnet"
 )
 
 // This file lets the job simulation, in package server_test, use this package's virtual clusters.
@@ -14,6 +17,9 @@ var (
 	Virtual     = virtual
 	VirtualDial = testDial
 )
+
+// VirtualNetwork returns the network of the running virtual test.
+func VirtualNetwork() *memnet.Network { return virtualNet }
 
 // VirtualConfig returns the configuration of a node, and the offset of its clock in nanoseconds.
 func VirtualConfig(t *testing.T, isServer bool) (cfg Config, skew *atomic.Int64) {
@@ -24,6 +30,21 @@ func VirtualConfig(t *testing.T, isServer bool) (cfg Config, skew *atomic.Int64)
 		cfg.Role = kvdv1.Role_ROLE_CACHE
 	}
 	return cfg, &wrong.offset
+}
+
+// ObserveRPCs makes the node tell h about the RPCs that it serves.
+func (c *Config) ObserveRPCs(h stats.Handler) { c.rpcStats = h }
+
+// KeysRead returns how many keys of its replicated state a server has read from its engine.
+func (n *Node) KeysRead() int { return int(n.store.Engine.Metrics().KeysRead) }
+
+// LogEntries returns how many entries of all Raft logs a server has applied.
+func (n *Node) LogEntries() int {
+	entries := n.cluster.Meta.Group.Status().Applied
+	for _, r := range n.store.Replicas.All() {
+		entries += r.AppliedIndex()
+	}
+	return int(entries)
 }
 
 // Kill stops the node without any of the steps of a shutdown.

@@ -41,7 +41,7 @@ func (s *simulation) costOf(period time.Duration) map[string]int {
 			"requests for the jobs' files": data.Requests,
 			"requests for the state":       state.Requests,
 			"delete markers skipped":       data.DeleteMarkers + state.DeleteMarkers,
-			"KiB sent over the network":    int(s.fleet.sent.Load() >> 10),
+			"KiB sent over the network":    int(s.fleet.bytesSent() >> 10),
 		}
 	}
 	before := work()

@@ -38,7 +38,7 @@ type fleet struct {
 	servers   []string
 	endpoints []string
 	hosts     map[string]*host
-	sent      atomic.Int64 // bytes, by all processes
+	clients   traffic
 	// replacing admits one call of replaceDisks at a time. Waiting for a mutex would stop the
 	// clock.
 	replacing chan struct{}
@@ -49,9 +49,11 @@ type fleet struct {
 // A host keeps its name and address when it is replaced.
 type host struct {
 	hostSpec
-	cfg   server.Config
-	drive *faultfs.FS   // of the pieces
-	skew  *atomic.Int64 // of its clock
+	cfg     server.Config
+	drive   *faultfs.FS                 // of the pieces
+	skew    *atomic.Int64               // of its clock
+	traffic traffic                     // of its nodes
+	node    atomic.Pointer[server.Node] // the latest that has started
 
 	fault   faultfs.Fault
 	stopped int       // the number of events that keep the node from starting
@@ -68,7 +70,8 @@ type process struct {
 
 var errKilled = errors.New("killed")
 
-func startFleet(t *testing.T, sc scenario, b *bucket, l *ledger, tl *timeline) *fleet {
+// newFleet returns a fleet whose nodes are kept stopped.
+func newFleet(t *testing.T, sc scenario, b *bucket, l *ledger, tl *timeline) *fleet {
 	f := &fleet{timeline: tl, t: t, bucket: b, ledger: l, hosts: map[string]*host{}, replacing: make(chan struct{}, 1)}
 	f.names = sc.hostsWhere(isAnyHost)
 	f.servers = sc.hostsWhere(isServer)
@@ -93,7 +96,6 @@ func startFleet(t *testing.T, sc scenario, b *bucket, l *ledger, tl *timeline) *
 		cfg.FS = h.drive
 		cfg.Logger = cfg.Logger.With("host", h.name)
 	}
-	f.allowStart(f.names)
 	return f
 }
 
@@ -111,6 +113,13 @@ func (f *fleet) each(names []string, do func(*host)) {
 	}
 }
 
+// bytesSent returns how much all processes have sent.
+func (f *fleet) bytesSent() int64 {
+	sent := f.clients.sent.Load()
+	f.each(f.names, func(h *host) { sent += h.traffic.sent.Load() })
+	return sent
+}
+
 // keepStopped keeps nodes that stop from starting again, until allowStart.
 func (f *fleet) keepStopped(names []string) { f.each(names, func(h *host) { h.stopped++ }) }
 
@@ -119,23 +128,24 @@ func (f *fleet) allowStart(names []string) {
 		h.stopped--
 		if h.stopped == 0 {
 			h.drive.Set(h.fault)
-			h.process = f.spawn(h.name, h.cfg)
+			h.process = f.spawn(h)
 		}
 	})
 }
 
-func (f *fleet) spawn(name string, cfg server.Config) *process {
+func (f *fleet) spawn(h *host) *process {
+	name, cfg := h.name, h.cfg
 	alive, sigkill := context.WithCancel(context.Background())
 	running, sigterm := context.WithCancel(alive)
 	p := &process{sigterm: sigterm, sigkill: sigkill, exited: make(chan struct{})}
 	cfg.Stores = append(cfg.Stores, f.bucket.Store(storeName, f.bucket.routeFor(alive)))
-	link := link{alive: alive, sent: &f.sent}
+	link := link{alive: alive, traffic: &h.traffic}
 	cfg.Dial, cfg.Listen = link.dial, link.wrapListen(cfg.Listen)
 	go func() {
 		defer close(p.exited)
 		defer sigkill()
 		for {
-			p.err = serve(alive, running, cfg)
+			p.err = h.serve(alive, running, cfg)
 			switch {
 			case alive.Err() != nil:
 				p.err = errKilled
@@ -154,7 +164,7 @@ func (f *fleet) spawn(name string, cfg server.Config) *process {
 }
 
 // serve does what cmd/kvd does. running ends with either signal, and alive with SIGKILL.
-func serve(alive, running context.Context, cfg server.Config) error {
+func (h *host) serve(alive, running context.Context, cfg server.Config) error {
 	notDisposable := server.CheckDisposable(cfg)
 	node, err := server.Start(running, cfg)
 	if err != nil {
@@ -163,6 +173,7 @@ func serve(alive, running context.Context, cfg server.Config) error {
 		}
 		return err
 	}
+	h.node.Store(node)
 	select {
 	case err = <-node.Fatal():
 		return errors.Join(err, node.Stop(alive))
@@ -275,7 +286,7 @@ func (f *fleet) clientConfig(alive context.Context, host, namespace string) clie
 		Namespace: namespace,
 		HostID:    host,
 		Transport: client.TransportGRPC,
-		Dialer:    link{alive: alive, sent: &f.sent}.dial,
+		Dialer:    link{alive: alive, traffic: &f.clients}.dial,
 	}
 }
 

@@ -13,11 +13,21 @@ import (
 // process that has been killed says nothing more to anyone while its goroutines end.
 type link struct {
 	alive context.Context
-	sent  *atomic.Int64 // bytes
+	*traffic
+}
+
+// traffic counts what processes have done on the network.
+type traffic struct {
+	sent   atomic.Int64 // bytes
+	dialed atomic.Int64 // connections
 }
 
 func (l link) dial(ctx context.Context, addr string) (net.Conn, error) {
-	return l.wrap(server.VirtualDial(ctx, addr))
+	conn, err := server.VirtualDial(ctx, addr)
+	if err == nil {
+		l.dialed.Add(1)
+	}
+	return l.wrap(conn, err)
 }
 
 type listenFunc = func(network, addr string) (net.Listener, error)

@@ -21,6 +21,8 @@ package server_test
 //	jobsim_ledger_test.go    the record of what was written and what may be lost
 //	jobsim_checks_test.go    the promises
 //	jobsim_age_test.go       the promise that takes longer than a seed
+//	jobsim_scale_test.go     a job on many hosts, and how its cost may grow
+//	jobsim_counts_test.go    what that job counts
 //
 // The scenario depends only on the seed. The order of goroutines and the nodes' random choices do
 // not, so a failure that needs a narrow race may take several runs (-count) to repeat. With -v, the
@@ -117,7 +119,8 @@ func simulate(t *testing.T, sc scenario, command string, f func(*simulation)) {
 		}()
 		s.ledger = newLedger(s.timeline, sc)
 		s.bucket = newBucket(sc, s.ledger)
-		s.fleet = startFleet(t, sc, s.bucket, s.ledger, s.timeline)
+		s.fleet = newFleet(t, sc, s.bucket, s.ledger, s.timeline)
+		s.fleet.allowStart(s.fleet.names)
 		defer s.fleet.close()
 		s.createNamespaces()
 

@@ -68,6 +68,24 @@ func (b *MemBucket) Usage(dir string) BucketUsage {
 	return usage
 }
 
+// Add creates an object, as another program would.
+func (b *MemBucket) Add(key string, data []byte) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	_, err := b.putLocked(key, origin.Write{}, data)
+	return err
+}
+
+// Contents returns the data of an object, or nil if there is none.
+func (b *MemBucket) Contents(key string) []byte {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if o := b.objects[key]; o != nil {
+		return o.data
+	}
+	return nil
+}
+
 func topDir(key string) string {
 	dir, _, _ := strings.Cut(key, "/")
 	return dir

@@ -157,5 +157,8 @@ func (g *Group) iterate(lower, upper []byte, f func(key, value []byte) (bool, er
 	if err := g.drain(); err != nil {
 		return err
 	}
-	return g.e.iterate(g.e.state, lower, upper, f)
+	return g.e.iterate(g.e.state, lower, upper, func(key, value []byte) (bool, error) {
+		g.e.keysRead.Add(1)
+		return f(key, value)
+	})
 }

@@ -154,6 +154,7 @@ type Engine struct {
 
 	background backgroundErrors
 
+	keysRead  atomic.Uint64 // see Metrics.KeysRead
 	logCached atomic.Int64  // total bytes of cached log entries in all groups
 	progress  atomic.Uint64 // see LogProgress
 	torn      atomic.Bool   // see TornLog

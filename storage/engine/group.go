@@ -175,6 +175,7 @@ func (g *Group) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, 
 
 // get is like pebble.DB.Get but sees the write buffer.
 func (g *Group) get(raw []byte) ([]byte, io.Closer, error) {
+	g.e.keysRead.Add(1)
 	switch b, ok := g.buffered(raw); {
 	case !ok:
 		return asDB(g.e.state).Get(raw)

@@ -18,6 +18,7 @@ type Metrics struct {
 	RelocatedBytes uint64 // bytes copied by value log compaction since Open
 	ReclaimedBytes uint64 // size of the value log segments deleted since Open
 
+	KeysRead         uint64 // keys of the groups' state that were looked up or scanned since Open
 	LogCachedBytes   int64  // size of the cached log entries
 	BackgroundErrors uint64 // failed flushes and compactions since Open
 }
@@ -32,6 +33,7 @@ func (e *Engine) Metrics() Metrics {
 		StateBytes:       asDB(e.state).Metrics().DiskSpaceUsage(),
 		RelocatedBytes:   e.gc.relocated.Load(),
 		ReclaimedBytes:   e.gc.reclaimed.Load(),
+		KeysRead:         e.keysRead.Load(),
 		LogCachedBytes:   e.logCached.Load(),
 		BackgroundErrors: e.background.count.Load(),
 	}

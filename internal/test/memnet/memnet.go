@@ -4,6 +4,7 @@
 package memnet
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"net/netip"
@@ -13,10 +14,14 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 )
 
-const bufferBytes = 256 << 10
+const defaultBufferBytes = 256 << 10
 
 // Network connects dialers to listeners by IP address and port. The zero value is ready to use.
 type Network struct {
+	// BufferBytes is the memory for each direction of a connection, 256 KiB by default. It must not
+	// change after the first call of Listen.
+	BufferBytes int
+
 	mu        sync.Mutex
 	listeners map[string]*listener
 	lastPort  uint16
@@ -51,7 +56,7 @@ func (n *Network) Listen(network, addr string) (net.Listener, error) {
 	if n.listeners == nil {
 		n.listeners = map[string]*listener{}
 	}
-	l := &listener{bufconn.Listen(bufferBytes), n, ap}
+	l := &listener{bufconn.Listen(cmp.Or(n.BufferBytes, defaultBufferBytes)), n, ap}
 	n.listeners[ap.String()] = l
 	return l, nil
 }

@@ -27,6 +27,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
+	"google.golang.org/grpc/stats"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -70,7 +71,7 @@ const (
 	streamGrace = 500 * time.Millisecond
 )
 
-// Config configures a Server. All fields except Metrics and StreamWindowBytes are required.
+// Config configures a Server. All fields except Metrics, Stats and StreamWindowBytes are required.
 type Config struct {
 	Auth    *auth.Authenticator
 	Limiter *admission.Limiter
@@ -100,6 +101,7 @@ type Config struct {
 	Clock   clock.Clock
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
+	Stats   stats.Handler
 }
 
 // Backend holds the components behind the gRPC services that can be created only once the node's
@@ -179,7 +181,7 @@ func (s *Server) backend() *Backend { return s.current.Load() }
 
 // Serve accepts connections on l in the background and takes ownership of l.
 func (s *Server) Serve(l net.Listener) {
-	s.grpc = grpc.NewServer(
+	options := []grpc.ServerOption{
 		grpc.Creds(connCredentials{s.cfg.Auth.Credentials.Transport(), s}),
 		grpc.InTapHandle(s.checkHeaders),
 		grpc.UnaryInterceptor(s.interceptUnary),
@@ -188,7 +190,7 @@ func (s *Server) Serve(l net.Listener) {
 		grpc.MaxSendMsgSize(peer.MaxMessageBytes),
 		// A large write buffer lets value chunks be sent with few system calls. A connection holds
 		// the buffer only while it writes.
-		grpc.WriteBufferSize(256<<10),
+		grpc.WriteBufferSize(256 << 10),
 		// This package wraps each accepted connection in its own buffer (see readBuffer), so
 		// disable gRPC's to avoid copying the data twice.
 		grpc.ReadBufferSize(0),
@@ -212,7 +214,11 @@ func (s *Server) Serve(l net.Listener) {
 		// socket's TCP_USER_TIMEOUT. The client of a busy host must not be disconnected for being slow,
 		// since connecting again costs both sides far more.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 90 * time.Second, Timeout: 20 * time.Second}),
-	)
+	}
+	if s.cfg.Stats != nil {
+		options = append(options, grpc.StatsHandler(s.cfg.Stats))
+	}
+	s.grpc = grpc.NewServer(options...)
 	s.register(rejectingRegistrar{s})
 	kvdv1.RegisterBackupServer(rejectingRegistrar{s}, newBackupService(s))
 	kvdv1.RegisterRelayServer(rejectingRegistrar{s}, newRelayService(s))

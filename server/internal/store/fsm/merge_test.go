@@ -43,6 +43,21 @@ func TestOnlyAdjacentUnsentPutsMerge(t *testing.T) {
 	require.Equal(t, []string{"k=2", "log=ab", "k=3", "other=x", "k=4", "k="}, r.queuedData())
 }
 
+func TestAppendDoesNotReadOtherLogs(t *testing.T) {
+	keysRead := func(logs int) uint64 {
+		r := newFixture(t, defaultWriterLimits, 8<<20)
+		for i := range logs {
+			r.putWriteBack(fmt.Sprint(i), "a", asLog)
+		}
+		before := r.eng.Metrics().KeysRead
+		r.putWriteBack("0", "ab", asLog)
+		read := r.eng.Metrics().KeysRead - before
+		require.Len(t, r.queued(), logs, "the append was merged")
+		return read
+	}
+	require.Equal(t, keysRead(2), keysRead(50))
+}
+
 func TestMergeReleasesALargeValue(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	r.putLarge(1, "k", "first")

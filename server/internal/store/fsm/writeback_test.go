@@ -46,11 +46,21 @@ func (r *fixture) step(action kvdv1.WriteBackOp_Action, index uint64, originVers
 	})
 }
 
+// queued returns the queued changes, and checks that the outline agrees with them.
 func (r *fixture) queued() (changes []*kvdv1.Change) {
+	var size int64
+	requireSize := func(through uint64) {
+		count, bytes := r.shard.Queue(1).SizeThrough(through)
+		require.EqualValues(r.t, len(changes), count)
+		require.Equal(r.t, size, bytes)
+	}
 	require.NoError(r.t, r.shard.Queue(1).Scan(0, func(c *kvdv1.Change) bool {
 		changes = append(changes, c)
+		size += c.Size
+		requireSize(c.Index)
 		return true
 	}))
+	requireSize(r.shard.AppliedIndex())
 	return changes
 }
 
