@@ -133,7 +133,11 @@ func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, inde
 		if watermark, err := queue.Watermark(); err != nil || watermark >= index {
 			return err
 		}
-		_ = shard.WaitApplied(ctx, applied+1) // WaitApplied fails only if ctx is done
+		// Nearly every change needs a log entry of its own to leave the queue. Looking again after each
+		// entry would multiply the work of the uploads by the number of flushes that wait.
+		changes, _ := queue.SizeThrough(index)
+		entries := max(uint64(changes)/2, 1)
+		_ = shard.WaitApplied(ctx, applied+entries) // WaitApplied fails only if ctx is done
 	}
 	return nil
 }

@@ -40,6 +40,11 @@ type leader struct {
 	ctx  context.Context // canceled when the term ends
 	stop context.CancelFunc
 
+	clean struct {
+		sync.Mutex
+		latest *cleanScan // see cleanValues
+	}
+
 	mu       sync.Mutex
 	revision string     // identifies the listing of the origin that viewOf opened last
 	view     index.View // a reader of that listing

@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -112,28 +113,18 @@ func (l *leader) evictFromNode(ctx context.Context, req *kvdv1.EvictRequest) err
 	if l.replica.Usage(l.ns.GetId()).CleanBytes <= req.GetKeepBytes() {
 		return nil
 	}
-	type value struct {
-		version uint64
-		bytes   int64 // the space that the value takes on the node
-	}
-	var values []value
-	var total int64
-	var failure error
-	err := l.uploader.queue.ScanClean(func(c *kvdv1.Change) bool {
-		var used []*kvdv1.Piece
-		used, failure = l.uploader.queue.CleanPieces(c)
-		bytes := bytesOn(req.GetNodeId(), used)
-		if len(used) == 0 && req.GetHasReplica() {
-			bytes = c.Size
-		}
-		if bytes > 0 {
-			values = append(values, value{c.Index, bytes})
-			total += bytes
-		}
-		return failure == nil
-	})
-	if err := errors.Join(err, failure); err != nil {
+	clean, err := l.cleanValues()
+	if err != nil {
 		return rpcerr.FromEngine(err)
+	}
+	values := clean.byHolder[req.GetNodeId()]
+	if req.GetHasReplica() {
+		values = slices.Concat(values, clean.inline)
+		slices.SortFunc(values, func(a, b cleanValue) int { return cmp.Compare(a.version, b.version) })
+	}
+	var total int64
+	for _, v := range values {
+		total += v.bytes
 	}
 	var evicted []uint64
 	for _, v := range values {
@@ -146,14 +137,57 @@ func (l *leader) evictFromNode(ctx context.Context, req *kvdv1.EvictRequest) err
 	return pieces.Evict(ctx, l, evicted)
 }
 
-// bytesOn returns the total size of those of the given pieces that a node stores.
-func bytesOn(node uint64, all []*kvdv1.Piece) (total int64) {
+// A cleanValue is an uploaded value, and the space that it takes on one node.
+type cleanValue struct {
+	version uint64
+	bytes   int64
+}
+
+// A cleanScan says where a namespace's uploaded values are, oldest first. It is immutable.
+type cleanScan struct {
+	began    time.Time
+	inline   []cleanValue // on every replica of the shard
+	byHolder map[uint64][]cleanValue
+}
+
+// cleanValues returns a scan that began less than evictInterval ago. Nodes share it, because the
+// drives of a job's hosts fill at the same time. A value that it lacks is found at the node's next
+// request, and evicting one that is gone does nothing.
+func (l *leader) cleanValues() (*cleanScan, error) {
+	l.clean.Lock()
+	defer l.clean.Unlock()
+	if latest := l.clean.latest; latest != nil && time.Since(latest.began) < evictInterval {
+		return latest, nil
+	}
+	scan := &cleanScan{began: time.Now(), byHolder: map[uint64][]cleanValue{}}
+	var failure error
+	err := l.uploader.queue.ScanClean(func(c *kvdv1.Change) bool {
+		var used []*kvdv1.Piece
+		used, failure = l.uploader.queue.CleanPieces(c)
+		if len(used) == 0 && c.Size > 0 {
+			scan.inline = append(scan.inline, cleanValue{c.Index, c.Size})
+		}
+		for node, bytes := range bytesByHolder(used) {
+			scan.byHolder[node] = append(scan.byHolder[node], cleanValue{c.Index, bytes})
+		}
+		return failure == nil
+	})
+	if err := errors.Join(err, failure); err != nil {
+		return nil, err
+	}
+	l.clean.latest = scan
+	return scan, nil
+}
+
+// bytesByHolder returns the total size of the given pieces on each node that stores any of them.
+func bytesByHolder(all []*kvdv1.Piece) map[uint64]int64 {
+	bytes := map[uint64]int64{}
 	for _, p := range all {
-		if slices.Contains(pieces.SyncedHolders(p), node) {
-			total += p.GetSize()
+		for _, node := range pieces.SyncedHolders(p) {
+			bytes[node] += p.GetSize()
 		}
 	}
-	return total
+	return bytes
 }
 
 // pruneInputs summarizes the state that decides which records of uploaded keys can be removed.
