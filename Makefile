@@ -227,6 +227,10 @@ JOBSIM_TIME ?= 30m
 jobsim: ## simulate training jobs on a failing fleet, with new seeds for JOBSIM_TIME
 	cd server && $(GO) test -tags $(TAGS) -timeout 0 -run '^TestJobSimulation$$' $(TEST_FLAGS) -jobsim.time $(JOBSIM_TIME)
 
+.PHONY: test-scale
+test-scale: ## count the work of a job on 32, 64 and 128 hosts; needs 12 GiB of memory
+	cd server && $(GO) test -tags $(TAGS) -timeout 45m -v -run '^TestLargeJobs$$' $(TEST_FLAGS) -jobsim.hosts 128
+
 replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim
 

@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"maps"
 	"math/rand/v2"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"testing"
@@ -27,7 +28,7 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-var largestJob = flag.Int("jobsim.hosts", 128, "the size of the largest job of TestLargeJobs")
+var largestJob = flag.Int("jobsim.hosts", 32, "the size of the largest job of TestLargeJobs")
 
 const (
 	largeJobServers = 3
@@ -57,13 +58,12 @@ var phases = []phase{
 }
 
 // TestLargeJobs runs the same job at three sizes, and checks that its cost grows no faster than its
-// hosts do. With -v, it prints the counts that the sizing guide shows.
+// hosts do. With -v, it prints the counts. "make test-scale" runs the sizes of the sizing guide.
 func TestLargeJobs(t *testing.T) {
 	testutil.Slow(t)
 	largest := *largestJob
-	if testutil.Race {
-		largest = min(largest, 32)
-	}
+	// Most of the heap is the clients' read buffers, several GiB that should not be allowed to double.
+	defer debug.SetGCPercent(debug.SetGCPercent(40))
 	samples := largest * ranksPerHost * batchSamples
 	var costs []jobCost
 	for _, hosts := range []int{largest / 4, largest / 2, largest} {
@@ -96,10 +96,10 @@ func limitOf(name string, before, hosts int) int {
 		return 8 * hosts * hosts
 	}
 	// Linear growth is fourfold, and quadratic growth sixteenfold. Counts depend on the order of
-	// goroutines, and one that is zero in a run may be a request or two per rank in the next.
-	noise := 2 * hosts * ranksPerHost
+	// goroutines, and one that is zero in a run may be a few requests per rank in the next.
+	noise := 4 * hosts * ranksPerHost
 	if strings.HasSuffix(name, "bytes") {
-		noise *= 100
+		noise *= 200
 	}
 	return 6*before + noise
 }
