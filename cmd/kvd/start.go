@@ -16,6 +16,7 @@ import (
 
 	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/dustin/go-humanize"
+	"github.com/prometheus/procfs"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
@@ -272,7 +273,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	clearFixedDefaults(&cfg, fs)
-	cfg.Prefault = s.prefaults(fs, cfg.Memory.Total, memory.Limit(), log)
+	cfg.Prefault = s.prefaults(fs, cfg.Memory.Total, availableMemory(), log)
 	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
 		return err
@@ -427,19 +428,34 @@ func plainErrors(_ []string, a slog.Attr) slog.Attr {
 }
 
 // prefaults reports whether a node with the given budget takes its memory at startup. A budget that the
-// user chose is meant for kvd, whereas a default one may be needed by jobs. The limit is that of the
-// cgroup or host, or 0 if it is unknown.
-func (s *startSettings) prefaults(fs *pflag.FlagSet, budget, limit uint64, log *slog.Logger) bool {
+// user chose is meant for kvd, whereas a default one may be needed by jobs. A value of 0 for
+// available means that it is unknown.
+func (s *startSettings) prefaults(fs *pflag.FlagSet, budget, available uint64, log *slog.Logger) bool {
 	wanted := s.sizes.Total != 0
 	if fs.Changed("prefault") {
 		wanted = s.Prefault
 	}
-	if wanted && limit != 0 && budget > limit {
-		log.Warn("not prefaulting memory, because the node would be killed once it has all of it; lower --memory",
-			"memory", humanize.IBytes(budget), "limit", humanize.IBytes(limit))
+	if wanted && available != 0 && budget > available {
+		log.Warn("not prefaulting memory, because the host or cgroup would run out of it; lower --memory",
+			"memory", humanize.IBytes(budget), "available", humanize.IBytes(available))
 		return false
 	}
 	return wanted
+}
+
+// availableMemory returns the bytes that this process can take within its cgroup's limit and beside
+// the jobs that already run on the host, or 0 if that is unknown.
+func availableMemory() uint64 {
+	limit := memory.Limit()
+	proc, err := procfs.NewDefaultFS()
+	if err != nil {
+		return limit
+	}
+	info, err := proc.Meminfo()
+	if err != nil || info.MemAvailableBytes == nil {
+		return limit
+	}
+	return min(limit, *info.MemAvailableBytes)
 }
 
 func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
