@@ -84,8 +84,7 @@ func (r *Remote) Ping(ctx context.Context) bool {
 	return code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled
 }
 
-// Disconnect closes the current direct connection, which fails its requests. The next request opens
-// another.
+// Disconnect closes the current connection, which fails its requests. The next request opens another.
 func (r *Remote) Disconnect() {
 	if c := r.reach.socket.Load(); c != nil {
 		_ = (*c).Close()

@@ -36,7 +36,7 @@ type reachability struct {
 	// the node is down, and thousands of clients must not all ask one endpoint for a tunnel to it.
 	direct   atomic.Bool
 	relayed  atomic.Bool               // the latest connection is a tunnel
-	socket   atomic.Pointer[net.Conn]  // the latest direct connection
+	socket   atomic.Pointer[net.Conn]  // the latest connection
 	failedAt atomic.Pointer[time.Time] // when a tunnel last failed to open
 }
 
@@ -87,6 +87,7 @@ func (p *Pool) dial(ctx context.Context, addr string) (net.Conn, error) {
 		_ = tunnel.Close()
 		return direct, nil
 	}
+	r.reach.socket.Store(&tunnel)
 	r.reach.relayed.Store(true)
 	if !p.relaying.Swap(true) {
 		p.cfg.Logger.Warn("cannot reach some nodes directly; relaying their requests through an endpoint, "+

@@ -15,7 +15,7 @@ const (
 	maxExtensions = 30
 )
 
-// LinkInfo returns the state of the latest direct connection to r.
+// LinkInfo returns the state of the latest connection to r, which is zero for a tunnel.
 func (r *Remote) LinkInfo() tcpinfo.Info {
 	if c := r.reach.socket.Load(); c != nil {
 		return tcpinfo.Of(*c)
