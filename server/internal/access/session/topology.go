@@ -153,7 +153,13 @@ func (t *Topology) poll() (changed bool) {
 	}
 	same := func(a, b *kvdv1.Member) bool { return proto.Equal(a, b) }
 	due := time.Since(t.mu.membersAt) >= membersInterval
-	if due && version != 0 && !slices.EqualFunc(members, t.mu.members, same) {
+	switch {
+	case version == 0:
+	case slices.EqualFunc(members, t.mu.members, same):
+		// Clients may have this version from elsewhere, so announcing it would not make them fetch
+		// a later change of an address.
+		t.mu.version = version
+	case due:
 		if version == t.mu.version {
 			t.mu.addressSeq = next
 		}

@@ -26,8 +26,10 @@ const (
 	// Another node counts as hung if it has been silent for hungAfter, plus hungFactor times the
 	// silence of the node that was heard most recently. If this node was itself paused, or its link
 	// is saturated, all nodes seem silent, and the second term keeps them from counting as hung.
+	// That term is at most maxGrace, because a cache node hears only the servers, which may be down.
 	hungAfter  = time.Second
 	hungFactor = 4
+	maxGrace   = 4 * time.Second
 	// maxStall is how long a call may go without progress even if the other node answers pings.
 	maxStall = 30 * time.Second
 )
@@ -90,7 +92,8 @@ func (r *Reader) watch(ctx context.Context, node uint64, f func(ctx context.Cont
 
 // hangs reports whether a node has been silent for much longer than the others.
 func (r *Reader) hangs(node uint64) bool {
-	limit := hungAfter + hungFactor*r.cfg.Members.SinceAnyHeartbeat(node)
+	grace := min(hungFactor*r.cfg.Members.SinceAnyHeartbeat(node), maxGrace)
+	limit := hungAfter + grace
 	if !r.cfg.Dialer.Unresponsive(raft.NodeID(node), limit) {
 		return false
 	}

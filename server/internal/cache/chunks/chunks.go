@@ -21,8 +21,7 @@
 //     memory, Reader.fetch asks once more, for the data itself.
 //
 // A call has no deadline, so that a slow origin or a full link is not mistaken for a failure. It
-// ends when the other node stops sending heartbeats while the rest of the cluster continues
-// (call.go).
+// ends when the other node does not answer a ping (call.go).
 //
 // # Invariants
 //

@@ -196,12 +196,13 @@ func (pool *sessionPool) open(ctx context.Context, endSession func(), node uint6
 
 	opened := event.GetOpened()
 	s.id = opened.GetSessionId()
+	members, _ := pool.cfg.Members.Members()
 	errs := []error{fmt.Errorf("none of its transports %v works", opened.GetTransports())}
 	for _, p := range pool.cfg.Providers {
 		if !slices.Contains(opened.GetTransports(), p.Name()) {
 			continue
 		}
-		conn, err := pool.connect(ctx, s, p, len(opened.GetMembers()))
+		conn, err := pool.connect(ctx, s, p, len(members))
 		if err == nil {
 			s.conn = conn
 			s.transport = p.Name()

@@ -21,7 +21,7 @@ import (
 //     the owner answers. The owner then loads the chunk, if it has not already. If the next node loaded
 //     it too, every pause of a busy host would cost the origin nine times the bytes of the images that
 //     were read meanwhile, and the extra work would make other hosts pause. A node recognizes that it is
-//     such a substitute because the owner is still connected to it.
+//     such a substitute because the owner is still alive.
 //
 // Reading only ranges would be worse if the requests keep coming, because every epoch would go to the
 // origin. So the node loads the chunk on the second random read, and a substitute loads it once the

@@ -8,7 +8,7 @@
 // A [Table] holds three views of each node, because they lead to different decisions:
 //
 //   - [Table.Of] is a circuit breaker for requests that any of several nodes can serve. It reacts
-//     to a single late response and forgets it within seconds, since the cost of a wrong answer is
+//     to a single failed request and forgets it within seconds, since the cost of a wrong answer is
 //     only that another node is asked first.
 //   - [Table.Uploader] is a circuit breaker for a node's requests to one namespace's bucket. A node
 //     with expired credentials or a missing mount cannot upload there, but still serves reads.

@@ -35,8 +35,8 @@ type GossipConfig struct {
 }
 
 // Gossip reports node liveness to operators and to cache nodes (see Manager.Alive), and finds nodes
-// whose address changed. It is only a hint: no membership or placement decision depends on it, so it
-// can be enabled node by node.
+// whose address changed. It is only a hint: it steers requests, but neither the member list nor
+// the placement of replicas depends on it, so it can be enabled node by node.
 type Gossip struct {
 	members    *Manager
 	cfg        GossipConfig

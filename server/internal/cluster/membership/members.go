@@ -1,6 +1,8 @@
 package membership
 
 import (
+	"slices"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -43,8 +45,20 @@ func (m *Manager) Alive(id uint64) bool {
 	if m.exchangesStreams(r) {
 		return m.Connected(id)
 	}
+	return !m.departedByGossip(id) || m.gossipIsCutOff()
+}
+
+func (m *Manager) departedByGossip(id uint64) bool {
 	member, known := m.gossiped.Load(id)
-	return !known || !departed(member.(gossip.Member))
+	return known && departed(member.(gossip.Member))
+}
+
+// gossipIsCutOff reports whether gossip has given up on a server that this node is connected to, as
+// when a firewall blocks only its port. It then says nothing about the other nodes either.
+func (m *Manager) gossipIsCutOff() bool {
+	return slices.ContainsFunc(m.Servers(), func(p Peer) bool {
+		return m.Connected(p.NodeID) && m.departedByGossip(p.NodeID)
+	})
 }
 
 // LivePeers returns the IDs of the other members that are alive.
