@@ -198,7 +198,7 @@ func (t *Topology) since(sent uint64) (shards []uint32, members bool, current ui
 	return shards, t.mu.membersSeq > sent, t.mu.seq, t.mu.changed
 }
 
-// membersVersion returns the version of the member list that sessions were last told of, or zero.
+// membersVersion returns the latest version of the list that sessions were last told of, or zero.
 func (t *Topology) membersVersion() uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
