@@ -71,9 +71,8 @@ func newFixture(t *testing.T) *fixture {
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, cluster.Close()) })
-	testutil.Eventually(t, "sessions with all nodes", func() bool {
-		return len(cluster.Members.Sessions()) == len(f.Nodes)
-	})
+	cluster.Members.ConnectAll(t.Context())
+	require.Len(t, cluster.Members.Sessions(), len(f.Nodes))
 	f.reader = NewReader(cluster)
 	return f
 }
