@@ -68,6 +68,13 @@ func newFixture(t testing.TB, cfg Config) *fixture {
 	return r
 }
 
+func (r *fixture) wait(seconds int) {
+	for range seconds {
+		r.clock.Advance(time.Second)
+		r.a.Tick()
+	}
+}
+
 func (r *fixture) hash(key string) layout.KeyHash { return layout.HashKey(testSeed, []byte(key)) }
 
 func (r *fixture) shard(key string) *Shard {

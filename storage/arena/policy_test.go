@@ -11,7 +11,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -49,13 +48,6 @@ func (r *fixture) namespace(id uint32) *fixture {
 		other.shards = append(other.shards, other.n.OpenShard(uint32(i+1), rec))
 	}
 	return other
-}
-
-func (r *fixture) wait(seconds int) {
-	for range seconds {
-		r.clock.Advance(time.Second)
-		r.a.Tick()
-	}
 }
 
 func (w *dataset) write() *dataset {
