@@ -342,6 +342,10 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	if current || have == nil || removed(have) || m.cfg.Life.Conflicted() {
 		return nil
 	}
+	// If this node runs on a copy, the original may have started since Verify looked for it.
+	if evidence, _ := m.probeOwnAddress(ctx); evidence != "" {
+		return m.duplicateError(evidence)
+	}
 	// First ask the peers to forward this node's updated registry record to the meta group's
 	// leader. A node whose address changed receives no heartbeats, so it does not know the leader.
 	req := &kvdv1.AnnounceRequest{Node: want}

@@ -92,7 +92,8 @@ func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) er
 }
 
 // admit registers an inbound stream. If two processes claim the same identity, the one that
-// responds at the node's address wins. If neither does, the first to connect wins.
+// responds at the node's address wins, unless its data directory lacks what the other has already
+// done. Otherwise the first to connect wins.
 func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation uint64) (*inboundStream, error) {
 	id := from.GetNodeId()
 	m.recordServerRequest(ctx, from)
@@ -111,6 +112,10 @@ func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation
 	}
 	addr, _ := m.AddressOf(id)
 	resp, err := m.hello(ctx, Peer{id, addr})
+	if ctx.Err() != nil {
+		// The sender has given up, so the lack of a response says nothing about who else is running.
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
 	verified := err == nil && m.IsMember(resp.GetSelf(), id)
 	if verified && resp.GetSelf().GetBootId() != from.GetBootId() {
 		return nil, DuplicateStatus(id)
@@ -121,7 +126,8 @@ func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation
 		// reported is outdated and is forgotten.
 		m.reported.CompareAndDelete(id, reported)
 	}
-	stream := m.inbound.add(id, from.GetBootId(), verified)
+	outdated := rolledBack(from.GetBoots(), m.boots.lastSeen(id))
+	stream := m.inbound.add(id, from.GetBootId(), verified && !outdated)
 	if stream == nil {
 		return nil, DuplicateStatus(id)
 	}
@@ -250,13 +256,12 @@ func newInboundStreams(now func() time.Time) *inboundStreams {
 }
 
 // add registers a stream from a node. If another process (boot ID) already has streams under that
-// node ID, the outcome depends on whether the new sender is verified. If it is, the old streams are
-// evicted. Otherwise add returns nil.
-func (in *inboundStreams) add(node, bootID uint64, verified bool) *inboundStream {
+// node ID, add ends those streams if evict is set, and otherwise returns nil.
+func (in *inboundStreams) add(node, bootID uint64, evict bool) *inboundStream {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if open := in.open[node]; len(open) > 0 && open[0].bootID != bootID {
-		if !verified {
+		if !evict {
 			return nil
 		}
 		for _, s := range open {

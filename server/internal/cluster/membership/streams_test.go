@@ -1,11 +1,15 @@
 package membership
 
 import (
+	"context"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -50,6 +54,33 @@ func TestDuplicateStreams(t *testing.T) {
 		requireReason(t, <-first, kvdv1.ErrorDetail_REASON_DUPLICATE_NODE)
 		requireReason(t, <-second, kvdv1.ErrorDetail_REASON_DUPLICATE_NODE)
 		require.Equal(t, []uint64{nodes[0].cfg.BootID}, nodes[1].inbound.otherBoots(1, 0))
+	})
+	run(t, "canceled stream is not admitted", func(t *testing.T, e *env) {
+		nodes := e.startCluster(2)
+		require.NoError(t, nodes[0].listen()) // the node responds, but has no streams yet
+		synctest.Wait()
+		duplicate := nodes[0].Self()
+		duplicate.BootId++
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, err := nodes[1].admit(ctx, duplicate, nodes[1].Identity().Incarnation())
+		require.Equal(t, codes.Canceled, status.Code(err))
+		require.False(t, nodes[1].Connected(1))
+	})
+	run(t, "outdated process does not evict the first", func(t *testing.T, e *env) {
+		nodes := e.startCluster(2)
+		nodes[0].stop()
+		synctest.Wait()
+		require.NoError(t, nodes[1].LoadBoots(vfs.Default, nodes[1].path))
+		moved := nodes[0].Self()
+		moved.BootId++
+		moved.Boots = &kvdv1.BootHistory{Count: 1, BootIds: []uint64{moved.GetBootId()}}
+		first := nodes[1].openStream(moved)
+
+		require.NoError(t, nodes[0].listen())
+		time.Sleep(3 * time.Second) // wait out the reconnection backoff
+		requireReason(t, <-nodes[1].openStream(nodes[0].Self()), kvdv1.ErrorDetail_REASON_DUPLICATE_NODE)
+		require.Empty(t, first)
 	})
 	run(t, "copy stops when the peers return", func(t *testing.T, e *env) {
 		nodes := e.startCluster(3)
