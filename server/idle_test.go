@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -90,6 +92,29 @@ func TestCacheNodeUsesTheServersClock(t *testing.T) {
 		node := c.nodes[c.addCacheNodes(1, func(cfg *Config) { cfg.Clock = ahead })[0]]
 		time.Sleep(2 * time.Second)
 		require.WithinDuration(t, time.Now(), clock.Latest(node.cluster.Members.Clock()), clock.MaxSkew)
+	})
+}
+
+// A cache node of a single server compares two clocks, and cannot tell which of them is wrong.
+func TestTokenExpiresDespiteASlowServerClock(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		serverClock := &aheadClock{Clock: clock.System}
+		c := startAuthCluster(t, 1, 1, func(cfg *Config) {
+			cfg.Clock = serverClock
+			cfg.Auth.PeerSecretFile = secretFile(t, peerSecret)
+			cfg.Auth.AllowPlaintext = true
+		})
+		cacheNode := c.addCacheNodes(1, func(cfg *Config) { cfg.Clock = clock.System })[0]
+		token := c.token(time.Minute, "*:read")
+		use := func() error {
+			_, err := c.cluster(cacheNode).ListNamespaces(as(testContext(t), token), &kvdv1.ListNamespacesRequest{})
+			return err
+		}
+		serverClock.offset.Store(int64(-time.Hour))
+		time.Sleep(30 * time.Second)
+		require.NoError(t, use())
+		time.Sleep(time.Minute)
+		require.Equal(t, codes.Unauthenticated, status.Code(use()))
 	})
 }
 

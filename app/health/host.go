@@ -25,7 +25,7 @@ func (c *checker) checkHost(st *kvdv1.StatusResponse, subject string, nodes []ui
 		}
 		effect := "so it uses theirs for TTLs and deadlines"
 		if st.GetClockUndecided() {
-			effect = "and too few are running to tell which is right, so data expires late"
+			effect = "and too few are running to tell which is right, so data expires late and tokens may expire early"
 		}
 		c.add(Degraded, ClockSkew, nodes, fmt.Sprintf(
 			"the clock of %s is %s %s the other nodes', %s; synchronize the hosts' clocks, for example with chrony",

@@ -171,7 +171,7 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 // verifyAccount returns the access rights of the Kubernetes service account that a JSON Web Token
 // identifies.
 func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
-	account, err := a.Issuer.Verify(jwt, a.Clock.Now())
+	account, err := a.Issuer.Verify(jwt, a.now())
 	if err != nil {
 		return nil, err
 	}
@@ -204,7 +204,7 @@ func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token,
 		// but before WouldKnowToken was called, and would then be wrongly denied.
 		token = find()
 	}
-	if token == nil || !a.Tokens.Valid(token, a.Clock.Now()) {
+	if token == nil || !a.Tokens.Valid(token, a.now()) {
 		return nil, nil
 	}
 	return token, nil
@@ -282,7 +282,7 @@ func (a *Authenticator) Watch(ctx context.Context, p Principal) (_ context.Conte
 		return context.WithCancel(ctx)
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	unwatch := a.Tokens.Watch(p.Token, cancel, a.Clock.Now())
+	unwatch := a.Tokens.Watch(p.Token, cancel, a.now())
 	return ctx, func() {
 		unwatch()
 		cancel(nil)
@@ -344,3 +344,8 @@ func header(ctx context.Context, key string) string {
 func unauthenticated(format string, args ...any) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, format, args...)
 }
+
+// now returns the time against which tokens are checked. If the clocks disagree and none has a
+// majority, it is the later one, because accepting an expired token is worse than rejecting a valid
+// one.
+func (a *Authenticator) now() time.Time { return clock.Latest(a.Clock) }

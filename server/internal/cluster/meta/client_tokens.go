@@ -162,9 +162,10 @@ func (c *Client) revokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest)
 // ExpireTokens closes this node's gRPC streams that were opened with a token that has since
 // expired. On the meta group's leader, it also deletes the expired tokens.
 func (c *Client) ExpireTokens(ctx context.Context) {
-	now := c.Clock.Now()
-	c.Tokens.CancelInvalid(now)
-	ids := c.Tokens.Expired(now)
+	// If the clocks disagree, a token is refused by the later one but deleted only by the earlier, so
+	// that it works again if the later one was wrong.
+	c.Tokens.CancelInvalid(clock.Latest(c.Clock))
+	ids := c.Tokens.Expired(c.Clock.Now())
 	if len(ids) == 0 || !c.Group.Status().Leading {
 		return
 	}
