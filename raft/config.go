@@ -72,7 +72,7 @@ type Config struct {
 	// that stored data is damaged. Such an error does not stop the host; see damage.go.
 	IsDamage func(error) bool
 
-	// CommitDelay is how long a new commit index may wait to be piggybacked on another message.
+	// CommitDelay is how long a new commit index may wait for the group's next append.
 	// Reads from followers can lag by this much. Zero sends it immediately.
 	CommitDelay time.Duration
 

@@ -15,9 +15,9 @@ import (
 // up to Config.CommitDelay. It is dropped if the group sends a newer append first. To Raft, it is
 // just a delayed or lost message.
 //
-// A pending notification is piggybacked on any group's messages to the same node, except
-// acknowledgments: those go to a leader that is about to complete a write and should not be given
-// extra work. The follower's response is redundant, so it waits for the log writer's next batch.
+// The notifications that remain are sent together, so that a follower wakes once to apply the
+// entries of many groups, and does not do so while a writer waits for its acknowledgment. Its
+// response is redundant, and therefore waits for the log writer's next batch.
 
 // commitNotifier holds the pending commit notifications of all groups.
 type commitNotifier struct {
@@ -59,14 +59,11 @@ func (b *commitNotifier) dropGroup(g GroupID) {
 	b.mu.Unlock()
 }
 
-// take removes a node's pending notifications and appends them to msgs, sorted by group.
-func (b *commitNotifier) take(to NodeID, msgs []GroupMessage) []GroupMessage {
+// take removes a node's pending notifications and returns them, sorted by group.
+func (b *commitNotifier) take(to NodeID) (msgs []GroupMessage) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	byGroup := b.mu.to[to]
-	if len(byGroup) == 0 {
-		return msgs
-	}
 	for _, g := range slices.SortedFunc(maps.Keys(byGroup), cmp.Compare) {
 		msgs = append(msgs, GroupMessage{Group: g, Message: byGroup[g]})
 	}
@@ -83,7 +80,7 @@ func (b *commitNotifier) nodes() []NodeID {
 // deferCommitLocked defers m if it is an empty append, and reports whether it did. An append with
 // entries supersedes the pending notification.
 func (g *Group) deferCommitLocked(m *raftpb.Message) bool {
-	if g.h.cfg.CommitDelay <= 0 || m.GetType() != raftpb.MsgApp {
+	if !g.defersCommits || m.GetType() != raftpb.MsgApp {
 		return false
 	}
 	if len(m.GetEntries()) > 0 {
@@ -97,7 +94,7 @@ func (g *Group) deferCommitLocked(m *raftpb.Message) bool {
 // onlyDuplicateAcksLocked reports whether the given responses only repeat earlier acknowledgments
 // and can therefore be delayed.
 func (g *Group) onlyDuplicateAcksLocked(responses []*raftpb.Message) bool {
-	if g.h.cfg.CommitDelay <= 0 {
+	if !g.defersCommits {
 		return len(responses) == 0
 	}
 	c := &g.mu.core
@@ -141,7 +138,7 @@ func (h *Host) delayLoop(wake <-chan struct{}, delay time.Duration, step func() 
 // flushCommits sends all pending commit notifications and reports whether there were any.
 func (h *Host) flushCommits() (sent bool) {
 	for _, to := range h.commits.nodes() {
-		if msgs := h.commits.take(to, nil); len(msgs) > 0 {
+		if msgs := h.commits.take(to); len(msgs) > 0 {
 			h.send(to, msgs)
 			sent = true
 		}

@@ -89,9 +89,9 @@ func TestCommitDelay(t *testing.T) {
 	require.False(t, leader.sendDeferred())
 }
 
-// A commit notification is piggybacked on another group's message, so a write costs each follower
-// one append and one response.
-func TestCommitIsPiggybacked(t *testing.T) {
+// A write costs each follower one append and one response. The commit notifications of all groups
+// follow together.
+func TestCommitsAreBatched(t *testing.T) {
 	m := newManual(t, 3, 2, func(c *Config) { c.CommitDelay = 1 })
 	for g := range 2 {
 		m.nodes[1].group(GroupID(g)).Campaign()
@@ -114,26 +114,24 @@ func TestCommitIsPiggybacked(t *testing.T) {
 			}
 		}
 	}
-	before := m.nodes[2].group(0).Status().Applied
-	m.nodes[1].propose(0, "a")
-	run()
-	require.Equal(t, before, m.nodes[2].group(0).Status().Applied)
-	m.nodes[1].propose(1, "b")
-	run()
-	require.Equal(t, before+1, m.nodes[2].group(0).Status().Applied,
-		"the commit should be piggybacked on the other group's append")
-	// Each of the two followers received two appends and one commit notification.
-	require.Equal(t, 6, sent[raftpb.MsgApp])
-	before = m.nodes[2].group(1).Status().Applied
-	clear(sent)
-	for range 10 {
-		m.nodes[1].propose(0, "c")
+	// lag returns the number of committed entries that node 2 has not applied.
+	lag := func(g GroupID) uint64 {
+		return m.nodes[1].group(g).Status().Applied - m.nodes[2].group(g).Status().Applied
+	}
+	const writes, followers = 10, 2
+	for i := range writes {
+		m.nodes[1].propose(GroupID(i%2), "a")
 		run()
 	}
-	require.Equal(t, 2*10+2, sent[raftpb.MsgApp],
-		"want one append per follower and write, plus one commit notification each")
-	require.LessOrEqual(t, sent[raftpb.MsgAppResp], 2*10+2)
-	require.Equal(t, before+1, m.nodes[2].group(1).Status().Applied)
+	require.Equal(t, followers*writes, sent[raftpb.MsgApp])
+	require.Equal(t, followers*writes, sent[raftpb.MsgAppResp])
+	require.Equal(t, []uint64{1, 1}, []uint64{lag(0), lag(1)})
+
+	sends := m.nodes[1].host.count.sendCalls.Load()
+	m.nodes[1].sendDeferred()
+	require.Equal(t, sends+followers, m.nodes[1].host.count.sendCalls.Load())
+	run()
+	require.Equal(t, []uint64{0, 0}, []uint64{lag(0), lag(1)})
 }
 
 // A commit notification does not wake the follower's log writer. The response is sent with the next

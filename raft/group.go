@@ -20,6 +20,9 @@ type GroupConfig struct {
 	// InDoubt means that the last write to the log was unreadable and may have been acknowledged.
 	// It must be set on every start until Status.InDoubt is false. See doubt.go.
 	InDoubt bool
+	// NoCommitDelay exempts the group from Config.CommitDelay. It is for a group whose callers wait
+	// until a follower has applied their change.
+	NoCommitDelay bool
 }
 
 // Group is this node's replica of a Raft group. It is safe for concurrent use.
@@ -32,6 +35,8 @@ type Group struct {
 	turn    turn
 	apply   applyQueue
 	written writeBackState // owned by the log writer
+
+	defersCommits bool // see defercommit.go
 
 	role     atomic.Pointer[role]
 	commit   atomic.Uint64
@@ -128,6 +133,7 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 	}
 	ls.Hard = restartState(ls.Hard)
 	g := &Group{h: h, id: gc.ID, sm: gc.StateMachine}
+	g.defersCommits = h.cfg.CommitDelay > 0 && !gc.NoCommitDelay
 	g.storage = newCoreStorage(g.id, h.cfg.Log, ls, st)
 	g.written.hard, g.written.truncated = ls.Hard, ls.Truncated
 	g.mu.waiters = make(map[uint64]*Proposal)

@@ -55,9 +55,6 @@ type pass struct {
 
 	wakeWriter bool
 	applies    []*Group // groups to schedule on the appliers
-	// urgent is set if the messages are latency-critical. Commit notifications are then not
-	// piggybacked on them.
-	urgent bool
 }
 
 func (h *Host) newPass() *pass { return &pass{h: h} }
@@ -102,12 +99,8 @@ func (p *pass) run() {
 // the transport may call back into the host.
 func (p *pass) flush() {
 	sent := len(p.out) > 0
-	for i := range p.out {
-		msgs := p.out[i].msgs
-		if !p.urgent {
-			msgs = p.h.commits.take(p.out[i].to, msgs)
-		}
-		p.h.send(p.out[i].to, msgs)
+	for _, batch := range p.out {
+		p.h.send(batch.to, batch.msgs)
 	}
 	clear(p.out) // the transport now owns the slices
 	p.out = p.out[:0]

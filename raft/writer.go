@@ -355,9 +355,7 @@ func (w *logWriter) deliver(done []*logWork) {
 			}
 		}
 	}
-	p.urgent = true
 	p.flush()
-	p.urgent = false
 	var last *Group
 	for _, work := range done {
 		if len(work.responses) > 0 && work.g != last {

@@ -17,9 +17,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// commitDelay is how long a leader may delay sending a new commit index, in order to piggyback it
-// on another message.
-const commitDelay = 5 * time.Millisecond
+// commitDelay is how long a shard's leader may delay sending a new commit index. Only stale reads
+// notice it. It spans many writes even of a single caller, which followers then apply together.
+const commitDelay = 50 * time.Millisecond
 
 // MessageSender is the part of raft.Transport that does not involve snapshots. peer.Transport
 // implements it.

@@ -123,7 +123,12 @@ func (m *Manager) openAll() error {
 	if err := m.initStores(groups); err != nil {
 		return err
 	}
-	_, err := m.cfg.Host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: m.cfg.Meta, InDoubt: m.cfg.Engine.TornLog()})
+	_, err := m.cfg.Host.AddGroup(raft.GroupConfig{
+		ID:            0,
+		StateMachine:  m.cfg.Meta,
+		InDoubt:       m.cfg.Engine.TornLog(),
+		NoCommitDelay: true, // every server acts on its own replica of the metadata
+	})
 	if err != nil {
 		return fmt.Errorf("open meta group: %w", err)
 	}
