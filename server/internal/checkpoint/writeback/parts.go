@@ -23,8 +23,9 @@ const (
 	partTimeout = 30 * time.Second
 	timePerMiB  = 4 * time.Second
 	// maxYield is how long the upload of a part waits while its node is receiving chunks from
-	// writers. It is below minStragglerTimeout, so that the wait does not make the node look slow.
-	maxYield = time.Second
+	// writers. It covers the time between the first and the last rank of a host finishing their
+	// saves, and is limited so that writers that never pause cannot stop all uploads.
+	maxYield = 5 * time.Second
 )
 
 // holdersOf returns the nodes that should upload the bytes of m to the origin: those that hold more

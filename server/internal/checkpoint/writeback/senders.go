@@ -34,9 +34,9 @@ const (
 	// A node is too slow (a straggler), and its part of a multipart upload is reassigned, if an
 	// idle node that also stores the part sent its own latest part slowFactor times faster. The
 	// slow node gets at least minStragglerTimeout, or firstStragglerTimeout if the idle node has
-	// not sent a part yet.
+	// not sent a part yet. Both exceed maxYield, so that waiting for writers does not look slow.
 	slowFactor            = 4
-	minStragglerTimeout   = 2 * time.Second
+	minStragglerTimeout   = maxYield + time.Second
 	firstStragglerTimeout = 10 * time.Second
 	// stragglerCheckInterval is how often the node that sends a part is checked for being much
 	// slower than another would be.
