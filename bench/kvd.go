@@ -15,7 +15,7 @@ import (
 
 const (
 	kvdNodes           = 3
-	kvdShards          = 16 // kvd's default
+	kvdShards          = 8 // kvd's default
 	immutableNamespace = "immutable"
 )
 

@@ -48,9 +48,10 @@ const (
 	MaxInlineLimit = layout.MaxObjectSize - layout.HeaderSize - layout.MaxKeySize -
 		layout.MaxAttributesSize - layout.MaxBlockSumsSize
 
-	// DefaultShards is the default of Config.Shards. It gives each of three to five servers several
-	// shards to lead. More would slow down puts, because fewer of them would share a Raft message.
-	DefaultShards = 16
+	// DefaultShards is the default of Config.Shards. With three or five servers, the busiest leads
+	// the same share as with twice as many. More shards slow down puts, because fewer of them share a
+	// Raft message.
+	DefaultShards = 8
 
 	// minSnapshotRate is the lowest valid Config.SnapshotRate, in bytes per second. A slower
 	// transfer could take so long that the Raft log entries following the snapshot are truncated

@@ -16,7 +16,7 @@ import kvd
 import kvd.torch
 from cluster import BIN, dev_cluster, eventually, free_port, running, unused_host
 
-SHARDS = 16  # the default of a real cluster; kvd dev uses fewer
+SHARDS = 8  # the default of a real cluster; kvd dev uses fewer
 
 
 class Environment:
