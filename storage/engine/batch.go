@@ -39,12 +39,15 @@ type batchMemory struct {
 	scratch []byte
 }
 
+// batchRecordBytes is the size in which batchMemory.records is allocated. Most batches fit.
+const batchRecordBytes = 32 << 10
+
 var batchMemories = sync.Pool{New: func() any { return &batchMemory{known: make(map[string]knownValue)} }}
 
 // allocate returns n uninitialized bytes that are valid until the batch is committed or discarded.
 func (m *batchMemory) allocate(n int) []byte {
 	if len(m.records)+n > cap(m.records) {
-		m.records = make([]byte, 0, max(n, bufferBytes))
+		m.records = make([]byte, 0, max(n, batchRecordBytes))
 	}
 	m.records = m.records[:len(m.records)+n]
 	return slices.Clip(m.records[len(m.records)-n:])

@@ -21,10 +21,12 @@ import (
 // and relocation can ignore the buffer.
 
 const (
-	// bufferBytes is how much may be written to a group's buffer before it is drained.
-	bufferBytes = 32 << 10
+	// bufferBytes is how much may be written to a group's buffer before it is drained. It spans
+	// the writes of hundreds of callers, so that most of their deduplication records are deleted
+	// before they reach Pebble.
+	bufferBytes = 256 << 10
 	// Buffers that grew beyond these limits are not returned to their pool.
-	maxPooledBytes = 4 * bufferBytes
+	maxPooledBytes = 2 * bufferBytes
 	maxPooledKeys  = 128
 )
 
