@@ -292,6 +292,7 @@ func (g *Group) publishLocked(p *pass, rd *etcdraft.Ready) {
 		g.commit.Store(rd.HardState.GetCommit())
 		if t := rd.HardState.GetTerm(); t > c.term {
 			c.term, termChanged = t, true
+			c.readSeq = 0
 			g.publishTermLocked(t)
 			g.h.count.terms.Add(1)
 		}
@@ -337,7 +338,6 @@ func (g *Group) changeLeadTermLocked(leadTerm uint64) {
 	c.leadTerm, c.leadSince = leadTerm, c.ticks
 	clear(g.mu.lastSeen)
 	clear(g.mu.joined)
-	c.readSeq = 0
 	if leadTerm != 0 {
 		if chaos.Broken(chaos.ServedEarly) {
 			c.serving = leadTerm

@@ -118,3 +118,16 @@ func TestTransferFinishesProposals(t *testing.T) {
 		}
 	})
 }
+
+// A leader that has lost its quorum steps down within its term, so responses to it are still valid.
+func TestLateReadConfirmationIsValid(t *testing.T) {
+	m := newManual(t, 3, 1, nil)
+	m.elect(1, 0)
+	leader := m.nodes[1]
+	leader.read(0)
+	for leader.group(0).Status().Leading {
+		m.tick(1)
+	}
+	m.settle()
+	require.Zero(t, leader.host.count.droppedInvalid.Load())
+}
