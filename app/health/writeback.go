@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
@@ -17,7 +18,7 @@ const overdueAge = time.Hour
 // checkBacklogs reports the writable namespaces whose writes are not reaching their origins.
 func (c *checker) checkBacklogs() {
 	for _, b := range Backlogs(c.cluster) {
-		c.report.Reasons = append(c.report.Reasons, CheckBacklog(b)...)
+		c.report.Reasons = append(c.report.Reasons, CheckBacklog(c.withoutSilentHolders(b))...)
 	}
 	// Such a node answers as usual, but its copies do not count, and it may be refusing writes.
 	for _, node := range departingNodes(c.cluster) {
@@ -32,6 +33,26 @@ func (c *checker) checkBacklogs() {
 				"start a node on another host, or correct --host",
 		})
 	}
+}
+
+// withoutSilentHolders returns b with the pieces counted as lacking copies whose holders have not
+// answered this check. The namespace's leader takes seconds to notice that.
+func (c *checker) withoutSilentHolders(b *kvdv1.Backlog) *kvdv1.Backlog {
+	silent := func(id uint64) bool {
+		return slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool { return n.NodeID == id && n.Err != nil })
+	}
+	var lacking int64
+	for _, g := range b.GetPieces().GetGroups() {
+		if slices.ContainsFunc(g.GetHolders(), silent) {
+			lacking += g.GetPieces()
+		}
+	}
+	if lacking <= b.GetPieces().GetLackingCopies() {
+		return b
+	}
+	b = proto.CloneOf(b)
+	b.Pieces.LackingCopies = lacking
+	return b
 }
 
 // Pairs describes the pairs of nodes that store the two copies of large written values. It returns

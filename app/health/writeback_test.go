@@ -18,6 +18,22 @@ func TestPiecesInBacklogs(t *testing.T) {
 	require.Equal(t, ValueLost, CheckBacklog(b)[0].Code)
 }
 
+func TestSilentHolderCountsBeforeTheLeaderNotices(t *testing.T) {
+	pieces := &kvdv1.DirtyPieces{Groups: []*kvdv1.DirtyPieces_Group{{Holders: []uint64{2, 3}, Pieces: 6}}}
+	b := &kvdv1.Backlog{Namespace: "runs", Changes: 1, LimitBytes: 1, Pieces: pieces}
+	c := &checker{cluster: admin.ClusterReport{Nodes: []admin.NodeReport{
+		{NodeID: 1, Backlogs: []*kvdv1.Backlog{b}}, {NodeID: 2}, {NodeID: 3}, {NodeID: 4, Err: errors.New("down")},
+	}}}
+	c.checkBacklogs()
+	require.Empty(t, c.report.Reasons)
+
+	c.cluster.Nodes[2].Err = errors.New("down")
+	c.checkBacklogs()
+	require.Len(t, c.report.Reasons, 1)
+	require.Equal(t, Degraded, c.report.Reasons[0].Level)
+	require.Contains(t, c.report.Reasons[0].Text, "too few copies of 6 pieces")
+}
+
 func TestPiecesWithout(t *testing.T) {
 	b := &kvdv1.Backlog{Namespace: "runs", Changes: 1}
 	cluster := admin.ClusterReport{
