@@ -211,11 +211,10 @@ func TestWriteStreamMalformed(t *testing.T) {
 	w.send(1, putOf("a", "1"))
 	requireApplied(t, w.recv())
 
-	resume := c.stall(0, 1)
-	w.send(2, putOf("a", "2"))
-	w.send(2, putOf("a", "3"))
-	eventually(t, "one write in flight", func() bool { return c.nodes[0].life.Requests.InFlight() == 1 })
-	resume()
+	// The two writes share a message, so that the first is still in flight when the second arrives.
+	first := &kvdv1.WriteFrame{Id: 2, Op: &kvdv1.WriteFrame_Put{Put: putOf("a", "2")}}
+	second := &kvdv1.WriteFrame{Id: 2, Op: &kvdv1.WriteFrame_Put{Put: putOf("a", "3")}}
+	require.NoError(t, w.stream.Send(first, second))
 	results, err := w.drain()
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	require.Len(t, results, 1, "a write in flight must get its result before the stream ends")
