@@ -90,10 +90,11 @@ func TestFullDisk(t *testing.T) {
 	full := c.Node(2)
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
-	// Large values use up the remaining space quickly.
+	// Large values use up the remaining space quickly. Usually a write to the log then fails, which
+	// stops the node. If the node notices in time, it refuses entries instead, and a flush fails.
 	big := c.dial(t, nil)
 	values := map[string]string{}
-	for i := 0; !strings.Contains(c.logOf(t, 2), "the disk is full"); i++ {
+	for i := 0; !strings.Contains(c.logOf(t, 2), "no space left on device"); i++ {
 		require.NoError(t, ctx.Err())
 		k := fmt.Sprintf("big/%d", i%64)
 		if _, err := big.Put(ctx, []byte(k), []byte(valueOf(k, 200_000))); err == nil {
