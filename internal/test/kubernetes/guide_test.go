@@ -237,7 +237,7 @@ func (s *story) requireCheckpoint(t *testing.T, key string) {
 
 func (s *story) killWriter(t *testing.T) {
 	s.write(t, "script", `echo old >/runs/file
-		sh -c 'exec >/runs/file; echo partial; kill -KILL $$' 2>/dev/null || true`)
+		sh -c 'exec 3>/runs/file; echo partial >&3; kill -KILL $$' 2>/dev/null || true`)
 	s.run(t, "kubectl -n team exec -i "+s.trainers[0]+" -- sh -e <script")
 	require.Equal(t, "old", s.run(t, "kvctl -n runs get file"))
 }
