@@ -601,8 +601,10 @@ func (r *Runner) snapshot(ctx context.Context, e Event, n *env.Node, f *history.
 }
 
 const (
-	bulkBatch    = 8 << 20
-	maxBulkBytes = 160 << 20
+	bulkBatch = 8 << 20
+	// maxBulkBytes exceeds the amount of large values after which a node flushes its state. It
+	// cannot truncate its log before that.
+	maxBulkBytes = 400 << 20
 
 	// truncateTimeout limits how long a node is kept down while waiting for log truncation.
 	truncateTimeout = time.Minute
