@@ -51,7 +51,7 @@ func (c *largeFixture) requireContents(key string, want []byte) {
 
 // defaultUsage returns the first node's usage of the default namespace.
 func (c *largeFixture) defaultUsage() (sum fsm.Usage) {
-	time.Sleep(20 * time.Millisecond) // let the node apply what the leaders have acknowledged
+	time.Sleep(100 * time.Millisecond) // a follower learns of a commit up to 50 ms late
 	for _, r := range c.nodes[0].store.Replicas.All() {
 		u := r.Usage(1)
 		sum.Keys += u.Keys
