@@ -150,7 +150,9 @@ func TestSlowHandshakeIsNotAFailure(t *testing.T) {
 		return time.Since(began), err
 	}
 	runVirtual(t, "busy", func(t *testing.T) {
-		took, err := connect(t, 1100*time.Millisecond)
+		// The delay applies to each read, and gRPC does not always split its responses alike. Three reads
+		// exceed the first timeout, and the third timeout still allows eleven.
+		took, err := connect(t, 700*time.Millisecond)
 		require.NoError(t, err)
 		require.Greater(t, took, 2*time.Second)
 	})
