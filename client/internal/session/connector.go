@@ -80,7 +80,7 @@ func (c *connector) openSession(
 	}
 	s := c.newSession(r, st)
 	st.listen(s)
-	if err := s.prepare(ctx, len(c.transports.list)); err != nil {
+	if err := s.prepare(ctx); err != nil {
 		s.close()
 		st.stop()
 		return nil, err

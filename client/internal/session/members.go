@@ -256,11 +256,14 @@ func (ms *Members) close() bool {
 	return wasOpen
 }
 
-// awaitRDMA connects to every node and fails if a reachable node
-// cannot be read through RDMA. Unreachable nodes are ignored.
+// awaitRDMA connects to every node and fails if a reachable node cannot be read through RDMA.
+// Unreachable nodes are ignored. A handshake that timed out may only mean that all processes of a job
+// are connecting at once, so awaitRDMA waits for its retries until ctx is done.
 func (ms *Members) awaitRDMA(ctx context.Context) error {
 	var errs []error
 	ms.ConnectAll(ctx)
+	for slices.ContainsFunc(ms.Sessions(), (*Session).handshakeTimedOut) && ms.connector.Pause(ctx, retryPathMin) {
+	}
 	for _, n := range ms.All() {
 		if n.connecting() {
 			return fmt.Errorf("%w: node %d did not respond in time", conn.ErrNoRDMA, n.ID)

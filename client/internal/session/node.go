@@ -322,9 +322,9 @@ func (n *Node) replace(lifetime context.Context, s *Session, err error) (*Sessio
 	// transport is healthy. The error does not always show that cause, because verbs reports a lost
 	// connection.
 	if why := classifyPath(err); why != pathLost || !s.regions.anyReleased(ctx) {
-		next.undo = []pathUndo{{s.Via - 1, s.boot.failed(s.Via-1, why, err.Error())}}
+		next.failures = []skippedTransport{{s.Via - 1, why, err.Error()}}
 	}
-	if next.prepare(ctx, len(n.c.transports.list)) != nil {
+	if next.prepare(ctx) != nil {
 		next.close()
 		return nil, err
 	}
@@ -341,6 +341,7 @@ func (n *Node) upgrade(lifetime context.Context, s *Session) *Session {
 	defer cancel()
 	next := n.c.newSession(s.remote, s.stream)
 	next.connect(ctx, limit)
+	next.recordFailures()
 	if next.Conn == nil {
 		return nil
 	}

@@ -65,6 +65,9 @@ func (r pathReason) transient() bool { return r == pathLost || r == pathStalled 
 
 // classifyPath maps a connection error to a pathReason.
 func classifyPath(err error) pathReason {
+	if e, ok := errors.AsType[*conn.Error](err); ok && e.TimedOut {
+		return pathTimeout
+	}
 	for _, c := range [...]struct {
 		class  error
 		reason pathReason
@@ -147,12 +150,11 @@ func (b *nodeBoot) blocked(i int, now time.Time) (pathReason, string) {
 	return p.why, p.text
 }
 
-// failed records a failure of transport i, starts its retry backoff and returns its previous state.
-func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
+// failed records a failure of transport i and starts its retry backoff.
+func (b *nodeBoot) failed(i int, why pathReason, text string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	p := &b.mu.paths[i]
-	before = *p
 	now := time.Now()
 	if p.backoff == nil || (!p.connectedAt.IsZero() && now.Sub(p.connectedAt) >= stableAfter) {
 		p.backoff = b.cfg.NewBackoff(b.id+uint64(i), retryPathMin, retryPathMax)
@@ -161,16 +163,6 @@ func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	p.text = text
 	p.connectedAt = time.Time{}
 	p.retryAt = now.Add(p.backoff.Next())
-	return before
-}
-
-// restore resets transport i to the state that nodeBoot.failed returned. It is used when the node,
-// not the transport, turns out to be at fault.
-func (b *nodeBoot) restore(i int, before path) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	before.connectedAt = time.Time{}
-	b.mu.paths[i] = before
 }
 
 func (b *nodeBoot) connected(i int) {

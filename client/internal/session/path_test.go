@@ -1,15 +1,19 @@
 package session
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/clienttest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -135,11 +139,53 @@ func TestPathBackoff(t *testing.T) {
 
 		b.connected(0)
 		p.connectedAt = time.Now().Add(-stableAfter)
-		before := b.failed(0, pathLost, "")
+		b.failed(0, pathLost, "")
 		require.Less(t, time.Until(p.retryAt), 2*retryPathMin, "a stable connection must reset the backoff")
-		b.restore(0, before)
-		why, _ = b.blocked(0, time.Now())
-		require.Equal(t, pathUsable, why)
+	})
+}
+
+// Dial opens sessions with several endpoints and abandons all but one. A transport that fails in an
+// unfinished attempt must not keep another session with the same node from using it.
+func TestUnfinishedAttemptBlocksNoTransport(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{Nodes: 1, Shards: 1}, nil)
+		node := f.Nodes[0]
+		open := func(ctx context.Context) (*Session, error) {
+			return f.c.connector.openSession(ctx, t.Context(), node.Addr, node.ID, time.Minute)
+		}
+		f.Locked(func() {
+			node.Refuse = 1
+			node.Hung = true
+		})
+		ctx, abandon := context.WithCancel(t.Context())
+		defer abandon()
+		go func() { _, _ = open(ctx) }()
+		synctest.Wait() // The handshake has failed, and the request for routes hangs.
+
+		f.Locked(func() { node.Hung = false })
+		s, err := open(t.Context())
+		require.NoError(t, err)
+		defer s.stream.stop()
+		defer s.close()
+		require.NotNil(t, s.Conn, s.note)
+	})
+}
+
+// With RequireRDMA, Dial outlasts handshakes that time out.
+func TestRequireRDMAWaitsForSlowHandshake(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		var handshakes atomic.Int32
+		slowAtFirst := clienttest.Intercept(func(ctx context.Context) error {
+			method, _ := grpc.Method(ctx)
+			if method == kvdv1.Access_Connect_FullMethodName && handshakes.Add(1) <= 2 {
+				<-ctx.Done()
+			}
+			return ctx.Err()
+		})
+		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, Server: slowAtFirst})}
+		c := f.dial(t, &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}, func(c *Config) { c.RequireRDMA = true })
+		require.NotNil(t, c.Members.Session(1).Conn)
+		require.EqualValues(t, 1, c.Stats().fallbacks("fake", pathTimeout))
 	})
 }
 

@@ -43,7 +43,9 @@ type Session struct {
 	note        string       // human-readable reason for the choice of transport
 	// skipped lists the preferred transports that could not be used.
 	skipped []skippedTransport
-	undo    []pathUndo // transport health to restore if the node itself is down
+	// failures lists the transports that failed for this session. Other sessions with the node avoid
+	// them only after Session.recordFailures.
+	failures []skippedTransport
 
 	replicas []Replica  // indexed by shard ID; element 0 is unused
 	regions  *regionSet // nil if Conn is nil
@@ -186,31 +188,29 @@ type skippedTransport struct {
 	text      string
 }
 
-// pathUndo holds a transport's health state from before a failed connection attempt.
-type pathUndo struct {
-	transport int
-	before    path
-}
-
 func closedByNode(e *kvdv1.SessionClosing) error {
 	return fmt.Errorf("%w: node closed the session: %s", conn.ErrUnavailable, e.GetReason())
 }
 
-// prepare connects using one of Transports.list[:limit] and fetches the routes over gRPC. If that
-// fetch fails, the node itself is at fault rather than a transport, so prepare undoes the transport
-// failures that it has just recorded.
-func (s *Session) prepare(ctx context.Context, limit int) error {
-	s.connect(ctx, limit)
-	err := s.FetchRoutes(ctx, nil)
-	if err != nil {
-		for _, m := range slices.Backward(s.undo) {
-			s.boot.restore(m.transport, m.before)
-		}
+// prepare connects using the first transport that works, and fetches the routes over gRPC. If that
+// fetch fails, the node is at fault or the attempt was abandoned, so no transport counts as failed.
+func (s *Session) prepare(ctx context.Context) error {
+	s.connect(ctx, len(s.c.transports.list))
+	if err := s.FetchRoutes(ctx, nil); err != nil {
+		return err
 	}
-	return err
+	s.recordFailures()
+	return nil
 }
 
-// connect selects the first transport that works. If none does, the session uses gRPC.
+// recordFailures starts the retry backoff of the transports that failed for this session.
+func (s *Session) recordFailures() {
+	for _, f := range s.failures {
+		s.boot.failed(f.transport, f.why, f.text)
+	}
+}
+
+// connect selects the first of Transports.list[:limit] that works. If none does, the session uses gRPC.
 func (s *Session) connect(ctx context.Context, limit int) {
 	cfg := &s.c.cfg
 	switch {
@@ -240,7 +240,7 @@ func (s *Session) connect(ctx context.Context, limit int) {
 			}
 			why = classifyPath(err)
 			text = err.Error()
-			s.undo = append(s.undo, pathUndo{i, s.boot.failed(i, why, text)})
+			s.failures = append(s.failures, skippedTransport{i, why, text})
 		}
 		s.skipped = append(s.skipped, skippedTransport{i, why, text})
 	}
@@ -261,7 +261,18 @@ func (s *Session) skip(i int) (pathReason, string) {
 	case t.plain && !s.c.transports.mayReadPlain():
 		return pathPlain, plaintextReason
 	}
+	for _, f := range s.failures {
+		if f.transport == i {
+			return f.why, f.text
+		}
+	}
 	return s.boot.blocked(i, time.Now())
+}
+
+// handshakeTimedOut reports whether the session uses gRPC because a transport was too slow to connect.
+func (s *Session) handshakeTimedOut() bool {
+	timedOut := func(p skippedTransport) bool { return p.why == pathTimeout }
+	return s.Conn == nil && slices.ContainsFunc(s.skipped, timedOut)
 }
 
 func (s *Session) describeChoice() string {
