@@ -23,3 +23,16 @@ def numbered_tar(numbers, size=100):
         members.append((f"{number:06}.bin", bytes([number % 251]) * size))
         members.append((f"{number:06}.cls", b"%d" % number))
     return tar_of(members)
+
+
+def labeled_images(numbers):
+    """Yield the members of samples whose class tells which rows of the image are bright."""
+    import numpy as np  # the tests that run without PyTorch have no image libraries
+    from PIL import Image
+
+    for number in numbers:
+        pixels = np.random.default_rng(number).integers(128, size=(8, 8), dtype=np.uint8)
+        pixels[number % 2 :: 2] += 127
+        Image.fromarray(pixels).save(file := io.BytesIO(), "png")
+        yield f"{number}.png", file.getvalue()
+        yield f"{number}.cls", b"%d" % (number % 2)

@@ -13,6 +13,7 @@ import contextlib
 import io
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -70,34 +71,48 @@ class Host:
 
     def __init__(self, stack, number, programs):
         self._name = f"host{number}"
+        self.address = self.address_of(number)
         command = "unshare", "--uts", "--net", "--mount", "--ipc", "sh", "-c", "echo; exec cat"
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         keeper = stack.enter_context(subprocess.Popen(command, **pipes))
         keeper.stdout.readline()
-        self._enter = "nsenter", f"--target={keeper.pid}", "--uts", "--net", "--mount", "--ipc"
+        self._network = os.readlink(f"/proc/{keeper.pid}/ns/net")
+        self._keeper = keeper
+        self.enter = "nsenter", f"--target={keeper.pid}", "--uts", "--net", "--mount", "--ipc"
         sh(f"""
             ip link add {self._name} type veth peer name eth0 netns {keeper.pid}
             ip link set {self._name} master site up
         """)
-        address = f"10.0.0.{10 + number}"
-        hosts = f"127.0.0.1 localhost\\n{address} {self._name}\\n"
+        hosts = f"127.0.0.1 localhost\\n{self.address} {self._name}\\n"
         scratch = dict.fromkeys(["/tmp", "/var/tmp", "/dev/shm"], "mode=1777")
-        replace_directories(scratch, programs, self._enter)
+        replace_directories(scratch, programs, self.enter)
         script = f"""
             hostname {self._name}
             printf '{hosts}' >/mnt/hosts
             mount --bind /mnt/hosts /etc/hosts
-            ip address add {address}/24 dev eth0
+            ip address add {self.address}/24 dev eth0
             ip link set eth0 up
             ip link set lo up
         """
-        sh(script, self._enter)
+        sh(script, self.enter)
+
+    @staticmethod
+    def address_of(number):
+        return f"10.0.0.{10 + number}"
+
+    def kill(self):
+        """Kill all programs on the host, as if it had lost power."""
+        for process in Path("/proc").glob("[0-9]*"):
+            pid = int(process.name)
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                if pid != self._keeper.pid and os.readlink(process / "ns/net") == self._network:
+                    os.kill(pid, signal.SIGKILL)
 
     def login(self, user):
         uid = USERS[user]
         become = "setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups"
         environment = "env", f"HOME=/home/{user}", f"USER={user}", f"LOGNAME={user}"
-        return Terminal(f"{user}@{self._name}", (*self._enter, *become, *environment))
+        return Terminal(f"{user}@{self._name}", (*self.enter, *become, *environment))
 
 
 def fill(bucket):

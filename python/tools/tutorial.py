@@ -51,7 +51,8 @@ class Terminal:
         self._login = login
         self._preamble = ["cd"]
 
-    def _start(self, command, log, stdin=subprocess.DEVNULL):
+    def start(self, command, log=None, stdin=subprocess.DEVNULL):
+        """Start a command that writes to the file `log`, or else to this program's output."""
         print(f"{self._prompt}$ {command}", flush=True)
         script = "\n".join(["set -e", *self._preamble, command])
         arguments = [*self._login, "bash", "-c", script]
@@ -60,7 +61,7 @@ class Terminal:
     def run(self, command, shown="", stdin=""):
         """Run a command that must succeed and print `shown`, and return its output."""
         with tempfile.NamedTemporaryFile() as log:
-            process = self._start(command, log, subprocess.PIPE)
+            process = self.start(command, log, subprocess.PIPE)
             process.communicate(stdin.encode(), TIMEOUT_SECONDS)
             output = Path(log.name).read_text()
         print(output, end="", flush=True)
@@ -74,7 +75,7 @@ class Terminal:
     def in_background(self, command, shown):
         """Run a command during the block, which begins once it has printed `shown`."""
         with tempfile.NamedTemporaryFile() as log:
-            process = self._start(f"exec {command}", log)
+            process = self.start(f"exec {command}", log)
             try:
                 deadline = time.monotonic() + TIMEOUT_SECONDS
                 while not matches(shown, output := Path(log.name).read_text()):

@@ -102,7 +102,9 @@ def train_classifier(client, index, directory, kill_step, trainer_type=transform
     )
     torch.manual_seed(0)
     dataset = kvd.torch.TarDataset(client, "", decode, index=index, revision=sys.argv[1])
-    trainer = trainer_type(Classifier(64, 2), arguments, train_dataset=dataset)
+    model = Classifier(64, 2)
+    model.register_buffer("padding", torch.rand(1 << 19))  # kvd stores files above 1 MiB in pieces
+    trainer = trainer_type(model, arguments, train_dataset=dataset)
     trainer.train(resume_from_checkpoint=any(directory.glob("checkpoint-*")))
 
 

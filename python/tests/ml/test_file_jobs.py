@@ -1,6 +1,5 @@
 """Kills jobs that train on files of samples, and compares them with jobs that run to the end."""
 
-import io
 import json
 import shutil
 from collections import defaultdict
@@ -8,14 +7,16 @@ from statistics import mean
 
 import numpy as np
 import pytest
-from PIL import Image
 
 import file_job
 import kvd
 import kvd.index
-from archives import tar_of
+import preemption
+from archives import labeled_images, tar_of
+from cluster import BIN
 from file_job import CONTEXT, EPOCHS, SAVE_STEPS, STEP_SIZE, VOCABULARY
 from test_frameworks import run_job
+from test_tutorial import run_isolated
 
 SAMPLES = 120
 EPOCH_STEPS = SAMPLES // STEP_SIZE
@@ -78,21 +79,18 @@ def test_gpt_on_token_files(urls, write, tmp_path):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", ["classifier", "classifier_in_windows"])
 def test_classifier_on_tar_files_under_the_trainer(urls, write, tmp_path, model):
-    def members(numbers):
-        for number in numbers:
-            pixels = np.random.default_rng(number).integers(128, size=(8, 8), dtype=np.uint8)
-            pixels[number % 2 :: 2] += 127
-            Image.fromarray(pixels).save(file := io.BytesIO(), "png")
-            yield f"{number}.png", file.getvalue()
-            yield f"{number}.cls", b"%d" % (number % 2)
-
-    write({f"{i}.tar": tar_of(members(range(i, SAMPLES, 5))) for i in range(5)})
+    write({f"{i}.tar": tar_of(labeled_images(range(i, SAMPLES, 5))) for i in range(5)})
     kvd.index.main(list(urls))
     client = kvd.Client(urls[0])
     client.tag(model)
 
     def add_a_file():
-        write({"00.tar": tar_of(members([1000]))})
+        write({"00.tar": tar_of(labeled_images([1000]))})
         client.refresh()
 
     check_resumes(model, urls, tmp_path, [2], add_a_file)
+
+
+@pytest.mark.timeout(1200)
+def test_trainer_on_preempted_hosts():
+    run_isolated(preemption, "--s3", BIN / "s3test")
