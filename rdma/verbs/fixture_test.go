@@ -10,6 +10,7 @@ import (
 	"os"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -88,6 +89,11 @@ func (c *conn) firstRail() *rail { return (*c.alive.Load())[0] }
 func (p *pair) connect() (*conn, rdma.Endpoint) {
 	p.t.Helper()
 	c, ep, err := p.dial()
+	// For Soft-iWARP, rdma_cm picks a random TCP port, which a closed connection may still hold. A
+	// client would try again too.
+	if errors.Is(err, syscall.EADDRNOTAVAIL) {
+		c, ep, err = p.dial()
+	}
 	require.NoError(p.t, err)
 	// Soft-iWARP replies to a connect request before it attaches the socket to the queue pair
 	// (siw_accept), so a READ sent in between can stall. The target holds the withQP lock while it
