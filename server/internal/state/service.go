@@ -310,7 +310,7 @@ func (s *Service) Leave(ctx context.Context) {
 	req := &kvdv1.StopRequest{NodeId: s.cfg.NodeID}
 	limit := stopTimeout + s.cfg.permitDuration()
 	if _, err := callLeader(ctx, &s.cfg, limit, kvdv1.State_Stop_FullMethodName, req, s.Stop); err != nil {
-		s.cfg.Logger.Warn("failed to save the state before stopping; a successor will wait for the lease",
+		s.cfg.Logger.Warn("could not confirm that the state is saved; a successor may have to wait for the lease",
 			"err", rpcerr.Item(err).GetMessage())
 	}
 }
