@@ -246,6 +246,19 @@ func TestReplacedClusterUploadsNothing(t *testing.T) {
 	})
 }
 
+// After a pause, the leader's requests have timed out, and it takes a moment to trust the bucket again.
+func TestReplacedClusterRefusesWritesBeforeItsLeaderKnows(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		runs := old.dial("runs")
+		setHook(old.states, failWith(origin.ErrUnavailable))
+		s.start(1).awaitReasons()
+
+		setHook(old.states, nil)
+		require.ErrorIs(t, old.save(runs, "refused"), client.ErrReplaced)
+	})
+}
+
 func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)

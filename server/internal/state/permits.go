@@ -243,15 +243,16 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 		end := deadline{sent.Add(milliseconds(resp.GetDurationMs()))}
 		return permitResult{end: end, deleteWait: milliseconds(resp.GetDeleteWaitMs())}
 	case err == nil:
-		return permitResult{outage: outage, err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", resp.GetError())}
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", resp.GetError())
 	case isLeaseError(err):
 		return permitResult{err: err}
 	case ctx.Err() != nil:
 		return permitResult{err: rpcerr.ErrShuttingDown}
 	}
-	// The leader did not answer, so read directly from the bucket which cluster holds the lease on
-	// uploading. If the bucket is unreachable, keep accepting writes, so that jobs can still save.
-	// If another cluster holds the lease, it has taken over while this one was paused or had no
+	// The leader did not answer, or reports an outage of the bucket, which is also how a pause looks
+	// to a process with requests in flight. So read directly from the bucket which cluster holds the
+	// lease on uploading. If the bucket is unreachable, keep accepting writes, so that jobs can still
+	// save. If another cluster holds the lease, it has taken over while this one was paused or had no
 	// quorum. This cluster can then never upload again, so writes must fail.
 	r := s.readNewest(ctx)
 	switch {
@@ -259,9 +260,9 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 		return permitResult{outage: outage, err: err}
 	case r.GetClusterId() != s.cfg.Spec.GetClusterId():
 		return permitResult{err: errReplaced(s.cfg.name(), describeLeaseHolder(r))}
-	// This node can read the bucket, and the leader that did not answer presumably cannot. Keep
-	// accepting writes, as in an outage of the bucket. The leader will soon hand its leadership to
-	// a node that can reach the bucket.
+	// This node can read the bucket, and the leader presumably cannot, or cannot write to it.
+	// Keep accepting writes, as in an outage of the bucket. If another server can reach the bucket,
+	// the leader will soon hand its leadership over.
 	case s.cfg.Meta.Group.Status().Leader != 0:
 		return permitResult{outage: outage, err: err}
 	}
