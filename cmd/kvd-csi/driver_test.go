@@ -317,6 +317,11 @@ func TestServiceAccountsThroughOutages(t *testing.T) {
 	require.NoError(t, reading.publish())
 	require.Equal(t, "train\n", h.runPod(trainer, attributes{"namespace": "data"}).run("ls"))
 	requireProgress(reader)
+	// A node fetches a new key early only if it is shown a token, and a client need not contact all nodes.
+	asking := h.runClientPod(trainer)
+	for _, node := range h.cluster.Nodes() {
+		asking.run("KVD_TOKEN_FILE=token kvctl -n data get train/a --endpoints " + node.Address)
+	}
 
 	h.issuer.SetDown(true)
 	for _, node := range h.cluster.Nodes() {
