@@ -26,7 +26,7 @@ type Config struct {
 	LimitBytes     uint64        // limit on the total size of all regions; default 1 GiB
 	StagingBytes   uint64        // the part of LimitBytes that is set aside for slots; see Namespace.NewSlot
 	MinRegionBytes uint64        // size of a namespace's first region; default 2 MiB
-	MaxRegionBytes uint64        // default and maximum: layout.MaxRegionSize
+	MaxRegionBytes uint64        // exceeded only for one object or table; default and maximum: layout.MaxRegionSize
 	ReuseDelay     time.Duration // wait before freed pages are reused; default 10 s
 	HugePages      bool
 	Name           string // prefix of the memfd names in /proc/PID/maps

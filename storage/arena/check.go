@@ -207,6 +207,8 @@ func (c *checker) pages() {
 				free++
 			case s == tablePages:
 				tables++
+			case s != retiredPages && ch.dedicated:
+				c.failf("region %d is dedicated to a table, but page %d belongs to a slab", ch.id, page)
 			case s != retiredPages && (s.region != ch || page < s.page || page >= s.page+s.pages):
 				c.failf("region %d page %d is outside the slab that owns it", ch.id, page)
 			}

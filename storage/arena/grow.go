@@ -22,17 +22,57 @@ const growthDivisor = 16
 // grew. If the limits allow, the region is count times that large. It temporarily releases the
 // lock.
 func (n *Namespace) growLocked(pages, count int) bool {
-	if n.regionSize(pages, count) == 0 {
-		return false
-	}
-	if !n.mu.growAfter.IsZero() && n.a.cfg.Clock.Now().Before(n.mu.growAfter) {
+	if !n.mayGrowLocked(pages) {
 		return false
 	}
 	seen := n.mu.added
+	n.lockGrowthLocked()
+	defer n.growMu.Unlock()
+	if n.mu.added != seen {
+		return true // another goroutine has added a region
+	}
+	c := n.addRegionLocked(pages, count)
+	if c == nil {
+		return false
+	}
+	n.indexLocked(c)
+	n.mu.added++
+	n.mu.freed++
+	return true
+}
+
+// addDedicatedLocked adds a region whose pages are all allocated to one table, or returns nil. It
+// temporarily releases the lock.
+func (n *Namespace) addDedicatedLocked(pages int) *region {
+	if !n.mayGrowLocked(pages) {
+		return nil
+	}
+	n.lockGrowthLocked()
+	defer n.growMu.Unlock()
+	c := n.addRegionLocked(pages, 1)
+	if c == nil {
+		return nil
+	}
+	c.dedicated = true
+	c.mark(0, pages, tablePages)
+	n.mu.heldPages += pages
+	n.indexLocked(c)
+	return c
+}
+
+// mayGrowLocked reports whether it is worth trying to add a region of the given number of pages.
+func (n *Namespace) mayGrowLocked(pages int) bool {
+	if n.regionSize(pages, 1) == 0 {
+		return false
+	}
+	return n.mu.growAfter.IsZero() || !n.a.cfg.Clock.Now().Before(n.mu.growAfter)
+}
+
+// lockGrowthLocked acquires growMu. It temporarily releases the lock, which is ordered after growMu.
+func (n *Namespace) lockGrowthLocked() {
 	n.mu.Unlock()
-	grown := n.addRegion(seen, pages, count)
+	n.growMu.Lock()
 	n.mu.Lock()
-	return grown
 }
 
 // regionSize returns the size in bytes of the next region, or 0 if the requested pages would exceed
@@ -83,45 +123,31 @@ func remaining(limit, used uint64) uint64 {
 	return limit - used
 }
 
-// addRegion adds a region, unless another goroutine added one first. The seen parameter is the
-// value of n.mu.added when the caller decided to grow.
-func (n *Namespace) addRegion(seen uint64, pages, count int) bool {
-	n.growMu.Lock()
-	defer n.growMu.Unlock()
-	n.mu.Lock()
-	added, id := n.mu.added, uint32(len(n.mu.regions)+1)
-	n.mu.Unlock()
-	if added != seen {
-		return true
-	}
+// addRegionLocked adds a region that is not yet in n.mu.runs, or returns nil. The caller must hold
+// growMu. It temporarily releases the lock.
+func (n *Namespace) addRegionLocked(pages, count int) *region {
+	id := uint32(len(n.mu.regions) + 1)
 	size := n.reserve(pages, count)
 	if size == 0 || id > layout.MaxRegion {
 		n.a.registered.Add(-size)
-		return false
+		return nil
 	}
+	n.mu.Unlock()
 	mem, err := n.allocRegion(id, size, &n.a.spareObjects)
+	n.mu.Lock()
 	if err != nil {
 		n.a.registered.Add(-size)
 		n.a.cfg.Logger.Warn("arena: failed to add memory region; continuing with existing memory",
 			"namespace", n.id, "region", id, "bytes", size, "err", err)
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		if n.mu.added == seen {
-			n.mu.regions = append(n.mu.regions, nil) // never reuse the region ID; clients may have seen it
-			n.mu.growAfter = n.a.cfg.Clock.Now().Add(regionRetry)
-		}
-		return false
+		n.mu.regions = append(n.mu.regions, nil) // never reuse the region ID; clients may have seen it
+		n.mu.growAfter = n.a.cfg.Clock.Now().Add(regionRetry)
+		return nil
 	}
 	n.registered.Add(size)
-	n.mu.Lock()
-	defer n.mu.Unlock()
 	c := newRegion(id, mem, size)
 	n.mu.regions = append(n.mu.regions, c)
-	n.indexLocked(c)
-	n.mu.added++
-	n.mu.freed++
 	n.mu.growAfter = time.Time{}
-	return true
+	return c
 }
 
 // reserve charges the next region against the arena's limit and returns its size, or 0 if there is
@@ -178,7 +204,7 @@ func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
 	}
 }
 
-// releaseRegions frees the regions that have only free pages, if they are marked for release or the
+// releaseRegions frees the regions that have only free pages, if they are closed or the
 // namespace has no shards. A free page either was never published or is past the reuse delay.
 func (n *Namespace) releaseRegions(now time.Time) {
 	n.growMu.Lock()
@@ -186,7 +212,7 @@ func (n *Namespace) releaseRegions(now time.Time) {
 	var gone []*region
 	n.mu.Lock()
 	for i, c := range n.mu.regions {
-		if c != nil && c.freePages == c.pages() && c.readers == 0 && (c.leaving() || len(n.mu.shards) == 0) {
+		if c != nil && c.empty() && c.readers == 0 && (c.closed() || len(n.mu.shards) == 0) {
 			if c.leaving() {
 				n.mu.growAfter = now.Add(handoverDelay)
 			}

@@ -31,7 +31,7 @@ type Namespace struct {
 		sync.Mutex
 		regions []*region // indexed by ID-1; nil if released or for staging, as IDs are never reused
 		runs    runTree   // indexed like regions; kept current by indexLocked
-		added   uint64    // number of regions ever added
+		added   uint64    // number of regions ever added for objects
 		shards  map[uint32]*Shard
 		pools   [layout.MaxClass + 1]*pool
 		copies  map[block]*list.Element // in pool.copies
@@ -48,7 +48,7 @@ type Namespace struct {
 		tablesWaiting bool
 		draws         uint64 // state of the random number generator in randomLocked
 
-		freed      uint64 // incremented whenever pages become available
+		freed      uint64 // incremented whenever pages may have become available
 		emptyPages int    // pages in empty slabs
 		slabPages  int
 		heldPages  int       // pages in slabs or index tables, or waiting for the reuse delay
@@ -265,6 +265,7 @@ func (n *Namespace) tick(now time.Time) {
 		n.mu.Unlock() // let writes proceed
 		n.mu.Lock()
 	}
+	n.mu.freed++ // the arena may have room for another region by now
 	n.mu.idleTicks++
 	n.mu.spareTicks++
 	if n.mu.spareTicks > inactiveTicks {

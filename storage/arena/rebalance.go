@@ -212,8 +212,11 @@ func (n *Namespace) sampleWarmLocked(s *slab, cold uint32) bool {
 
 // release starts releasing the region and returns its size. It returns 0 instead if the region's
 // namespace would be left with fewer bytes than the given minimum, or with too few for its index
-// tables.
+// tables, or if the region is dedicated, since its table fits nowhere else.
 func (c candidate) release(now time.Time, floor uint64) uint64 {
+	if c.region.dedicated {
+		return 0
+	}
 	n := c.owner
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -279,7 +282,7 @@ func (n *Namespace) chooseRunsLocked(want, run int, eligible func(*slab) bool) (
 func (n *Namespace) evacuateLocked(now time.Time) {
 	leaving := false
 	for _, r := range n.mu.regions {
-		if r == nil || !r.leaving() || r.freePages == r.pages() {
+		if r == nil || !r.leaving() || r.empty() {
 			continue
 		}
 		if now.After(r.releaseBy) {

@@ -89,7 +89,7 @@ func (n *Namespace) chooseRunLocked(pages int, budget *int, eligible func(*slab)
 			r.region = 0
 		}
 		c := n.mu.regions[r.region]
-		if c == nil || c.leaving() || r.page >= c.pages() {
+		if c == nil || c.closed() || r.page >= c.pages() {
 			r.region++
 			r.page = 0
 			slabs = nil

@@ -14,6 +14,10 @@ type region struct {
 	mem   *rdma.Memory // immutable
 	bytes []byte       // immutable
 
+	// A dedicated region holds one table that exceeds Config.MaxRegionBytes, and is released with it.
+	// It must never hold objects, because an index slot may be unable to address them. Immutable.
+	dedicated bool
+
 	free      []uint64 // bitmap of free pages
 	freePages int
 	// longest is an upper bound on the longest free run, used to skip futile searches.
@@ -30,9 +34,15 @@ type region struct {
 
 func (c *region) leaving() bool { return !c.releaseBy.IsZero() }
 
+func (c *region) empty() bool { return c.freePages == c.pages() }
+
+// closed reports whether the region's free pages must not be allocated. Such a region is released
+// once it is empty.
+func (c *region) closed() bool { return c.dedicated || c.leaving() }
+
 // allocatable returns an upper bound on the length of a run that may be allocated from c.
 func (c *region) allocatable() int {
-	if c.leaving() {
+	if c.closed() {
 		return 0
 	}
 	return c.longest

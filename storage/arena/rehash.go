@@ -51,6 +51,10 @@ func (s *Shard) freeSlotLocked(t *table, h layout.KeyHash) (slotRef, bool) {
 // allocTablePagesLocked allocates pages for a table, adding a region if necessary. It may
 // temporarily release the lock.
 func (n *Namespace) allocTablePagesLocked(pages int) (*region, int, bool) {
+	if uint64(pages)<<pageShift > n.a.cfg.MaxRegionBytes {
+		c := n.addDedicatedLocked(pages)
+		return c, 0, c != nil
+	}
 	for {
 		if c, page, ok := n.allocPagesLocked(pages, tablePages); ok {
 			return c, page, true
@@ -60,6 +64,18 @@ func (n *Namespace) allocTablePagesLocked(pages int) (*region, int, bool) {
 			n.reclaimStepLocked(reclaimBudget)
 			return nil, 0, false
 		}
+	}
+}
+
+// freeTablePagesLocked frees the pages of a table that was never published. It may temporarily
+// release the lock.
+func (n *Namespace) freeTablePagesLocked(c *region, page, pages int) {
+	n.freePagesLocked(c, page, pages)
+	if c.dedicated {
+		// A Load cannot wait for Tick: the tables that it outgrows add up to four times its last one.
+		n.mu.Unlock()
+		defer n.mu.Lock()
+		n.releaseRegions(n.a.cfg.Clock.Now())
 	}
 }
 
@@ -89,19 +105,23 @@ func (s *Shard) makeTableLocked(t **table) bool {
 // the new table is published. The old table stays unchanged for the reuse delay.
 func (s *Shard) growTableLocked(t **table) bool {
 	n, old := s.n, *t
+	if old.pages == maxTablePages {
+		return false
+	}
 	if s.noGrow == n.mu.freed+1 {
 		return false // no pages were freed since the last failed attempt
 	}
 	visible := old == s.table
 	pages := s.grownPages(old, visible)
 	for range maxRebuilds {
+		pages = min(pages, maxTablePages)
 		c, page, ok := n.allocTablePagesLocked(pages)
 		if !ok {
 			break
 		}
 		grown, ok := s.rebuildLocked(old, c, page, pages, n.mu.regions)
 		if !ok {
-			n.freePagesLocked(c, page, pages)
+			n.freeTablePagesLocked(c, page, pages)
 			pages += pages/4 + 1
 			continue
 		}
@@ -109,7 +129,7 @@ func (s *Shard) growTableLocked(t **table) bool {
 		n.mu.stats.TableGrowths++
 		if !visible {
 			*t = grown
-			n.freePagesLocked(old.region, old.page, old.pages)
+			n.freeTablePagesLocked(old.region, old.page, old.pages)
 			return true
 		}
 		s.bumpLocked()

@@ -36,8 +36,6 @@ type stagingRegion struct {
 	unwanted bool
 }
 
-func (c *stagingRegion) empty() bool { return c.freePages == c.pages() }
-
 // A Slot is a page-aligned buffer that the clients of one namespace can read with one-sided READs.
 // Nothing in it says what it holds, so a reader needs a checksum from elsewhere.
 type Slot struct {

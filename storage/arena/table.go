@@ -16,6 +16,9 @@ const (
 	maxLoad = 80
 	// maxChain limits the buckets per chain, because each costs a reader one round trip.
 	maxChain = 6
+	// maxTablePages is the size of the largest table whose overflow buckets a chain link can name:
+	// 8 GiB, or over 500 million keys. Further keys replace others, as they do when memory is full.
+	maxTablePages = layout.MaxOverflow * overflowShare / bucketsPerPage
 )
 
 // table is the writer's view of an index. The namespace lock guards it, except while Shard.frozen

@@ -75,3 +75,52 @@ func TestDeleteInOverflow(t *testing.T) {
 	require.True(t, ok)
 	require.Equal(t, at, again)
 }
+
+// No object is placed where a table was that is larger than an index slot can address.
+func TestLargeTableLeavesNoUnaddressableBlocks(t *testing.T) {
+	const tableBytes = 2 * layout.MaxRegionSize
+	r := newFixture(t, Config{})
+	r.n.mu.Lock()
+	defer r.n.mu.Unlock()
+	c, page, ok := r.n.allocTablePagesLocked(tableBytes / pageSize)
+	require.True(t, ok)
+	r.n.freePagesLocked(c, page, tableBytes/pageSize)
+	for range tableBytes / layout.MaxObjectSize {
+		b, ok := r.n.allocLocked(request{class: layout.MaxClass})
+		require.True(t, ok)
+		require.Less(t, b.offset(), uint64(layout.MaxRegionSize))
+	}
+}
+
+// Tables that outgrow a region keep every key, and return their memory when they are replaced.
+func TestTablesLargerThanRegions(t *testing.T) {
+	const keys, regionBytes = 50_000, 64 << 10
+	item := func(i int) Item { return Item{Key: fmt.Append(nil, i), Version: 1} }
+	for name, fill := range map[string]func(*fixture){
+		"puts": func(r *fixture) {
+			for i := range keys {
+				r.shards[0].Put(item(i))
+			}
+			r.wait(11)
+		},
+		"load": func(r *fixture) {
+			load := r.shards[0].StartLoad()
+			for i := range keys {
+				load.Put(item(i))
+			}
+			load.Commit()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newFixture(t, Config{LimitBytes: 8 << 20, MinRegionBytes: regionBytes, MaxRegionBytes: regionBytes})
+			fill(r)
+			for i := range keys {
+				loc, ok := r.shards[0].Lookup(item(i).Key)
+				require.True(t, ok, "key %d", i)
+				require.Less(t, loc.Place.Offset, uint64(regionBytes))
+			}
+			stats := r.a.Stats()
+			require.Less(t, stats.RegisteredBytes, stats.UsedBytes+4*regionBytes)
+		})
+	}
+}

@@ -2,6 +2,7 @@ package layout
 
 import (
 	"encoding/binary"
+	"fmt"
 
 	"github.com/kvd-io/kvd/internal/chaos"
 )
@@ -9,9 +10,12 @@ import (
 // Slot is an index entry that points to an object. The zero Slot is empty.
 type Slot uint64
 
-// MakeSlot encodes an index entry. at.Region must be from 1 to MaxRegion, and at.Offset must be a
-// multiple of Unit below MaxRegionSize.
+// MakeSlot encodes an index entry. It panics unless at.Region is from 1 to MaxRegion, and at.Offset
+// is a multiple of Unit below MaxRegionSize.
 func MakeSlot(fp uint16, c Class, at Place) Slot {
+	if at.Region == 0 || at.Region > MaxRegion || at.Offset >= MaxRegionSize || at.Offset%Unit != 0 {
+		panic(fmt.Sprintf("layout: an index slot cannot address offset %d of region %d", at.Offset, at.Region))
+	}
 	return Slot(at.Offset/Unit | uint64(at.Region)<<24 | uint64(c)<<40 | uint64(fp)<<48)
 }
 
@@ -58,9 +62,13 @@ func bucketSum(tableID uint64, number uint32, flags uint8, chain uint32, slots *
 }
 
 // BucketHeader encodes the first word of a bucket with the given slots. The number parameter is the
-// bucket's position in the table, where overflow buckets follow home buckets.
+// bucket's position in the table, where overflow buckets follow home buckets. It panics if chain
+// exceeds MaxChain.
 func BucketHeader(tableID uint64, number uint32, flags uint8, chain uint32, slots *[SlotsPerBucket]Slot) uint64 {
-	return uint64(bucketSum(tableID, number, flags, chain, slots)) | uint64(chain&MaxChain)<<32 | uint64(flags)<<56
+	if chain > MaxChain {
+		panic(fmt.Sprintf("layout: chain link %d exceeds %d", chain, MaxChain))
+	}
+	return uint64(bucketSum(tableID, number, flags, chain, slots)) | uint64(chain)<<32 | uint64(flags)<<56
 }
 
 // DecodeBucket decodes the first BucketSize bytes of b. If b is shorter, the result is empty and
