@@ -11,23 +11,23 @@ import (
 // class, and never keeps its memory from moving to another class or namespace.
 func (s *Shard) AdmitCopy(it Item) (resident bool) {
 	h := s.hash(it.Key)
-	n := s.n
-	n.mu.Lock()
-	defer n.mu.Unlock()
+	s.beginWrite()
+	defer s.endWrite()
 	if s.dropped {
 		return false
 	}
 	if _, ok := s.findLocked(h, it.Key); ok {
 		return true
 	}
-	b, ok := s.insertLocked(&s.table, h, it, request{miss: true, copy: true})
-	if ok {
-		if n.mu.copies == nil {
-			n.mu.copies = map[block]*list.Element{}
-		}
-		n.mu.copies[b] = n.mu.pools[b.slab.class].copies.PushBack(b)
-	}
+	_, ok := s.insertLocked(&s.table, h, it, request{miss: true, copy: true})
 	return ok
+}
+
+func (n *Namespace) recordCopyLocked(b block) {
+	if n.mu.copies == nil {
+		n.mu.copies = map[block]*list.Element{}
+	}
+	n.mu.copies[b] = n.mu.pools[b.slab.class].copies.PushBack(b)
 }
 
 func (n *Namespace) isCopyLocked(b block) bool { return n.mu.copies[b] != nil }

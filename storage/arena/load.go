@@ -20,8 +20,8 @@ func (s *Shard) StartLoad() *Load { return &Load{s: s} }
 func (l *Load) Put(it Item) (resident bool) {
 	s := l.s
 	h := s.hash(it.Key)
-	s.n.mu.Lock()
-	defer s.n.mu.Unlock()
+	s.beginWrite()
+	defer s.endWrite()
 	l.check()
 	if _, ok := s.insertLocked(&l.table, h, it, request{}); ok {
 		return true

@@ -2,6 +2,7 @@ package arena
 
 import (
 	"fmt"
+	"sync"
 
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -11,12 +12,18 @@ import (
 // copies cost less than releasing and reacquiring the lock.
 const lockedCopy = 16 << 10
 
-// Shard holds the index and objects of one shard replica in one namespace. The caller must
-// serialize writes to a Shard. Reads, and writes to other Shards, may run concurrently.
+// Shard holds the index and objects of one shard replica in one namespace. It is safe for
+// concurrent use. Concurrent writes copy their values in parallel, and take effect in any order.
 type Shard struct {
 	n   *Namespace
 	id  uint32
 	rec *Record
+
+	// Each write holds dropMu for reading, so that Drop waits for values that are being copied.
+	dropMu sync.RWMutex
+	// tableMu serializes writes, except while they copy a value. n.mu cannot do that, because a write
+	// releases it to grow the table. The lock order is dropMu, tableMu, n.mu.
+	tableMu sync.Mutex
 
 	// Guarded by n.mu.
 	table      *table // nil before the first write
@@ -87,10 +94,30 @@ func (s *Shard) ShouldLoad(key []byte, size, length int) bool {
 	return false
 }
 
+func (s *Shard) beginWrite() {
+	s.dropMu.RLock()
+	s.lockTable()
+}
+
+func (s *Shard) endWrite() {
+	s.unlockTable()
+	s.dropMu.RUnlock()
+}
+
+func (s *Shard) lockTable() {
+	s.tableMu.Lock()
+	s.n.mu.Lock()
+}
+
+func (s *Shard) unlockTable() {
+	s.n.mu.Unlock()
+	s.tableMu.Unlock()
+}
+
 func (s *Shard) put(it Item, miss bool) (loc Location, resident bool) {
 	h := s.hash(it.Key)
-	s.n.mu.Lock()
-	defer s.n.mu.Unlock()
+	s.beginWrite()
+	defer s.endWrite()
 	if s.dropped {
 		return Location{}, false
 	}
@@ -112,8 +139,8 @@ func (s *Shard) put(it Item, miss bool) (loc Location, resident bool) {
 // Skip records that the key has a new value that is not kept in memory.
 func (s *Shard) Skip(key []byte) {
 	h := s.hash(key)
-	s.n.mu.Lock()
-	defer s.n.mu.Unlock()
+	s.beginWrite()
+	defer s.endWrite()
 	if s.dropped {
 		return
 	}
@@ -144,7 +171,7 @@ func (s *Shard) hash(key []byte) layout.KeyHash {
 }
 
 // insertLocked writes the item's object and links it into *t, the table of the shard or of a Load.
-// It completes req, and may temporarily release the lock before linking.
+// It completes req, and returns the key's block. The caller must have called beginWrite.
 func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, req request) (block, bool) {
 	n := s.n
 	c := layout.ClassFor(it.size())
@@ -164,32 +191,45 @@ func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, req request) 
 		return block{}, false
 	}
 	b.slab.hashes[b.i], b.slab.accessed[b.i] = req.key, now
-	n.encodeLocked(b, it)
+	s.encodeLocked(b, it)
 	slot := layout.MakeSlot(h.Fingerprint(), b.slab.class, b.place())
-	// Look up the key only now, because a put in another shard may have evicted it while the lock
-	// was released. Only this shard's writer inserts the key, so if it is missing here, it stays
-	// missing even if the lock is released again.
-	if r, _, ok := (*t).find(n, h, it.Key); ok {
+	// Look up the key only now, because another write may have inserted or evicted it during the
+	// copy. If it is missing here, tableMu keeps it missing even if n.mu is released again.
+	if r, old, ok := (*t).find(n, h, it.Key); ok {
+		if req.miss && old.header().Version == it.Version {
+			// Another read has admitted the item, and its client may be about to use that address.
+			s.abandonLocked(b)
+			return old, true
+		}
 		s.unlinkLocked(*t, r, layout.StateSuperseded, false, successor{slot, b})
 		return b, true
 	}
 	r, ok := s.findSlotLocked(t, h)
 	if !ok {
-		s.setStateLocked(b, layout.StateDropped)
-		n.freeBlockLocked(b)
+		s.abandonLocked(b)
 		return block{}, false
 	}
 	s.linkLocked(*t, r, slot, b)
+	if req.copy {
+		n.recordCopyLocked(b)
+	}
 	return b, true
 }
 
-// encodeLocked writes a pending object. It releases the lock if the object is large or its memory
+// abandonLocked frees a pending object that was never linked.
+func (s *Shard) abandonLocked(b block) {
+	s.setStateLocked(b, layout.StateDropped)
+	s.n.freeBlockLocked(b)
+}
+
+// encodeLocked writes a pending object. It unlocks the table if the object is large or its memory
 // must be populated first. The block is not indexed yet, so it cannot be evicted.
-func (n *Namespace) encodeLocked(b block, it Item) {
+func (s *Shard) encodeLocked(b block, it Item) {
+	n := s.n
 	first := b.slab.region.touch(b)
 	if first || it.size() > lockedCopy {
-		n.mu.Unlock()
-		defer n.mu.Lock()
+		s.unlockTable()
+		defer s.lockTable()
 		b.slab.region.mem.Populate(b.offset(), uint64(b.slab.size))
 	}
 	layout.EncodeObject(b.bytes(), n.a.cfg.HashSeed, b.place(), layout.Object{
@@ -224,8 +264,8 @@ func (s *Shard) Delete(key []byte, reason layout.State) {
 		panic(fmt.Sprintf("arena: Delete called with state %d, want StateDeleted or StateExpired", reason))
 	}
 	h := s.hash(key)
-	s.n.mu.Lock()
-	defer s.n.mu.Unlock()
+	s.beginWrite()
+	defer s.endWrite()
 	if s.table == nil {
 		return
 	}
@@ -278,9 +318,11 @@ func (s *Shard) Table() (t layout.Table, layoutGen uint64, ok bool) {
 	return s.table.Table, s.rec.layoutGen(), true
 }
 
-// Drop invalidates and frees all objects of a shard that has left this node. Later writes are
-// ignored. The shard number can be opened again.
+// Drop invalidates and frees all objects of a shard that has left this node. It waits for writes in
+// progress, and later ones are ignored. The shard number can be opened again.
 func (s *Shard) Drop() {
+	s.dropMu.Lock()
+	defer s.dropMu.Unlock()
 	n := s.n
 	n.mu.Lock()
 	defer n.mu.Unlock()

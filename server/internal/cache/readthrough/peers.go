@@ -230,8 +230,6 @@ func (st *store) keepLocalCopy(c *chunk, b blocks) {
 // admitLocalCopy offers a chunk that is kept only for this host's clients to the memory cache, and
 // reports whether the chunk is now there.
 func (st *store) admitLocalCopy(c *chunk, b blocks) (resident bool) {
-	st.memoryMu.Lock()
-	defer st.memoryMu.Unlock()
 	return st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
 }
 

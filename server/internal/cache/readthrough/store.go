@@ -4,7 +4,6 @@ import (
 	"context"
 	"log/slog"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -27,7 +26,6 @@ type store struct {
 	cluster   *chunks.Reader
 	disk      *diskcache.Cache
 	memory    *arena.Shard
-	memoryMu  sync.Mutex // serializes writes to the arena
 	counts    *namespaceMetrics
 	log       *slog.Logger
 	owned     func() func(layout.KeyHash) bool // see Config.Owned
@@ -307,8 +305,6 @@ func (st *store) keep(c *chunk, data []byte) {
 
 // admit tries to cache a verified chunk in memory. The cache's admission policy may reject it.
 func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
-	st.memoryMu.Lock()
-	defer st.memoryMu.Unlock()
 	at, ok := st.memory.Lookup(c.key[:])
 	if !ok {
 		at, ok = st.memory.Admit(arena.Item{Key: c.key[:], Value: data, Flags: layout.FlagLocal})
@@ -332,8 +328,6 @@ func (st *store) drop(c *chunk) {
 }
 
 func (st *store) dropFromMemory(c *chunk) {
-	st.memoryMu.Lock()
-	defer st.memoryMu.Unlock()
 	st.memory.Delete(c.key[:], layout.StateDeleted)
 }
 
@@ -354,7 +348,5 @@ func (st *store) table() *kvdv1.IndexTable {
 }
 
 func (st *store) close() {
-	st.memoryMu.Lock()
-	defer st.memoryMu.Unlock()
 	st.memory.Drop()
 }
