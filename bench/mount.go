@@ -25,7 +25,7 @@ const (
 	mountSampleBytes = 110 << 10
 )
 
-var mountScenarios = []string{"read", "write", "untar", "rename"}
+var mountScenarios = []string{"read", "cold", "write", "untar", "rename"}
 
 // mountBench compares kvd mount with local files and with other FUSE clients of S3.
 type mountBench struct {
@@ -44,6 +44,9 @@ func newMount() *cobra.Command {
 quarter each of one large file. The data is in each system's cache, and the kernel's copy is dropped
 before each round. Writing is compared with kvctl put.
 
+The scenario cold reads one large file with dd through an empty local cache, and compares that with
+s5cmd cat. Its bucket answers after 30 ms, at 90 MB/s on each connection.
+
 The scenario untar extracts 500 files of 4 KiB into a mount of a bucket, with and without a cluster,
 and rename renames a directory of 100 files. Their bucket is in memory, and counts the requests.
 
@@ -56,7 +59,7 @@ mount can be left behind.`,
 	fs.StringSliceVar(&o.scenarios, "scenarios", mountScenarios, "scenarios to run")
 	fs.IntVar(&o.files, "files", 1000, "number of small files")
 	fs.Var(&o.readSize, "read-size", "size of the file that is read sequentially")
-	fs.Var(&o.writeSize, "write-size", "size of the file that is written")
+	fs.Var(&o.writeSize, "write-size", "size of the file that is written, and of the one that is read cold")
 	fs.IntVar(&o.rounds, "rounds", 5, "number of measurements per system")
 	o.define(cmd)
 	return cmd
@@ -111,6 +114,9 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 		r.report.Columns = []string{"workload", "system", "MiB/s", "lowest", "highest"}
 		if slices.Contains(o.scenarios, "read") {
 			r.recordFailure("read", o.read(ctx, bed, samples, large))
+		}
+		if slices.Contains(o.scenarios, "cold") {
+			r.recordFailure("cold", o.readCold(ctx, bed))
 		}
 		if slices.Contains(o.scenarios, "write") {
 			r.recordFailure("write", o.write(ctx, bed))

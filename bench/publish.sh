@@ -51,7 +51,7 @@ check_section() {
 	save | load) need_disk 20 ;;
 	epoch) need_program fio fio; need_conda valkey-server s5cmd weed ;;
 	s3) need_conda minio ;;
-	mount) need_fuse; need_conda rclone s3fs minio ;;
+	mount) need_fuse; need_conda rclone s3fs minio s5cmd ;;
 	python) need_conda valkey-server weed ;;
 	samples) ;;
 	*)
