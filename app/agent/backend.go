@@ -22,7 +22,7 @@ type settings struct {
 	Endpoints           string          `json:"endpoints"`
 	Namespace           string          `json:"namespace"`
 	Writable            bool            `json:"writable"`
-	Local               bool            `json:"local"` // use the local cache unless Endpoints is this user's cluster
+	Local               bool            `json:"local"` // no cluster is configured
 	ClusterID           string          `json:"cluster_id"`
 	Timeline            client.Timeline `json:"timeline"` // empty for a new Python client
 	Transport           string          `json:"transport"`
@@ -92,10 +92,6 @@ type backendSet struct {
 // acquire returns a connected backend, which the caller must release. Callers with equal settings
 // share a backend. A new backend identifies itself to the nodes by the given name.
 func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*backend, error) {
-	s, err := s.resolve()
-	if err != nil {
-		return nil, err
-	}
 	set.mu.Lock()
 	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.key == s && !b.lost() })
 	if i < 0 {
@@ -106,6 +102,7 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 	b.refs++
 	set.mu.Unlock()
 
+	var err error
 	select {
 	case <-b.ready:
 		err = b.err

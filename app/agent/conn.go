@@ -209,7 +209,6 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		"writable_urls": c.client.WritableURLs(),
 		"backend":       c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"writes_back": c.client.WritesBack(), "timeline": c.backend.timeline(),
-		"local": c.backend.node != nil,
 	}
 	return nil
 }

@@ -27,19 +27,6 @@ type localNode struct {
 	refreshed [][]byte // prefixes
 }
 
-// resolve decides whether settings that allow the local cache use it. Only those that do keep Local set.
-func (s settings) resolve() (settings, error) {
-	if !s.Local || s.Endpoints == "" {
-		return s, nil
-	}
-	found, err := local.FindCluster(s.Endpoints)
-	s.Local = !found
-	if s.Local {
-		s.Endpoints = ""
-	}
-	return s, err
-}
-
 func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*client.Client, *localNode, error) {
 	var handle *local.Handle
 	var err error

@@ -2,16 +2,12 @@ package local
 
 import (
 	"encoding/json"
-	"net"
-	"net/http"
-	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"google.golang.org/grpc"
 )
 
 func TestIdentity(t *testing.T) {
@@ -106,44 +102,6 @@ sts =
 	for profile, want := range map[string]string{"plain": "http://a", "ignored": "", "nested": "http://b", "other": ""} {
 		t.Setenv("AWS_PROFILE", profile)
 		require.Equal(t, want, LocationOf("s3://b").Endpoint, profile)
-	}
-}
-
-func TestFindCluster(t *testing.T) {
-	t.Setenv("XDG_DATA_HOME", t.TempDir())
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	defer func() { _ = l.Close() }()
-	for address, want := range map[string]bool{l.Addr().String(): true, "127.0.0.1:1": false} {
-		found, err := FindCluster(address)
-		require.NoError(t, err)
-		require.Equal(t, want, found, address)
-	}
-}
-
-func TestOnlyPrivateNodesOfOtherUsersAreIgnored(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	open := grpc.NewServer()
-	go func() { _ = open.Serve(l) }()
-	defer open.Stop()
-	secured := httptest.NewTLSServer(http.NotFoundHandler())
-	defer secured.Close()
-	private := httptest.NewServer(http.NotFoundHandler())
-	defer private.Close()
-
-	for address, isNode := range map[net.Addr]bool{
-		l.Addr():                true,
-		secured.Listener.Addr(): true,
-		private.Listener.Addr(): false,
-	} {
-		found, err := considerListener(address.String(), firstOrdinaryUser-1)
-		require.NoError(t, err)
-		require.Equal(t, isNode, found)
-
-		found, err = considerListener(address.String(), firstOrdinaryUser)
-		require.False(t, found)
-		require.Equal(t, isNode, err != nil)
 	}
 }
 

@@ -2,7 +2,6 @@ package local
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -126,9 +125,6 @@ func UploadsTo(rawURL string) []Uploads {
 	return found
 }
 
-// HasWriter reports whether a write-through writer on this host is running for a part of a URL.
-func HasWriter(rawURL string) bool { return len(runningWriters(LocationOf(rawURL))) > 0 }
-
 // runningWriters returns the records of the write-through writers on this host that are running for a part of a
 // location.
 func runningWriters(l Location) []Record {
@@ -191,20 +187,6 @@ func (u Uploads) Running() bool { return u.Err == nil && u.OnThisHost() && IsLoc
 // Config connects to the writer of a mount that is running.
 func (u Uploads) Config() client.Config {
 	return client.Config{Endpoints: []string{Endpoint}, Dialer: dialerOf(u.Path), Namespace: WriterNamespace}
-}
-
-// Open returns a Handle for the part of a running mount that lies under a URL.
-func (u Uploads) Open(rawURL string) *Handle {
-	namespace := withoutQuery(u.URL)
-	if inside, ok := strings.CutPrefix(LocationOf(rawURL).Path, u.Location.Path); ok {
-		namespace = strings.TrimRight(namespace, "/") + "/" + inside
-	}
-	return &Handle{
-		namespace: namespace,
-		dial:      dialerOf(u.Path),
-		release:   func() {},
-		lost:      context.Background(),
-	}
 }
 
 // Remedy says how to upload the writes of a mount that has ended.

@@ -19,27 +19,23 @@ var (
 	writeCommands = []string{"put", "del", "cp", "mv", "load"}
 	// sourceCommands are those of writeCommands that need an object to exist.
 	sourceCommands = []string{"del", "cp", "mv"}
-	// uploadCommands act on changes that the origin lacks.
+	// uploadCommands act on changes that the origin lacks, which only a cluster has. They never run locally, where
+	// they would succeed in a shell that merely lacks KVD_ENDPOINTS.
 	uploadCommands = []string{"flush", "resolve"}
 )
 
-// isLocal reports whether the command has been given a URL, and there is no cluster.
-func (s *settings) isLocal() (bool, error) {
+// isLocal reports whether the command acts on a URL without a cluster. Only the configuration decides that.
+func (s *settings) isLocal() bool {
 	// Credentials without endpoints are for the node on this host, even while that is down.
 	configured := s.command.Flags().Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != "" ||
 		s.clusterID != "" || s.rdma || s.credentials.Given() || s.dialer != nil
-	if configured || !client.IsURL(s.namespace) {
-		return false, nil
-	}
-	found, err := local.FindCluster(s.endpoints[0])
-	return !found, err
+	return client.IsURL(s.namespace) && !configured && !s.actsOnUploads()
 }
+
+func (s *settings) actsOnUploads() bool { return slices.Contains(uploadCommands, s.command.Name()) }
 
 // withLocalClient is withStreamingClient for a host without a cluster.
 func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	if slices.Contains(uploadCommands, s.command.Name()) {
-		return s.withWriteBackMounts(ctx, f)
-	}
 	for _, uploads := range local.UploadsTo(s.namespace) {
 		s.warnings.Warn("files may be missing or outdated: " + uploads.Warning())
 	}
@@ -65,9 +61,8 @@ func (s *settings) openCache(ctx context.Context) (*local.Handle, error) {
 // adminConfig returns the configuration for a command that manages the cluster or, given a URL and no cluster, the
 // local cache. The caller must call release afterwards.
 func (s *settings) adminConfig(ctx context.Context) (cfg client.Config, release func(), err error) {
-	isLocal, err := s.isLocal()
-	if err != nil || !isLocal {
-		return s.config(), func() {}, err
+	if !s.isLocal() {
+		return s.config(), func() {}, nil
 	}
 	handle, err := s.openCache(ctx)
 	if err != nil {
@@ -147,43 +142,6 @@ func (s *settings) settle(_ context.Context, _ []byte, _ time.Time, err error) e
 		return err
 	}
 	return s.barrier()
-}
-
-// withWriteBackMounts calls f for each write-back mount that has a part of the URL. No other writer acknowledges a
-// change that the origin lacks.
-func (s *settings) withWriteBackMounts(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	if _, err := local.StoreOf(s.namespace); err != nil {
-		return err
-	}
-	mounts := local.UploadsTo(s.namespace)
-	if len(mounts) == 0 && s.command.Name() == "flush" {
-		return s.flushWithoutUploads()
-	}
-	contains := len(mounts) == 1 && len(mounts[0].Location.Path) <= len(local.LocationOf(s.namespace).Path)
-	if !contains && s.command.Name() == "resolve" {
-		return usagef("resolve: name the URL of one mount with --write-back; kvd status lists them")
-	}
-	var errs []error
-	for _, uploads := range mounts {
-		if !uploads.Running() {
-			errs = append(errs, fmt.Errorf("%w: %s", client.ErrUnavailable, uploads.Warning()))
-		} else if err := s.withHandle(ctx, uploads.Open(s.namespace), f); err != nil {
-			errs = append(errs, readdressed{err, uploads.URL})
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// flushWithoutUploads succeeds only if the URL is being written through on this host. Otherwise the user may have
-// written it through a cluster and forgotten to name that, and success would be false.
-func (s *settings) flushWithoutUploads() error {
-	url := local.LocationOf(s.namespace).Path
-	if !local.HasWriter(s.namespace) {
-		return fmt.Errorf("flush: %w: no cluster is configured, and nothing on this host is writing to %s; "+
-			"if you wrote through a cluster, set KVD_ENDPOINTS, and otherwise there is nothing to wait for",
-			client.ErrUnavailable, url)
-	}
-	return s.printResult(s.command, map[string]any{"changes": 0}, "no files under %s await upload on this host", url)
 }
 
 // readdressed is an error whose remedies name a URL.

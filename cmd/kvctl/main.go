@@ -347,14 +347,14 @@ func (s *settings) withClient(ctx context.Context, f func(context.Context, *clie
 
 // withStreamingClient is like withClient, but --timeout bounds each request instead of all of f.
 func (s *settings) withStreamingClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	isLocal, err := s.isLocal()
-	if err != nil {
-		return err
-	}
-	if isLocal {
+	if s.isLocal() {
 		return s.withLocalClient(ctx, f)
 	}
 	c, err := client.Dial(ctx, s.config())
+	if errors.Is(err, client.ErrUnavailable) && s.actsOnUploads() {
+		return fmt.Errorf("%s needs the cluster that took the writes; writes without one are in the bucket already: %w",
+			s.command.Name(), err)
+	}
 	if err != nil {
 		return err
 	}

@@ -9,7 +9,6 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -21,7 +20,6 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -51,9 +49,11 @@ func newDev() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a local development cluster",
-		Long: `Start a cluster of kvd processes on loopback, and run until interrupted. The first node listens
-on port 7400, where clients look for it by default. The data is kept in --dir, so the same command
-starts the same cluster again.
+		Long: `Start a cluster of kvd processes on loopback, and run until interrupted. The data is kept in --dir, so
+the same command starts the same cluster again.
+
+It prints a line that exports KVD_ENDPOINTS. URLs use the cluster only where that is set. Plain keys
+and operator commands also reach it on the default port, 7400.
 
 The cluster reaches every bucket and directory that you can, and so accepts only your own programs.
 With --store, --hosts or --insecure, it reaches only the given stores.
@@ -124,13 +124,6 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 			err = errors.Join(err, os.RemoveAll(dir))
 		}
 	}()
-	undoNote := func() error { return nil }
-	if s.servesURLsByDefault() {
-		undoNote, err = writeDevNote(dir, s.restartRemedy(dir))
-		if err != nil {
-			return fmt.Errorf("record that the cluster is running: %w; set XDG_DATA_HOME to a writable directory", err)
-		}
-	}
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	start, cancel := context.WithTimeout(ctx, devStartTimeout)
@@ -152,7 +145,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		err = usageError{fmt.Errorf("%w; %s", err, secondClusterRemedy)}
 	}
 	if err != nil {
-		return errors.Join(err, undoNote())
+		return err
 	}
 	defer func() {
 		stop, cancel := context.WithTimeout(context.Background(), 20*time.Second)
@@ -166,9 +159,6 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		case err == nil: // otherwise the flush has said so
 			discard = false
 			err = s.dataKept(dir, errors.New("some writes arrived too late to be uploaded"))
-		}
-		if err == nil {
-			err = removeDevNote(dir)
 		}
 	}()
 	cluster := client.Config{Endpoints: c.Endpoints()}
@@ -190,18 +180,8 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 
 // dataKept adds the remedy to an error that has left writes in dir.
 func (s *devSettings) dataKept(dir string, err error) error {
-	return fmt.Errorf("%w\nThe data is kept. To continue any uploads, %s", err, s.restartRemedy(dir))
-}
-
-func (s *devSettings) restartRemedy(dir string) string {
-	return fmt.Sprintf("run kvd dev --dir %s --nodes %d with the same --store flags", local.Quote(dir), s.nodes)
-}
-
-// servesURLsByDefault reports whether clients that are given no endpoints would write to origins through this
-// cluster. Other clients fail by themselves while it is down.
-func (s *devSettings) servesURLsByDefault() bool {
-	onLoopback := len(s.hosts) == 0 || s.hosts[0] == "127.0.0.1"
-	return len(s.stores) > 0 && s.port == defaultDevPort && onLoopback
+	return fmt.Errorf("%w\nThe data is kept. To continue any uploads, "+
+		"run kvd dev --dir %s --nodes %d with the same --store flags", err, local.Quote(dir), s.nodes)
 }
 
 // defaultDevStores returns a store for each kind of URL. Azure's needs an account in the environment.
@@ -301,9 +281,7 @@ func (s *devSettings) printHints(out io.Writer, c *devcluster.Cluster, self, dir
 		kvctl = filepath.Join(filepath.Dir(self), kvctl)
 	}
 	fmt.Fprint(out, "\nThe cluster is up. In another terminal, try:\n\n")
-	if found := cliflags.Endpoints(); !slices.Contains(c.Endpoints(), found[0]) {
-		fmt.Fprintf(out, "  export KVD_ENDPOINTS=%s\n", strings.Join(c.Endpoints(), ","))
-	}
+	fmt.Fprintf(out, "  export KVD_ENDPOINTS=%s\n", strings.Join(c.Endpoints(), ","))
 	if len(s.stores) > 0 {
 		fmt.Fprintf(out, "  %s warm %s\n", kvctl, s.exampleURL())
 	}

@@ -97,7 +97,7 @@ func printStatus(ctx context.Context, out io.Writer) error {
 	}
 	printSection(w, fmt.Sprintf("Local cache (%s in %s)", humanize.IBytes(node.Size(root)), root), contents)
 
-	pending := local.StoppedDevWarnings(fmt.Sprint("127.0.0.1:", defaultDevPort))
+	var pending []string
 	for _, uploads := range local.AllUploads() {
 		pending = append(pending, describeUploads(ctx, uploads))
 	}

@@ -52,9 +52,8 @@ func newMount() *cobra.Command {
                       ` + cloud.Schemes() + `
   NAMESPACE[/PREFIX]  a namespace of the cluster
 
-The cluster is the one in --endpoints or KVD_ENDPOINTS, or else your own kvd dev. It serves a URL through the
-namespace that covers it, and creates one if you may do that. If there is no cluster, the mount uses the local
-cache; see kvd status.
+The cluster is the one in --endpoints or KVD_ENDPOINTS. It serves a URL through the namespace that covers it,
+and creates one if you may do that. If no cluster is configured, a URL uses the local cache; see kvd status.
 
 A written file becomes visible and durable when it is closed or synced. Calls wait through an
 outage, and while kvd replaces the process that serves them: after a crash, or on SIGHUP for an upgrade.
@@ -81,9 +80,7 @@ in the background, and kvd exits only once all are. kvd unmount waits for that; 
 				return err
 			}
 			s.ignoreTerm.apply()
-			if err := s.chooseNode(cmd.Flags(), args[0]); err != nil {
-				return err
-			}
+			s.local = s.isLocal(cmd.Flags(), args[0])
 			if mount.IsServing() {
 				return s.serve(cmd.Context(), args[0], args[1])
 			}
@@ -216,22 +213,12 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 
 func (s *mountSettings) acceptsWrites() bool { return s.writable || s.writeBack }
 
-// chooseNode decides whether a URL is served without a cluster. It leaves a cluster that it finds in the
-// environment, so that the mount's later processes wait for that instead of going around it.
-func (s *mountSettings) chooseNode(fs *pflag.FlagSet, source string) error {
+// isLocal reports whether the source is served without a cluster. Only the configuration decides that.
+func (s *mountSettings) isLocal(fs *pflag.FlagSet, source string) bool {
 	// Credentials without endpoints are for the node on this host, even while that is down.
 	configured := fs.Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != "" ||
 		s.cluster.ClusterID != "" || s.cluster.RequireRDMA || s.credentials.Given()
-	s.local = client.IsURL(source) && !configured
-	if !s.local || mount.IsServing() {
-		return nil
-	}
-	found, err := local.FindCluster(s.cluster.Endpoints[0])
-	if !found {
-		return err
-	}
-	s.local = false
-	return os.Setenv("KVD_ENDPOINTS", s.cluster.Endpoints[0])
+	return client.IsURL(source) && !configured
 }
 
 // run connects to the source and serves it, until the mount ends or is left to another process.

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"os"
 	"testing"
 
 	"github.com/spf13/pflag"
@@ -11,9 +10,9 @@ import (
 )
 
 func TestSettingsOfAClusterRuleOutTheLocalCache(t *testing.T) {
-	t.Setenv("XDG_DATA_HOME", t.TempDir())
 	for flag, isLocal := range map[string]bool{
 		"--read-only":     true,
+		"--endpoints=a:1": false,
 		"--require-rdma":  false,
 		"--cluster-id=id": false,
 		"--token-file=t":  false,
@@ -24,39 +23,9 @@ func TestSettingsOfAClusterRuleOutTheLocalCache(t *testing.T) {
 		fs := pflag.NewFlagSet("", pflag.ContinueOnError)
 		s.define(fs)
 		require.NoError(t, fs.Parse([]string{flag}))
-		s.cluster.Endpoints = []string{"127.0.0.1:1"} // a default at which nothing listens
-		require.NoError(t, s.chooseNode(fs, "s3://bucket"))
-		require.Equal(t, isLocal, s.local, flag)
+		require.Equal(t, isLocal, s.isLocal(fs, "s3://bucket"), flag)
+		require.False(t, s.isLocal(fs, "namespace"), flag)
 	}
-}
-
-func TestUnflushedDevClusterRulesOutTheLocalCache(t *testing.T) {
-	t.Setenv("XDG_DATA_HOME", t.TempDir())
-	t.Setenv("KVD_ENDPOINTS", "")
-	choose := func() error {
-		s := &mountSettings{}
-		fs := pflag.NewFlagSet("", pflag.ContinueOnError)
-		s.define(fs)
-		s.cluster.Endpoints = []string{"127.0.0.1:1"}
-		return s.chooseNode(fs, "s3://bucket")
-	}
-	dir := t.TempDir()
-	start := func() (undo func() error) {
-		undo, err := writeDevNote(dir, "run it again")
-		require.NoError(t, err)
-		return undo
-	}
-
-	require.NoError(t, start()())
-	require.NoError(t, choose(), "the cluster failed to start")
-	start()
-	require.NoError(t, start()())
-	require.ErrorContains(t, choose(), "run it again", "it was killed, and then failed to start")
-	require.NoError(t, removeDevNote(dir))
-	require.NoError(t, choose(), "it has stopped cleanly")
-	start()
-	require.NoError(t, os.RemoveAll(dir))
-	require.NoError(t, choose(), "its data was given up")
 }
 
 func TestUnknownRevisionOfHubURL(t *testing.T) {

@@ -5,7 +5,6 @@ import pickle
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -59,16 +58,14 @@ def test_settings_of_a_cluster_rule_out_the_local_cache(no_cluster, origin, dema
         kvd.Client(f"file://{origin}", timeout=1, **demand)
 
 
-def test_unflushed_dev_cluster_is_an_error(no_cluster, origin, tmp_path):
-    note = tmp_path / "unflushed.txt"
-    note.write_text("run kvd dev")
-    links = tmp_path / "kvd/unflushed" / socket.gethostname()
-    links.mkdir(parents=True)
-    (links / "link").symlink_to(note)
-    with pytest.raises(kvd.UnavailableError, match="run kvd dev"):
-        kvd.Client(f"file://{origin}")
-    note.unlink()
-    kvd.Client(f"file://{origin}").close()
+def test_only_names_use_the_default_address(cluster, no_cluster, origin, key, write, monkeypatch):
+    write({"config": b""})
+    monkeypatch.setattr("kvd._client._DEFAULT_ENDPOINT", cluster.endpoints.split(",")[0])
+    kvd.Client().close()
+    with kvd.Client(f"file://{origin}/{key}") as client:
+        assert client.get("config") == b""
+    assert f"{origin}/{key}" not in cluster.kvctl("namespace", "list")
+    assert list(Path(os.environ["KVD_CACHE_DIR"]).iterdir())
 
 
 def test_client_warns_of_a_killed_mount(no_cluster, origin, key, write, tmp_path, caplog):

@@ -2,8 +2,8 @@
 
 Two unprivileged users, ada and bob, each log in to two hosts. The hosts share a /home with a small
 quota, and have their own names, networks, mounts and temporary directories. On the first host,
-bob also runs `kvd dev`, which his programs there must use and ada's must not. The sessions take
-turns at each step, so that all their mounts and caches exist at once.
+bob also runs `kvd dev`, which only the session that exports its address must use. The sessions
+take turns at each step, so that all their mounts and caches exist at once.
 
 Run this as root, in network, mount and PID namespaces of its own, with the programs on PATH.
 """
@@ -108,11 +108,11 @@ class Host:
                 if pid != self._keeper.pid and os.readlink(process / "ns/net") == self._network:
                     os.kill(pid, signal.SIGKILL)
 
-    def login(self, user):
+    def login(self, user, *variables):
         uid = USERS[user]
         become = "setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups"
         environment = "env", f"HOME=/home/{user}", f"USER={user}", f"LOGNAME={user}"
-        return Terminal(f"{user}@{self._name}", (*self.enter, *become, *environment))
+        return Terminal(f"{user}@{self._name}", (*self.enter, *become, *environment, *variables))
 
 
 def fill(bucket):
@@ -163,7 +163,7 @@ def main():
         dev = "kvd dev --nodes 1 --memory 512MiB --dir /var/tmp/dev"
         stack.enter_context(first.login("bob").in_background(dev, "The cluster is up"))
 
-        with_cluster = first.login("bob")
+        with_cluster = first.login("bob", "KVD_ENDPOINTS=127.0.0.1:7400")
         terminals = [first.login("ada"), second.login("ada"), second.login("bob"), with_cluster]
         follow_readme(stack, terminals, with_cluster)
         for terminal in terminals:

@@ -2,7 +2,7 @@
 
 It saves each block that is marked `<!-- file: NAME -->`, and runs the commands of each `console`
 block. The lines that the tutorial shows must appear in a command's output, in order, except for
-what differs between runs. Run this in a network namespace, where no `kvd dev` can be found.
+what differs between runs.
 """
 
 import argparse

@@ -5,8 +5,6 @@ package mount
 import (
 	"bufio"
 	"fmt"
-	"net"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -502,15 +500,7 @@ func TestUnmountWaitsForUploads(t *testing.T) {
 	require.Equal(t, map[string]string{"runs/model": "weights", "runs/latest": "model"}, b.objects())
 	require.False(t, isMounted(t, m.dir))
 	require.Contains(t, runLocal(t, kvdBin, "status"), "Uploads: none")
-	require.Contains(t, refusedLocal(t, kvctlBin, "flush", b.url("")), "set KVD_ENDPOINTS")
-}
-
-func TestStatusShowsAKilledDevCluster(t *testing.T) {
-	useHost(t, tempDir(t))
-	notes, err := local.DevNoteHome()
-	require.NoError(t, err)
-	writeFile(t, filepath.Join(notes, "dev"), "kvd dev may hold writes")
-	require.Contains(t, runLocal(t, kvdBin, "status"), "Uploads:\n  kvd dev may hold writes\n")
+	require.Contains(t, refusedLocal(t, kvctlBin, "flush", b.url("")), "KVD_ENDPOINTS")
 }
 
 func TestKvctlWritesWithoutACluster(t *testing.T) {
@@ -588,11 +578,6 @@ func TestUnprivilegedUserWithASharedHome(t *testing.T) {
 	}
 	const unmount = "kvd unmount 1; kvd unmount 2"
 
-	// Another user listens where kvd dev would, and answers as a private node does.
-	if l, err := net.Listen("tcp", "127.0.0.1:7400"); err == nil {
-		defer func() { _ = l.Close() }()
-		go func() { _ = http.Serve(l, http.NotFoundHandler()) }()
-	}
 	m.run("a", mounts("--writable"))
 	m.run("a", mounts("--writable")+unmount)
 	m.run("b", mounts("--write-back")+unmount)

@@ -74,10 +74,11 @@ class Client:
     Args:
         namespace: A URL such as "s3://bucket/prefix", to which keys are then relative, or the name
             of a namespace. A cluster serves a URL through the namespace that covers it, and creates
-            one if the token allows that. Without endpoints, credentials or a node on this host, the
-            client reads through this host's local cache, and each write waits for the bucket.
+            one if the token allows that. Without endpoints or a cluster's credentials, the client
+            reads a URL through this host's local cache, and each write waits for the bucket.
         writable: Fail unless the URL can be written, and create its namespace as writable.
-        endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS, or else 127.0.0.1:7400).
+        endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS). With a namespace's name or a
+            cluster's credentials, the default is 127.0.0.1:7400.
         consistency: The guarantee of reads that do not specify one. By default they are
             linearizable, except that a read-only cache namespace stays readable without a quorum.
         revision: The ID or tag of a revision of a cache namespace. See `at`.
@@ -99,7 +100,7 @@ class Client:
         allow_plaintext_reads: Exempt RDMA and TCP reads from `require_tls`.
 
     Raises:
-        UnavailableError: No node could be reached, or a stopped `kvd dev` may hold writes.
+        UnavailableError: No node could be reached.
         DeniedError: The token was rejected.
         UnknownNamespaceError: The namespace does not exist.
         UnknownRevisionError: The revision does not exist.
@@ -154,13 +155,14 @@ class Client:
             "require_tls": require_tls,
         }
         configured = endpoints is not None or any(demands.values())
+        local = is_url and not configured
         if endpoints is None:
-            endpoints = _DEFAULT_ENDPOINT
+            endpoints = "" if local else _DEFAULT_ENDPOINT
         settings = {
             **demands,
             "namespace": namespace,
             "writable": writable,
-            "local": is_url and not configured,
+            "local": local,
             "endpoints": endpoints if isinstance(endpoints, str) else ",".join(endpoints),
             "timeout": encode_duration("timeout", timeout),
             "transport": transport,

@@ -404,8 +404,4 @@ class Pool:
         self.writes_back = trailer["result"]["writes_back"]
         # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
         self._settings["timeline"] = trailer["result"]["timeline"]
-        # The choice between a cluster and the local cache is final too.
-        self._settings["local"] = trailer["result"]["local"]
-        if self._settings["local"]:
-            self._settings["endpoints"] = ""
         return connection
