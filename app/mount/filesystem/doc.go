@@ -18,8 +18,7 @@
 // and restoring inodes and handles after a restart in restore.go.
 //
 // Mutexes are acquired in the order FS.renames, file.versionMu, file.mu, lockTable.updateSem,
-// handle.mu, and then those of the tables. The last two kinds are never held across a request to
-// the cluster.
+// and then those of the tables, which are never held across a request to the cluster.
 //
 // # Versions and inodes
 //

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"syscall"
 
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -19,6 +20,8 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.EINVAL
 	case errors.Is(err, client.ErrChanged), errors.Is(err, client.ErrOriginConflict):
 		return syscall.ESTALE
+	case errors.Is(err, fuseconn.ErrInspectTimeout):
+		return syscall.EAGAIN
 	case errors.Is(err, client.ErrLocked):
 		return syscall.EBUSY
 	case errors.Is(err, client.ErrReplaced), errors.Is(err, client.ErrFenced):

@@ -319,6 +319,7 @@ func (f *file) modifyLocked(appending bool, modify func(*writeBuffer) error) err
 			c = always
 		}
 		f.writeBuf = newWriteBuffer(f.tree, f.spool, f.inodes.key(f.node), f.base, c)
+		f.writeBuf.replaces = f.truncated
 	}
 	if f.inodes.copyOf(f.node).unlinked {
 		f.writeBuf.key = ""
@@ -389,13 +390,15 @@ func (f *file) commitWritesLocked(unixMS int64) error {
 	return nil
 }
 
-// endOpener records that p, which has opened the file, is done with it. If the file was changed
-// through p's handles, endOpener commits it.
-func (f *file) endOpener(p fuseconn.Process) error {
-	if changed := f.openers.remove(p); !changed {
-		return nil
+// commitUnlessReplacing ends the changes of a killed opener. It discards them if they truncate or
+// overwrite committed contents, and commits them otherwise.
+func (f *file) commitUnlessReplacing() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.writeBuf != nil && f.writeBuf.replaces {
+		return f.discardLocked(errKilled)
 	}
-	return f.commit()
+	return f.commitLocked()
 }
 
 // failure returns the reason why the file's changes were discarded, or nil.

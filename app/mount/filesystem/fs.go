@@ -363,7 +363,7 @@ func (fs *FS) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 		return syscall.EFBIG
 	}
 	if id, ok := in.GetFh(); ok {
-		return fs.handles.get(id).resize(fuseconn.Thread(in.Pid), func(int64) int64 { return size })
+		return fs.handles.get(id).resize(func(int64) int64 { return size })
 	}
 	unshare := fs.renames.share(n)
 	defer unshare()

@@ -185,9 +185,7 @@ func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, f
 }
 
 func (h *handle) write(in *fuse.WriteIn, data []byte) error {
-	if err := h.beginChange(fuseconn.Thread(in.Pid)); err != nil {
-		return err
-	}
+	h.beginChange()
 	f := h.file
 	if in.WriteFlags&fuse.WRITE_CACHE != 0 || !h.log {
 		return f.write(data, int64(in.Offset), h.appending)
@@ -219,14 +217,12 @@ func (fs *FS) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
 		return fuse.Status(syscall.EFBIG)
 	}
 	h := fs.handles.get(in.Fh)
-	err := h.resize(fuseconn.Thread(in.Pid), func(size int64) int64 { return max(size, end) })
+	err := h.resize(func(size int64) int64 { return max(size, end) })
 	return fs.status("allocate", h.file.node, err)
 }
 
-func (h *handle) resize(by fuseconn.Thread, newSize func(current int64) int64) error {
-	if err := h.beginChange(by); err != nil {
-		return err
-	}
+func (h *handle) resize(newSize func(current int64) int64) error {
+	h.beginChange()
 	return h.file.resize(newSize)
 }
 
@@ -349,7 +345,7 @@ func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
 // releasing the handle would otherwise commit an empty file.
 func (fs *FS) AbortOpen(id uint64) {
 	h := fs.handles.remove(id)
-	if h.hasChanged() {
+	if h.changed.Load() {
 		// The error is ignored, because no program is waiting for a result.
 		_ = h.file.discard(errKilled)
 	}

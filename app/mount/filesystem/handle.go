@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
@@ -14,48 +15,40 @@ import (
 //
 // Programs change a file with many writes, but the cluster replaces a key's value as a whole. To
 // commit a file is to store its new contents in one step, after which they are durable and visible
-// to other hosts. The mount should commit when the program has finished the file. It must not
-// commit earlier, or after the program was killed, because a truncated checkpoint would replace a
-// good one.
+// to other hosts. A file ends up as it would on a local disk, with one exception: if the process
+// that called open, the opener, dies by a signal, its uncommitted replacement of an existing file is
+// discarded. A killed save thus keeps the old checkpoint. A replacement is a set of changes that
+// truncates or overwrites committed contents. A file that the opener has created, appends to, or has
+// as its standard output or error keeps what was written.
 //
-// FUSE does not say when a program has finished. The kernel sends FLUSH for every close of every
-// descriptor: for a duplicate, in a forked child that exits, and in a process that is being killed.
-// It sends RELEASE after the last descriptor is gone, but close does not wait for that request and
-// cannot return its error. The mount therefore inspects the closing process in /proc.
-//
-// Shells, launchers and data loaders share descriptors with children, and kill them routinely, so
-// the fate of a child says nothing about the file. The process that called open, the opener,
-// decides. A file goes through these steps:
+// FUSE does not say when a program has finished a file. The kernel sends FLUSH for every close of
+// every descriptor: for a duplicate, in a forked child that exits, and in a process that is being
+// killed. It sends RELEASE after the last descriptor is gone, but close does not wait for that
+// request and cannot return its error. The mount therefore inspects the opener in /proc. A file goes
+// through these steps:
 //
 //  1. Creating, truncating or writing the file starts a writeBuffer, which all handles of the inode
-//     share. Sequential writes stream to the cluster, where they stay invisible. Other writes go to
-//     a spool file on the local disk.
-//  2. While the opener has a writable descriptor of the file, a FLUSH from any other process is
-//     ignored, whether or not that process has written or was killed.
-//  3. When the opener closes its last such descriptor or exits, the file is committed, and close
-//     returns the result. A launcher does so right after it has started a job. From then on, each
-//     process that writes through the handle commits the file at its own last close.
-//  4. If the opener is killed instead, the changes are discarded, and children that outlive it can
-//     no longer write. Two kinds of handles are exempt, and are committed as in step 3: those that
-//     append, which cannot damage earlier contents, and those that are a standard output or error,
-//     because a killed job's output says why it died. The file of "tee FILE" counts as an output,
-//     and that of "dd of=FILE" does not.
+//     share. Sequential writes are streamed, and stay invisible. Other writes go to a spool file on
+//     the local disk.
+//  2. While the opener has a writable descriptor of the file, no FLUSH commits. That is why a
+//     shell's redirection commits once, however many children write to it.
+//  3. When the opener closes its last such descriptor or ends, the file is committed, unless the
+//     exception applies, and close returns the result.
+//  4. If the handle is written after that, as when a launcher has passed it to a job, every FLUSH
+//     commits. So it does if the opener is unknown, because /proc does not show it or the handle
+//     predates a restart of the mount.
 //  5. The RELEASE of the last writable handle commits whatever remains, such as writes through a
 //     memory mapping after close. An error can then only be logged.
 //
-// /proc no longer shows the descriptors of a process that is exiting, so a handle must be
-// recognized as an output earlier. The mount looks at each write and at each close by the opener.
-// When the opener is killed, it also looks for another process that has the file as an output.
+// /proc no longer shows the descriptors of a process that is exiting, so the mount must recognize an
+// output earlier. It looks at each change of the file and at each close by the opener.
 //
 // A file is also committed by fsync, by renaming it or a directory above it, and by releasing an
-// exclusive lock on it in a cluster, and a log by the close of any of its writers. If the opener is
-// unknown, because /proc does not show it or the handle predates a restart of the mount, each close
-// of a handle that has changed the file commits. Losing an acknowledged write is worse than
-// publishing a file early.
+// exclusive lock on it in a cluster.
 //
 // For example, a trainer overwrites model.pt, and halfway through starts a helper process that
 // inherits the descriptor and exits. The helper's FLUSH is ignored in step 2. The trainer is then
-// killed for lack of memory, and the kernel closes its descriptor. Step 4 finds the fatal signal
+// killed for lack of memory, and the kernel closes its descriptor. Step 3 finds the fatal signal
 // and aborts the stream. All hosts continue to read the previous model.pt, and can read the
 // trainer's output.
 //
@@ -88,128 +81,85 @@ type handle struct {
 	appending bool
 	log       bool             // the handle appends to the file, and the appends are committed periodically
 	opener    fuseconn.Process // the process that called open; set only if the handle is writable
-	isData    bool             // the handle does not count as an output even if its opener makes it one
+	created   bool             // the open created the file
+	restored  bool             // the handle is a log or an output that predates a restart of the mount
 
-	// mu is never held while /proc is read, because such a read can wait for a process that is
-	// itself waiting to close the handle.
-	mu sync.Mutex
-	// writers maps each thread that has changed the file through the handle to its process.
-	writers map[fuseconn.Thread]fuseconn.Process
-	output  outputState
-	// abandoned is set once the opener has been killed and the changes have been discarded.
-	abandoned bool
+	changed  atomic.Bool // the file was changed through the handle
+	orphaned atomic.Bool // that happened after the opener's last close, or the opener is unknown
 }
-
-// An outputState says whether a handle is the standard output or error of a process.
-type outputState uint8
-
-const (
-	notOutput outputState = iota
-	// provisionalOutput means that the opener has written to the handle as an output. Its next
-	// close shows whether that lasts. A shell runs "echo >&3" by making descriptor 3 its output for
-	// a moment, which must not exempt a data file from being discarded.
-	provisionalOutput
-	confirmedOutput
-)
 
 // wantsWrite reports whether an open with the given flags can change the file.
 func wantsWrite(flags uint32) bool {
 	return flags&syscall.O_ACCMODE != syscall.O_RDONLY || flags&(syscall.O_TRUNC|syscall.O_CREAT) != 0
 }
 
-func newHandle(f *file, flags uint32, opener fuseconn.Thread) *handle {
-	h := &handle{file: f, writable: wantsWrite(flags), appending: flags&syscall.O_APPEND != 0}
-	h.log = f.isLog(flags)
+// newHandle returns the handle of an open by caller. flags has O_CREAT only if that created f.
+func newHandle(f *file, flags uint32, caller fuseconn.Thread) *handle {
+	h := &handle{
+		file:      f,
+		writable:  wantsWrite(flags),
+		appending: flags&syscall.O_APPEND != 0,
+		log:       f.isLog(flags),
+		created:   flags&syscall.O_CREAT != 0,
+	}
 	if !h.writable {
 		return h
 	}
-	status := opener.Status()
-	h.opener = status.Process()
-	program := status.Program()
-	h.isData = program.OpensDataAsOutput()
-	if program.CopiesOutput() {
-		h.output = confirmedOutput
-	}
-	h.writers = map[fuseconn.Thread]fuseconn.Process{}
+	h.opener = caller.Status().Process()
 	f.openers.add(h.opener)
 	f.addWriter(h.log)
 	if flags&(syscall.O_CREAT|syscall.O_TRUNC) != 0 {
-		h.writers[opener] = h.opener
-		f.openers.noteChange(h.opener)
+		h.beginChange()
 	}
 	return h
 }
 
-// beginChange records that a thread is about to change the file through the handle. It returns an
-// error if the change must fail.
-func (h *handle) beginChange(by fuseconn.Thread) error {
-	h.mu.Lock()
-	writer, known := h.writers[by]
-	h.mu.Unlock()
-	if !known {
-		writer = by.Status().Process()
+// beginChange records that the file is about to be changed through the handle.
+func (h *handle) beginChange() {
+	f := h.file
+	h.changed.Store(true)
+	var isOutput bool
+	if o, ok := f.openers.get(h.opener); ok && o.output == notOutput && !h.appending {
+		// After an error the file does not count as an output, which protects its old contents.
+		isOutput, _ = h.opener.MainThread().HasOutput(f.identity())
 	}
-	asOutput := !h.survivesKill() && by.HasOutput(h.file.identity())
-
-	h.mu.Lock()
-	h.writers[by] = writer
-	h.file.openers.noteChange(h.opener)
-	switch {
-	case asOutput && writer == h.opener:
-		h.output = max(h.output, provisionalOutput)
-	case asOutput:
-		h.output = confirmedOutput
+	hasOpener := f.openers.update(h.opener, func(o *opener) {
+		o.changed = true
+		o.mayReplace = o.mayReplace || (!h.created && !h.appending)
+		if isOutput {
+			o.output = max(o.output, provisionalOutput)
+		}
+	})
+	if !hasOpener {
+		h.orphaned.Store(true)
 	}
-	abandoned := h.abandoned
-	h.mu.Unlock()
-	if abandoned {
-		// The kernel has already put the bytes of a write in its page cache.
-		return h.file.fail(errKilled)
-	}
-	return nil
 }
 
-// survivesKill reports whether the handle's changes are committed even if its opener is killed.
-func (h *handle) survivesKill() bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.appending || (h.output != notOutput && !h.isData)
+// commitsAtStop reports whether a mount that stops commits the handle's unfinished file. It does so
+// for logs, outputs and files that their opener has left to other processes.
+func (h *handle) commitsAtStop() bool {
+	o, _ := h.file.openers.get(h.opener)
+	passedOn := h.orphaned.Load() && h.opener != fuseconn.UnknownProcess
+	return h.appending || h.restored || passedOn || o.output != notOutput
 }
 
-// hasChanged reports whether the file was changed through the handle.
-func (h *handle) hasChanged() bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return len(h.writers) > 0
-}
-
-// hasWriter reports whether p has changed the file through the handle.
-func (h *handle) hasWriter(p fuseconn.Process) bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return slices.Contains(slices.Collect(maps.Values(h.writers)), p)
-}
-
-// flush is called each time that a thread closes a descriptor of the handle. It commits the file,
-// discards its changes or does nothing, depending on which process is closing and why.
+// flush is called each time that a thread closes a descriptor of the handle.
 func (h *handle) flush(by fuseconn.Thread) error {
 	if !h.writable {
 		return nil
 	}
 	status := by.Status()
 	closer := status.Process()
-	f := h.file
+	o, isOpener := h.file.openers.get(closer)
 	switch {
-	case f.openers.has(closer) && status.Killed():
-		return h.killedOpener(closer)
-	case f.openers.has(closer):
+	case isOpener && status.Killed() && o.mayReplace && o.output == notOutput:
+		// The opener stays in the set until its changes are gone, or a child could commit them.
+		defer h.file.openers.remove(closer)
+		return h.file.commitUnlessReplacing()
+	case isOpener:
 		return h.closedByOpener(by, closer)
-	case h.opener == fuseconn.UnknownProcess && h.hasChanged():
-		return f.commit()
-	case f.openers.has(h.opener) && !h.log:
-		return nil
-	case h.hasWriter(closer) && by.UseOf(f.identity()) == fuseconn.Unused:
-		return f.commit()
+	case h.orphaned.Load():
+		return h.file.commit()
 	}
 	return nil
 }
@@ -218,40 +168,30 @@ func (h *handle) flush(by fuseconn.Thread) error {
 // handle. It commits the file if that was p's last writable descriptor of it.
 func (h *handle) closedByOpener(by fuseconn.Thread, p fuseconn.Process) error {
 	f := h.file
-	use := by.UseOf(f.identity())
+	use, err := by.UseOf(f.identity())
+	if err != nil {
+		// A commit could publish half a file, and success would promise that there was one. The
+		// changes remain for a later close or the release.
+		return err
+	}
 	if use == fuseconn.Unused {
-		return f.endOpener(p)
+		if o := f.openers.remove(p); o.changed || h.orphaned.Load() {
+			return f.commit()
+		}
+		return nil
 	}
-	h.mu.Lock()
-	switch {
-	case use == fuseconn.Output:
-		h.output = confirmedOutput
-	case h.output == provisionalOutput:
-		h.output = notOutput
-	}
-	h.mu.Unlock()
-	if !h.hasChanged() {
+	f.openers.update(p, func(o *opener) {
+		switch {
+		case use == fuseconn.Output:
+			o.output = confirmedOutput
+		case o.output == provisionalOutput:
+			o.output = notOutput
+		}
+	})
+	if !h.changed.Load() {
 		return nil
 	}
 	return f.failure()
-}
-
-// killedOpener handles a close by p, which has opened the file and is being killed.
-func (h *handle) killedOpener(p fuseconn.Process) error {
-	f := h.file
-	if h.survivesKill() || f.identity().IsOutput() {
-		return f.endOpener(p)
-	}
-	h.mu.Lock()
-	h.abandoned = h.abandoned || h.opener == p
-	h.mu.Unlock()
-	// p stays an opener until the changes are gone. A child that is killed along with it would
-	// otherwise commit them.
-	defer f.openers.remove(p)
-	if !f.openers.hasChanged(p) {
-		return nil
-	}
-	return f.discard(errKilled)
 }
 
 // release is called after the handle's last descriptor is closed and its last memory mapping is
@@ -263,56 +203,71 @@ func (h *handle) release() error {
 	return h.file.removeWriter(h.log)
 }
 
-// An openerSet holds the processes that have opened a file for writing and have not yet closed
-// their last writable descriptor of it. It never holds fuseconn.UnknownProcess. It has its own
-// mutex, so that closing an inherited descriptor never waits for a write. It is safe for concurrent
-// use.
+// An opener describes how a process that has opened a file for writing uses it.
+type opener struct {
+	changed    bool // the file was changed through one of the process's handles
+	mayReplace bool // one such handle has neither created the file nor appends to it
+	output     outputState
+}
+
+// An outputState says whether a file is the standard output or error of an opener.
+type outputState uint8
+
+const (
+	notOutput outputState = iota
+	// provisionalOutput means that the file was an output during a change. The opener's next close
+	// shows whether that lasts. A shell runs "echo >&3" by making descriptor 3 its output for a
+	// moment.
+	provisionalOutput
+	confirmedOutput
+)
+
+// An openerSet holds the openers of a file that have not yet closed their last writable descriptor
+// of it. It never holds fuseconn.UnknownProcess. It has its own mutex, so that closing an inherited
+// descriptor does not wait for a write. It is safe for concurrent use.
 type openerSet struct {
-	mu sync.Mutex
-	// changed says for each opener whether the file was changed through any of its handles.
-	changed map[fuseconn.Process]bool
+	// mu is never held while /proc is read, because such a read can wait for a process that is
+	// itself waiting to close the file.
+	mu      sync.Mutex
+	openers map[fuseconn.Process]opener
 }
 
 func (s *openerSet) add(p fuseconn.Process) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.changed == nil {
-		s.changed = map[fuseconn.Process]bool{}
+	if s.openers == nil {
+		s.openers = map[fuseconn.Process]opener{}
 	}
-	if p != fuseconn.UnknownProcess && !s.changed[p] {
-		s.changed[p] = false
+	if _, ok := s.openers[p]; !ok && p != fuseconn.UnknownProcess {
+		s.openers[p] = opener{}
 	}
 }
 
-func (s *openerSet) has(p fuseconn.Process) bool {
+func (s *openerSet) get(p fuseconn.Process) (opener, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	_, ok := s.changed[p]
+	o, ok := s.openers[p]
+	return o, ok
+}
+
+// update reports whether p is in the set, and if so applies change to its entry.
+func (s *openerSet) update(p fuseconn.Process, change func(*opener)) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	o, ok := s.openers[p]
+	if ok {
+		change(&o)
+		s.openers[p] = o
+	}
 	return ok
 }
 
-// noteChange records a change through a handle that p has opened, if p is still in the set.
-func (s *openerSet) noteChange(p fuseconn.Process) {
+func (s *openerSet) remove(p fuseconn.Process) opener {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if _, ok := s.changed[p]; ok {
-		s.changed[p] = true
-	}
-}
-
-func (s *openerSet) hasChanged(p fuseconn.Process) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.changed[p]
-}
-
-// remove removes p, and reports whether the file was changed through any of its handles.
-func (s *openerSet) remove(p fuseconn.Process) (changed bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	changed = s.changed[p]
-	delete(s.changed, p)
-	return changed
+	o := s.openers[p]
+	delete(s.openers, p)
+	return o
 }
 
 // A registry maps numeric IDs, such as the kernel's file handles, to values. It never assigns the

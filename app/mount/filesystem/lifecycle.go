@@ -79,7 +79,7 @@ func (fs *FS) CommitLogs() error {
 	go func() {
 		var errs []error
 		for _, h := range fs.handles.all() {
-			if h.survivesKill() {
+			if h.commitsAtStop() {
 				errs = append(errs, h.file.commit())
 			}
 		}

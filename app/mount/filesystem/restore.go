@@ -128,11 +128,13 @@ func (fs restoredHandles) Write(cancel <-chan struct{}, in *fuse.WriteIn, data [
 // reopen creates the handle for a write, if that write does not depend on the fate of the opener.
 func (fs restoredHandles) reopen(n *inode, in *fuse.WriteIn) {
 	f := fs.files.acquire(n)
-	if in.Flags&syscall.O_APPEND == 0 && !fuseconn.Thread(in.Pid).HasOutput(f.identity()) {
+	isOutput, _ := fuseconn.Thread(in.Pid).HasOutput(f.identity()) // after an error, only appends are accepted
+	if in.Flags&syscall.O_APPEND == 0 && !isOutput {
 		fs.files.release(f)
 		return
 	}
 	h := newHandle(f, in.Flags, fuseconn.UnknownThread)
+	h.restored = true
 	if h.log {
 		// resume reopens the file's contents after a restart of the mount. Its error is ignored,
 		// because the write that the caller is about to make tries to open them again and reports

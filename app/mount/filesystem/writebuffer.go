@@ -50,6 +50,7 @@ type writeBuffer struct {
 	key        string // empty if the file has no name and will never be committed
 	condition  condition
 	log        bool        // the file was written with O_APPEND
+	replaces   bool        // the opened version was truncated or overwritten
 	original   client.Info // describes the opened version; zero for a new file or after truncation to zero
 	lockLosses uint64      // how often the mount had lost its file locks when the buffer was created
 	// reservation, if set, is that of a new file's name, and ends with the commit. The file owns it.
@@ -87,6 +88,7 @@ func (b *writeBuffer) streamed() int64 {
 }
 
 func (b *writeBuffer) write(p []byte, off int64) error {
+	b.replaces = b.replaces || off < b.original.Size
 	// Sequential writes are streamed straight to the cluster instead of being buffered on the local
 	// disk. A stream starts out either empty or with the whole version of the file that was opened.
 	// It can therefore begin only with a write at offset zero of an empty file, or with an append
@@ -183,6 +185,7 @@ func (b *writeBuffer) rewindIfStreamed(off int64) error {
 }
 
 func (b *writeBuffer) truncate(size int64) error {
+	b.replaces = b.replaces || size < b.original.Size
 	if size == 0 {
 		b.dropWriter()
 		b.original = client.Info{}

@@ -2,19 +2,22 @@ package fuseconn
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
 )
 
-// inspectTimeout bounds the wait for reading a process's descriptors from /proc. A process that
+// inspectTimeout bounds the wait for reading one descriptor from /proc. A process that
 // closes a file during exec holds a lock that some kernels need for that read. The process in turn
 // waits for the mount to answer its close, so an unbounded wait would deadlock.
 const inspectTimeout = time.Second
+
+// ErrInspectTimeout means that /proc did not show a process's descriptors in time.
+var ErrInspectTimeout = errors.New("inspect the process's descriptors: /proc did not respond, as happens during exec")
 
 // A Thread is the ID of the thread that sent a FUSE request.
 type Thread uint32
@@ -26,6 +29,9 @@ const UnknownThread Thread = 0
 type Process uint32
 
 const UnknownProcess Process = 0
+
+// MainThread returns the thread with which the process started.
+func (p Process) MainThread() Thread { return Thread(p) }
 
 // procFields holds the "name: value" lines of a file in /proc.
 type procFields string
@@ -126,73 +132,51 @@ const (
 // outputDescriptors are the names in /proc/PID/fd of standard output and standard error.
 var outputDescriptors = []string{"1", "2"}
 
-// UseOf reports how the thread's process has f open. It returns Unused if /proc does not tell in
-// time.
-func (t Thread) UseOf(f File) Use {
-	return inspect(func() Use {
-		if t.HasOutput(f) {
-			return Output
+// UseOf reports how the thread's process has f open. Its only error is [ErrInspectTimeout].
+func (t Thread) UseOf(f File) (Use, error) {
+	if isOutput, err := t.HasOutput(f); isOutput || err != nil {
+		return Output, err
+	}
+	descriptors, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", t)) // an exiting process has none
+	for _, fd := range descriptors {
+		if flags, err := t.inspect(f, fd.Name()); isWritable(flags) || err != nil {
+			return Writes, err
 		}
-		descriptors, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", t))
-		writes := func(fd os.DirEntry) bool { return isWritable(t.flagsOf(f, fd.Name())) }
-		if slices.ContainsFunc(descriptors, writes) {
-			return Writes
-		}
-		return Unused
-	})
+	}
+	return Unused, nil
 }
 
-// HasOutput reports whether f is the thread's standard output or error. It can block if the thread
-// is in the middle of an exec, which one that is waiting for a write is not.
-func (t Thread) HasOutput(f File) bool {
-	return slices.ContainsFunc(outputDescriptors, func(fd string) bool {
+// HasOutput reports whether f is the thread's standard output or error. Its only error is
+// [ErrInspectTimeout].
+func (t Thread) HasOutput(f File) (bool, error) {
+	for _, fd := range outputDescriptors {
+		flags, err := t.inspect(f, fd)
+		if err != nil {
+			return false, err
+		}
 		// A process that has closed its output gets that number for the next file that it opens. Python
 		// and Go mark such a descriptor as close-on-exec, which a redirection never is.
-		flags := t.flagsOf(f, fd)
-		return isWritable(flags) && flags&syscall.O_CLOEXEC == 0
-	})
-}
-
-// A Program is the name of the command that a thread runs.
-type Program string
-
-// Program returns the thread's program, or "" if /proc does not show it.
-func (s Status) Program() Program { return Program(s.fields.get("Name")) }
-
-// reopeningPrograms open the file that an argument names, as in "dd of=FILE" or "sort -o FILE", as
-// their standard output. They make the same system calls as a shell that redirects its output, so
-// only their names tell them apart.
-var reopeningPrograms = []Program{"dd", "shuf", "sort", "uniq"}
-
-// OpensDataAsOutput reports whether the program makes the data files that it opens its standard
-// output. That does not concern "dd >FILE", where the shell opens the file.
-func (p Program) OpensDataAsOutput() bool { return slices.Contains(reopeningPrograms, p) }
-
-// CopiesOutput reports whether the files that the program opens receive the output of another, as
-// in "job | tee FILE".
-func (p Program) CopiesOutput() bool { return p == "tee" }
-
-// IsOutput reports whether f is the standard output or error of any process. It returns false if
-// /proc does not tell in time.
-func (f File) IsOutput() bool {
-	return inspect(func() bool {
-		entries, _ := os.ReadDir("/proc")
-		return slices.ContainsFunc(entries, func(e os.DirEntry) bool {
-			id, err := strconv.ParseUint(e.Name(), 10, 32)
-			return err == nil && Thread(id).HasOutput(f)
-		})
-	})
-}
-
-// inspect returns the result of read, or the zero value if that takes longer than inspectTimeout.
-func inspect[T any](read func() T) (result T) {
-	done := make(chan T, 1)
-	go func() { done <- read() }()
-	select {
-	case result = <-done:
-	case <-time.After(inspectTimeout):
+		if isWritable(flags) && flags&syscall.O_CLOEXEC == 0 {
+			return true, nil
+		}
 	}
-	return result
+	return false, nil
+}
+
+// inspect is like flagsOf, but gives up after inspectTimeout.
+func (t Thread) inspect(f File, fd string) (uint64, error) {
+	done := make(chan uint64, 1)
+	go func() { done <- t.flagsOf(f, fd) }()
+	// The wait has several steps, so that a pause of this process uses up only one of them.
+	const steps = 10
+	for range steps {
+		select {
+		case flags := <-done:
+			return flags, nil
+		case <-time.After(inspectTimeout / steps):
+		}
+	}
+	return 0, ErrInspectTimeout
 }
 
 func isWritable(flags uint64) bool { return flags&syscall.O_ACCMODE != syscall.O_RDONLY }

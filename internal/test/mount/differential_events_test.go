@@ -24,8 +24,8 @@ import (
 // A family is a plan for testdata/family.py, in which process 0 opens a file and shares it with its descendants.
 type family struct {
 	steps []string
-	// discards means that the file keeps its previous contents. This is the only way in which a mount may differ
-	// from a local directory.
+	// discards means that the opener is killed while it replaces an existing file that is not its output, which
+	// then keeps its previous contents. This is the only way in which a mount may differ from a local directory.
 	discards bool
 }
 
@@ -35,41 +35,40 @@ func (f family) run(file string) (string, error) {
 	return string(out), err
 }
 
-func (d *differential) randomFamily() family {
-	type process struct {
-		id         int
-		redirected bool // the file is its standard output or error
-	}
+// randomFamily returns a plan for the file that old describes, or for a new file if old is nil.
+func (d *differential) randomFamily(old fs.FileInfo) family {
+	const opener = 0
 	var f family
-	step := func(p *process, action ...any) {
-		f.steps = append(f.steps, strings.TrimSpace(fmt.Sprintln(append([]any{p.id}, action...)...)))
+	step := func(p int, action ...any) {
+		f.steps = append(f.steps, strings.TrimSpace(fmt.Sprintln(append([]any{p}, action...)...)))
 	}
-	opener := &process{}
 	mode := pick(d.rng, "replace", "replace", "replace", "edit", "append")
 	step(opener, "open", mode)
-	kept := mode == "append"
-	sharing := []*process{opener}
+	hasContents := old != nil && old.Size() > 0
+	writesReplace := (mode == "replace" && old != nil) || (mode == "edit" && hasContents)
+	replacing := mode == "replace" && hasContents
+	isOutput := false
+	sharing := []int{opener}
 	for forks := 0; len(sharing) > 0; {
 		i := d.rng.IntN(len(sharing))
 		p := sharing[i]
 		switch n := d.rng.IntN(16); {
 		case n < 7:
 			step(p, "write", fmt.Sprintf("<%d>", d.rng.Uint32()))
-			kept = kept || p.redirected
+			replacing = writesReplace
 		case n < 11 && forks < 3:
 			forks++
 			step(p, "fork", forks)
-			sharing = append(sharing, &process{id: forks, redirected: p.redirected})
+			sharing = append(sharing, forks)
 		case n < 11:
 		case n < 12:
 			step(p, "redirect", pick(d.rng, 1, 2))
-			p.redirected = true
-			kept = kept || p == opener
+			isOutput = isOutput || p == opener
 		case n < 14:
 			step(p, "kill", pick(d.rng, "SIGKILL", "SIGTERM", "SIGUSR1"))
 			sharing = slices.Delete(sharing, i, i+1)
 			if p == opener {
-				f.discards = !kept && !slices.ContainsFunc(sharing, func(p *process) bool { return p.redirected })
+				f.discards = replacing && !isOutput
 			}
 		default:
 			if n == 14 {
@@ -88,7 +87,8 @@ func (d *differential) shareDescriptor() {
 	if name == "" || d.rng.IntN(3) == 0 {
 		name = d.unusedName()
 	}
-	f := d.randomFamily()
+	old, _ := os.Stat(path.Join(d.local, name))
+	f := d.randomFamily(old)
 	description := fmt.Sprintf("share %s: %s", name, strings.Join(f.steps, "; "))
 	if f.discards {
 		d.note("%s -> discarded", description)

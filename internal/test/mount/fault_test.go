@@ -28,12 +28,14 @@ func TestOpenerDecides(t *testing.T) {
 		{"child killed", "0 open replace; 0 write a; 0 fork 1; 1 write b; 1 kill SIGTERM; 0 exit", "ab"},
 		{"child done first", "0 open replace; 0 fork 1; 1 write a; 1 exit; 0 kill SIGKILL", "old"},
 		{"outlived", "0 open replace; 0 write a; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", "old"},
-		{"outlived before any write", "0 open edit; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", "old"},
+		{"outlived before any write", "0 open edit; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", "bld"},
+		{"edited", "0 open edit; 0 write b; 0 kill SIGKILL", "old"},
+		{"replacement committed", "0 open replace; 0 write a; 0 sync; 0 write b; 0 kill SIGKILL", "ab"},
+		{"also open for appending", "0 open append; 0 open replace; 0 write a; 0 kill SIGKILL", "old"},
 		{"closed first", "0 open edit; 0 fork 1; 0 close; 0 kill SIGKILL; 1 write b; 1 kill SIGKILL", "bld"},
 		{"appended", "0 open append; 0 write a; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 kill SIGKILL", "oldab"},
 		{"own output", "0 open replace; 0 redirect 2; 0 write why; 0 kill SIGKILL", "why"},
-		{"output of a dead child", "0 open replace; 0 fork 1; 1 redirect 1; 1 write why; 1 exit; 0 kill SIGKILL", "why"},
-		{"output of a silent child", "0 open replace; 0 fork 1; 1 redirect 1; 0 kill SIGKILL; 1 write a; 1 exit", "a"},
+		{"output of a child", "0 open replace; 0 fork 1; 1 redirect 1; 1 write why; 0 kill SIGKILL; 1 exit", "old"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			ns.put("f", "old")
@@ -54,6 +56,8 @@ func TestKilledShell(t *testing.T) {
 		{"output", `exec >f; printf why; kill -KILL $$`, "why"},
 		{"output that is set aside", `exec >f; printf why; { kill -KILL $$; } >/dev/null`, "why"},
 		{"output that has another descriptor", `exec 3>f; exec >&3; printf why; kill -KILL $$`, "why"},
+		{"output that a child writes", `exec 3>f; exec >&3; env printf why; kill -KILL $$`, "why"},
+		{"new file", `rm f; exec 3>f; printf why >&3; kill -KILL $$`, "why"},
 		{"monitor", `exec >f; printf result; sh -c 'printf " monitor"; kill -TERM $$' & wait`, "result monitor"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -68,15 +72,17 @@ func TestKilledShell(t *testing.T) {
 	}
 }
 
-// The descriptors of these programs do not tell whether their file is an output.
-func TestDataIsToldFromOutput(t *testing.T) {
+func TestDescriptorsIdentifyAnOutput(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount()
+	swapped := tempDir(t)
+	shell(t, swapped, "cp $(which dd) tee; cp $(which tee) dd")
 	const save = `import os, time; os.close(1); f = open("f", "wb", 0); f.write(b"new"); time.sleep(600)`
 	for _, tt := range []struct{ name, command, want string }{
-		{"dd", "dd bs=3 of=f", "old"},
-		{"redirected dd", "dd bs=3 >f", "new"},
-		{"tee", "tee f", "new"},
+		{"dd", "dd bs=3 of=f", "new"}, // it makes the file its standard output
+		{"dd named tee", swapped + "/tee bs=3 of=f", "new"},
+		{"tee", "tee f", "old"},
+		{"tee named dd", swapped + "/dd f", "old"},
 		{"closed output", "python3 -ISc '" + save + "'", "old"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -96,6 +102,19 @@ func TestDataIsToldFromOutput(t *testing.T) {
 			require.Equal(t, tt.want, ns.stored("f"))
 		})
 	}
+}
+
+// Some kernels do not show the descriptors of a process while its exec closes files.
+func TestExecOfOpenerDoesNotCommit(t *testing.T) {
+	ns := newNamespace(t)
+	ns.put("f", "old")
+	opener := exec.Command("python3", "-ISc", `if True:
+		import os, sys
+		f = open(sys.argv[1], "wb", 0)
+		os.dup2(f.fileno(), 9)
+		os.execlp("sh", "sh", "-c", "kill -KILL $$")`, ns.mount().path("f"))
+	require.ErrorContains(t, opener.Run(), "killed")
+	require.Equal(t, "old", ns.stored("f"))
 }
 
 // The writes of two openers cannot be separated, and those of the killed one must not be committed.

@@ -117,6 +117,7 @@ func TestExclusiveCreateExcludesOtherHosts(t *testing.T) {
 			killed := exec.Command("bash", "-c", "set -C; exec 3>killed; echo half >&3; kill -9 $$")
 			killed.Dir = holder.dir
 			require.Error(t, killed.Run())
+			require.NoError(t, os.Remove(rival.path("killed")))
 			testutil.Eventually(t, "the name is free", func() bool {
 				f, err := os.OpenFile(rival.path("killed"), exclusive, 0o644)
 				return err == nil && f.Close() == nil

@@ -282,6 +282,7 @@ func TestCrashDuringInvalidation(t *testing.T) {
 	origin := s3test.Start(map[string]s3test.Bucket{"b": &s3test.Memory{}})
 	defer origin.Close()
 	m := start(t, tempDir(t), nil, origin.BucketURL("b"), "--writable")
+	writeFile(t, m.path("f"), "old")
 	writer := startJob(t, m.dir, "bash", "-c", `exec 3>f; echo partial >&3; echo; read _; kill -KILL $$`)
 	writer.awaitLines(1)
 	origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})

@@ -39,6 +39,8 @@ def serve(name):
                 os.dup2(fd, int(argument))
                 os.close(fd)
                 fd = int(argument)
+            elif action == "sync":
+                os.fsync(fd)
             elif action == "close":
                 os.close(fd)
             elif action == "exit":
