@@ -16,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/session"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache"
-	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/checkpoint"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
 	"github.com/kvd-io/kvd/server/internal/cluster"
@@ -171,7 +170,7 @@ func (n *Node) newStore(sim simulation) *store.Store {
 			LimitBytes:      cfg.ArenaBytes,
 			Limit:           cfg.ArenaLimit,
 			Prefault:        cfg.Prefault,
-			StagingBytes:    readthrough.StagingBytes(cfg.ArenaBytes),
+			StagingBytes:    cfg.Memory.Staging(cfg.ArenaBytes),
 			MaxRegionBytes:  cfg.MaxRegionBytes,
 			HugePages:       cfg.HugePages,
 			ReuseDelay:      cfg.MemoryReuseDelay,

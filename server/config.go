@@ -226,7 +226,7 @@ type Config struct {
 	// defaults to 16384. LogRetainBytes defaults to 512 MiB divided by Shards, but at least 4 MiB.
 	LogRetainEntries, LogRetainBytes uint64
 	// SnapshotRate limits the node's Raft snapshot traffic in each direction, in bytes per second.
-	// The default is 32 MiB. A negative value removes the limit.
+	// The default follows Memory.Machine. A negative value removes the limit.
 	SnapshotRate int64
 
 	// Providers are the read transports that expose the node's memory, in the order in which
@@ -291,7 +291,7 @@ func (c Config) withDefaults() Config {
 	c.ElectionTicks = cmp.Or(c.ElectionTicks, 10)
 	c.QuiesceTicks = cmp.Or(c.QuiesceTicks, c.ElectionTicks)
 	c.LogRetainBytes = cmp.Or(c.LogRetainBytes, max(4<<20, (512<<20)/uint64(c.Shards)))
-	c.SnapshotRate = cmp.Or(c.SnapshotRate, 32<<20)
+	c.SnapshotRate = cmp.Or(c.SnapshotRate, c.Memory.Machine.SnapshotRate())
 	c.FS = cmp.Or(c.FS, vfs.Default)
 	c.Clock = cmp.Or(c.Clock, clock.System)
 	c.Logger = cmp.Or(c.Logger, slog.Default())

@@ -173,7 +173,7 @@ func TestEmptyDomain(t *testing.T) {
 
 // A snapshot rate of 0 is valid and disables the limit.
 func TestNoSnapshotLimit(t *testing.T) {
-	for value, want := range map[string]int64{"": 32 << 20, "0": -1, "1MiB": 1 << 20} {
+	for value, want := range map[string]int64{"": 0, "0": -1, "1MiB": 1 << 20} {
 		s := &startSettings{}
 		fs := pflag.NewFlagSet("start", pflag.ContinueOnError)
 		s.define(fs)
@@ -183,6 +183,7 @@ func TestNoSnapshotLimit(t *testing.T) {
 		}
 		require.NoError(t, fs.Parse(args))
 		require.NoError(t, rejectZeros(fs))
+		s.readSnapshotRate(fs)
 		cfg, err := s.config(slog.New(slog.DiscardHandler))
 		require.NoError(t, err)
 		require.Equal(t, want, cfg.SnapshotRate)

@@ -22,6 +22,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/doctor"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -123,8 +124,9 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"nodes (2 or 3) that store a large write to a cache namespace before it succeeds; must be the same on all nodes")
 		fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute,
 			"how long a node may be unreachable before its replicas are rebuilt elsewhere")
-		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,
-			"limit in bytes per second on sending Raft snapshots, and separately on receiving them; 0 is unlimited")
+		fs.Var(newBytes(&s.snapshotRate, 0), snapshotRateFlag,
+			"limit in bytes per second on sending Raft snapshots, and separately on receiving them; 0 is unlimited "+
+				"(default: 8MiB per core, from 32MiB to 1GiB)")
 	})
 	cliflags.Group(fs, "Transport", func() {
 		fs.StringSliceVar(&s.transports, "transports", defaultTransports,
@@ -267,6 +269,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	s.readDomains(fs)
+	s.readSnapshotRate(fs)
 	s.TransportsByDefault = !changed(fs, "transports", cliflags.RDMAPrefix)
 	cfg, err := s.config(log)
 	if err != nil {
@@ -408,6 +411,14 @@ func (s *startSettings) readDomains(fs *pflag.FlagSet) {
 // snapshotRateFlag names a flag for which rejectZeros accepts 0, because 0 means unlimited.
 const snapshotRateFlag = "snapshot-rate"
 
+// readSnapshotRate converts the flag, in which 0 means unlimited, to the setting, in which it selects the default.
+func (s *startSettings) readSnapshotRate(fs *pflag.FlagSet) {
+	s.SnapshotRate = int64(min(s.snapshotRate, math.MaxInt64))
+	if s.SnapshotRate == 0 && fs.Changed(snapshotRateFlag) {
+		s.SnapshotRate = -1
+	}
+}
+
 // rejectZeros rejects flags explicitly set to 0, which server.Config would silently replace with
 // the default.
 func rejectZeros(fs *pflag.FlagSet) (err error) {
@@ -446,7 +457,7 @@ func (s *startSettings) prefaults(fs *pflag.FlagSet, budget, available uint64, l
 // availableMemory returns the bytes that this process can take within its cgroup's limit and beside
 // the jobs that already run on the host, or 0 if that is unknown.
 func availableMemory() uint64 {
-	limit := memory.Limit()
+	limit := machine.Detect().Memory
 	proc, err := procfs.NewDefaultFS()
 	if err != nil {
 		return limit
@@ -468,6 +479,7 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	}
 	cfg.Stores = stores
 	sizes := s.sizes
+	sizes.Machine = machine.Detect()
 	if len(stores) > 0 {
 		sizes.DiskCache = cfg.DiskCacheCapacity()
 	}
@@ -476,10 +488,6 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 		return cfg, usageError{err}
 	}
 	cfg.Memory, cfg.MaxInlineBytes = budget, int(s.maxValue)
-	cfg.SnapshotRate = int64(min(s.snapshotRate, math.MaxInt64))
-	if cfg.SnapshotRate == 0 {
-		cfg.SnapshotRate = -1 // unlimited; 0 would select the default
-	}
 	if cfg.Host == "" {
 		cfg.Host, _ = os.Hostname() // on error, Host stays empty, which is valid
 	}

@@ -19,15 +19,20 @@ import (
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/dustin/go-humanize"
+
+	"github.com/kvd-io/kvd/internal/machine"
 )
 
 const (
-	mib = 1 << 20
+	mib      = 1 << 20
+	hugePage = 2 * mib
 
 	// Min is the smallest budget, in bytes.
 	Min = 512 * mib
 	// minArena is the minimum arena size when Plan derives it from the remaining budget.
 	minArena = 16 * mib
+	// readShare is the inverse of the largest part of a budget that is for reads from origins.
+	readShare = 8
 )
 
 // Budget holds a node's memory limits in bytes.
@@ -50,25 +55,57 @@ type Budget struct {
 	// MemTable and BlockCache are the memtable and block cache sizes of the Pebble database that
 	// holds the applied state. Engine is computed from them.
 	MemTable, BlockCache uint64
+
+	// OriginReads is the part of Heap for the bytes in flight from origins. One origin can use half of it.
+	OriginReads uint64
+
+	// Machine is what the budget was planned for.
+	Machine machine.Size
 }
 
 // buffers returns the heap budget in bytes, capped at 2 GiB because longer queues would only add
 // latency. The queue and log cache limits below are fractions of this size.
 func (b Budget) buffers() uint64 { return min(b.Heap, 2048*mib) }
 
+// bulkBuffers is like buffers, for the queues that chunks pass through at the speed of the link. Where
+// the heap allows it, an eighth of the result fills the link.
+func (b Budget) bulkBuffers() uint64 { return max(b.buffers(), min(b.Heap, 8*b.Machine.LinkBytes())) }
+
 // Requests limits the total payload bytes of client requests in flight. The node holds up to three
 // copies of each payload.
-func (b Budget) Requests() uint64 { return b.buffers() / 8 }
+func (b Budget) Requests() uint64 { return b.bulkBuffers() / 8 }
 
-// OriginReads limits the total bytes in flight from origins. One origin can use half of it.
-func (b Budget) OriginReads() uint64 { return b.Heap / 4 }
+// ReadRequests returns how many reads of machine.RequestBytes a warm-up keeps in flight on the node.
+func (b Budget) ReadRequests() int {
+	return min(b.Machine.Requests(), int(b.OriginReads/2/machine.RequestBytes))
+}
+
+// JobRequests limits the requests that a warm-up which this node runs has in flight on all nodes.
+func (b Budget) JobRequests() int {
+	const bytesPerRequest = 32 << 10 // for its stream and goroutines
+	return int(b.buffers() / 8 / bytesPerRequest)
+}
+
+// Staging returns how much of an arena of the given size to set aside for slots, the temporary buffers
+// from which clients read chunks that are not cached in memory. They are needed most when the arena
+// is full. A read from a drive uses its slot for about 20 ms, so 1 GiB sustains 50 GB/s.
+func (b Budget) Staging(arena uint64) uint64 {
+	forDrives := min(arena/64, 1024*mib)
+	forOrigin := max(uint64(b.ReadRequests())*machine.RequestBytes, 64*mib)
+	return max(forDrives, min(forOrigin, arena/8)) &^ (hugePage - 1)
+}
 
 // OriginWrites limits the total bytes in flight to origins. One origin can use half of it. Stores limit the
 // bandwidth of each connection, so this bounds the speed of a node's uploads.
-func (b Budget) OriginWrites() uint64 { return b.buffers() / 2 }
+func (b Budget) OriginWrites() uint64 { return b.Heap / 2 }
+
+// UploadParts returns how many parts of the given size the node can send to one origin at a time.
+func (b Budget) UploadParts(partSize int64) int {
+	return min(b.Machine.Requests(), int(b.OriginWrites()/2/uint64(partSize)))
+}
 
 // PeerReads limits the total bytes of the chunks that are being read from other nodes.
-func (b Budget) PeerReads() uint64 { return b.buffers() / 8 }
+func (b Budget) PeerReads() uint64 { return b.bulkBuffers() / 8 }
 
 // LocalCopyOverflow limits the local copies of chunks that a full arena leaves on the heap.
 func (b Budget) LocalCopyOverflow() uint64 { return b.buffers() / 8 }
@@ -87,7 +124,7 @@ func (b Budget) LogCache() uint64 { return b.buffers() / 16 }
 func (b Budget) DiskCacheIndex() uint64 { return b.Heap/4 + b.LargeIndex }
 
 // DiskCacheQueue limits the total size of the chunks that wait to be written to the on-disk cache.
-func (b Budget) DiskCacheQueue() uint64 { return b.buffers() / 8 }
+func (b Budget) DiskCacheQueue() uint64 { return b.bulkBuffers() / 8 }
 
 // StreamWindow limits the unread data of one incoming gRPC stream.
 func (b Budget) StreamWindow() uint64 { return min(b.Heap/256, 16*mib) }
@@ -97,6 +134,8 @@ type Settings struct {
 	Total, Arena, BlockCache uint64
 	// DiskCache is the capacity of the on-disk cache, or zero if there is none.
 	DiskCache uint64
+	// Machine is what the node runs on.
+	Machine machine.Size
 }
 
 // Plan divides s.Total, or defaultTotal if that is zero, among the components. By default, the
@@ -111,11 +150,19 @@ func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 	// smaller fraction on it, but at least 1/16: the arena allocator needs that much for its
 	// metadata if the arena is full of the smallest objects.
 	working := min(224*mib+total/10, 2048*mib+total/16)
-	b := Budget{Total: total, Reserve: 64*mib + total/64}
+	b := Budget{Total: total, Reserve: 64*mib + total/64, Machine: s.Machine}
 	b.MemTable = min((working-192*mib)/16/mib, 64) * mib
 	b.BlockCache = cmp.Or(s.BlockCache, 2*b.MemTable)
 	b.Engine = engineBytes(b.MemTable, b.BlockCache)
 	b.Heap = working - engineBytes(b.MemTable, 2*b.MemTable)
+
+	// Reads from origins get a quarter of that heap. If that cannot fill the link, the heap grows at the
+	// arena's expense, except in the smallest nodes.
+	quarter := b.Heap / 4
+	spare := total - min(total, 2*Min)
+	affordable := min(total/readShare, spare/4)
+	b.OriginReads = max(quarter, min(2*s.Machine.LinkBytes(), affordable))
+	b.Heap += b.OriginReads - quarter
 
 	// One byte of index per 4 KiB of disk suffices for chunks that average 92 KiB or more.
 	index := min(s.DiskCache/4096, total/10)
@@ -130,7 +177,7 @@ func Plan(s Settings, defaultTotal uint64) (Budget, error) {
 			"raise --memory, or lower --arena-size or --block-cache-size",
 			humanize.IBytes(total), humanize.IBytes(arena), humanize.IBytes(overhead))
 	}
-	b.Arena = cmp.Or(s.Arena, (b.Total-overhead)&^(2*mib-1)) // round down to whole huge pages
+	b.Arena = cmp.Or(s.Arena, (b.Total-overhead)&^(hugePage-1))
 	return b, nil
 }
 
@@ -150,13 +197,8 @@ func Default(n int) uint64 {
 	return defaultTotal(cgroup, host, uint64(n))
 }
 
-// Limit returns the bytes of memory that this process can have at most, or 0 if that is unknown.
-func Limit() uint64 {
-	// Both calls return 0 if there is no limit or the platform does not report one.
-	cgroup, _ := memlimit.FromCgroup()
-	host, _ := memlimit.FromSystem()
-	return min(cmp.Or(cgroup, host), cmp.Or(host, cgroup))
-}
+// ToFillLink returns the smallest budget with which a node's reads from one origin can fill a machine's link.
+func ToFillLink(m machine.Size) uint64 { return readShare * 2 * m.LinkBytes() }
 
 // defaultTotal returns the budget for each of n processes. A cgroup limit well below the host's
 // memory is assumed to be meant for kvd and is divided evenly. Otherwise each process gets at most

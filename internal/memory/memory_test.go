@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/storage/diskcache"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -58,6 +59,25 @@ func TestPlanIndexesLargeDiskCache(t *testing.T) {
 	require.NoError(t, err)
 	require.Greater(t, large.DiskCacheIndex()/diskcache.MemoryPerEntry*(110<<10), uint64(30e12))
 	require.InDelta(t, base.Arena, large.Arena+large.LargeIndex, 2*mib)
+}
+
+func TestWindowsFitTheBudget(t *testing.T) {
+	for _, cores := range []int{1, 2, 32, 192, 2000} {
+		m := machine.Size{Cores: cores}
+		for total := uint64(Min); total <= 4096*gib; total += Min + total/gib/8*gib {
+			b, err := Plan(Settings{Total: total, Machine: m}, Min)
+			require.NoError(t, err)
+			require.LessOrEqual(t, b.Arena+b.Engine+b.Heap+b.Reserve, total)
+			require.LessOrEqual(t, b.OriginReads, total/8)
+			reads := uint64(b.ReadRequests()) * machine.RequestBytes
+			uploads := uint64(b.UploadParts(8*mib)) * 8 * mib
+			require.Less(t, reads+uploads+b.DiskCacheQueue(), b.Heap/4*3)
+			if total >= ToFillLink(m) {
+				require.Equal(t, m.LinkBytes(), reads)
+				require.GreaterOrEqual(t, b.Staging(b.Arena), reads)
+			}
+		}
+	}
 }
 
 func TestDefaultTotal(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/internal/machine"
 )
 
 func TestChooseMemory(t *testing.T) {
@@ -16,12 +17,15 @@ func TestChooseMemory(t *testing.T) {
 		4096 * mib: 1024 * mib,
 		1 << 40:    2048 * mib,
 	} {
-		got, err := chooseMemory(0, limit)
+		got, err := chooseMemory(0, machine.Size{Cores: 2, Memory: limit})
 		require.NoError(t, err)
 		require.Equal(t, want, got, "limit %d", limit)
 	}
+	large, err := chooseMemory(0, machine.Size{Cores: 192, Memory: 1 << 40})
+	require.NoError(t, err)
+	require.Equal(t, uint64(24<<30), large)
 	for _, chosen := range []uint64{mib, 2048 * mib} {
-		_, err := chooseMemory(chosen, 1024*mib)
+		_, err := chooseMemory(chosen, machine.Size{Cores: 2, Memory: 1024 * mib})
 		require.ErrorContains(t, err, local.MemoryVariable)
 	}
 }

@@ -9,12 +9,12 @@ import (
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (
-	maxDefaultMemory = 2 << 30
 	// writerMemory is all that a writer can use, since it keeps its files on disk.
 	writerMemory = memory.Min
 	// minShare is what a node needs to work at all. It exceeds the budget if there are too many.
@@ -42,7 +42,7 @@ func newMemoryShare(dir *local.Dir, diskBytes uint64) (*memoryShare, error) {
 	if isWriter(dir.Path) {
 		most = writerMemory
 	}
-	plan, err := memory.Plan(memory.Settings{Total: most, DiskCache: diskBytes}, memory.Min)
+	plan, err := memory.Plan(memory.Settings{Total: most, DiskCache: diskBytes, Machine: machine.Detect()}, memory.Min)
 	if err != nil {
 		return nil, err
 	}
@@ -57,13 +57,14 @@ func memoryBudget() (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	return chooseMemory(chosen, memory.Limit())
+	return chooseMemory(chosen, machine.Detect())
 }
 
-func chooseMemory(chosen, limit uint64) (uint64, error) {
+func chooseMemory(chosen uint64, m machine.Size) (uint64, error) {
+	limit := m.Memory
 	switch {
 	case chosen == 0:
-		return max(min(limit/4, maxDefaultMemory), memory.Min), nil
+		return max(min(limit/4, memory.ToFillLink(m)), memory.Min), nil
 	case chosen < memory.Min:
 		return 0, fmt.Errorf("%w: %s must be at least %s",
 			client.ErrInvalid, local.MemoryVariable, humanize.IBytes(memory.Min))

@@ -45,6 +45,7 @@ var utilities = []string{
 	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/protoalias",
 	"internal/backoff", "internal/connlimit", "internal/hostcheck", "internal/pki", "internal/syncutil", "internal/tuning",
 	"internal/failover", "internal/nodehealth", "internal/tcpinfo", "internal/objecturl", "internal/written",
+	"internal/machine",
 }
 
 // allowed maps a directory to the packages of this module that non-test code in it may import. The

@@ -118,7 +118,7 @@ func Open(cfg Config) *Cache {
 		NodeID:         members.NodeID(),
 		Cluster:        members.Spec(),
 		Stores:         cfg.Stores,
-		OriginBytes:    cfg.Memory.OriginReads(),
+		OriginBytes:    cfg.Memory.OriginReads,
 		Namespaces:     cfg.Cluster.Meta,
 		Catalogs:       c.Catalogs,
 		Arena:          cfg.Store.Arena,

@@ -9,16 +9,6 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// StagingBytes returns how much of an arena (the memory that clients read directly) of the given
-// size to set aside for slots, the temporary buffers from which clients read chunks that are not
-// cached in memory. The memory is set aside because it is needed most when the arena is full. A
-// slot is in use for about 20 ms, so the maximum of 1 GiB sustains 50 GB/s.
-func StagingBytes(arenaBytes uint64) uint64 {
-	const least, enough, most = 2 << 20, 64 << 20, 1 << 30
-	size := min(max(arenaBytes/64, min(arenaBytes/8, enough)), most)
-	return size / least * least
-}
-
 // A buffer is memory that is freed with its last reference. Whoever starts I/O on a buffer holds a
 // reference until that I/O has ended.
 type buffer struct {

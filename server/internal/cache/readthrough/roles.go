@@ -190,6 +190,9 @@ func (f *fetch) startLoad(misses []*chunk, load loadFunc) *backgroundLoad {
 		finished: make(chan struct{}),
 		cancel:   cancel,
 	}
+	if len(l.hits) == 0 {
+		f.release() // or a reader that opens its window would be refused for memory that nobody uses
+	}
 	account := auth.FromContext(ctx).Account()
 	arrive := func(c *chunk) {
 		admitInline(f.limiter, account, c)
