@@ -149,23 +149,22 @@ func (o *Origin) attempt(ctx context.Context, op, probe operation) error {
 	}
 	// An outage may have begun in the meantime. This check empties the queue.
 	if err := o.monitor.outage(probe); err != nil {
-		o.throttle.release(ticket, context.Canceled, 0)
+		o.throttle.release(ticket, context.Canceled, timing{})
 		return err
 	}
 	o.monitor.begin()
-	latency, err := op.run(ctx, o.monitor.progress)
+	took, err := op.run(ctx, o.monitor.progress)
 	if o.monitor.end(err, probe) {
 		o.throttle.reset()
 	}
-	o.throttle.release(ticket, err, latency)
+	o.throttle.release(ticket, err, took)
 	return err
 }
 
-// run calls the operation under a watchdog. It returns the time to the first byte of data or, if
-// there was none, to the end.
-func (op operation) run(ctx context.Context, onProgress func()) (time.Duration, error) {
+// run calls the operation under a watchdog.
+func (op operation) run(ctx context.Context, onProgress func()) (timing, error) {
 	if err := ctx.Err(); err != nil {
-		return 0, err
+		return timing{}, err
 	}
 	attemptCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -182,10 +181,11 @@ func (op operation) run(ctx context.Context, onProgress func()) (time.Duration, 
 	case attemptCtx.Err() != nil:
 		err = errStalled
 	}
-	if w.firstByte.IsZero() {
-		return time.Since(start), err
+	took := timing{latency: time.Since(start), sentBytes: w.sentBytes}
+	if !w.firstByte.IsZero() {
+		took.latency = w.firstByte.Sub(start)
 	}
-	return w.firstByte.Sub(start), err
+	return took, err
 }
 
 // A watchdog cancels an attempt that makes no progress.
@@ -195,6 +195,7 @@ type watchdog struct {
 	onProgress func()
 	stopped    atomic.Bool
 
+	sentBytes int64 // the size of the attempt's Payload
 	firstByte time.Time
 	bytes     int // received since the last progress
 }

@@ -20,7 +20,10 @@ type Payload struct {
 }
 
 func newPayload(ctx context.Context, segments ...[]byte) *Payload {
-	return &Payload{ctx: ctx, segments: segments, progress: watchdogOf(ctx).progress}
+	w := watchdogOf(ctx)
+	p := &Payload{ctx: ctx, segments: segments, progress: w.progress}
+	w.sentBytes = p.Size()
+	return p
 }
 
 func (p *Payload) revoke() {

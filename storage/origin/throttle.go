@@ -4,13 +4,16 @@ import (
 	"context"
 	"errors"
 	"math"
+	"math/bits"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/machine"
 )
 
 const (
 	minConcurrency     = 4
 	initialConcurrency = 32
-	maxConcurrency     = 1024
+	maxConcurrency     = machine.MaxRequests
 	// latencyWindow is how long the lowest latency is remembered.
 	latencyWindow = 30 * time.Second
 	// latencySlack keeps jitter in a fast origin from being taken for queueing.
@@ -35,11 +38,33 @@ type throttle struct {
 	limit    int
 	cut      time.Time // when limit was last halved
 
-	lowestLatency time.Duration
-	lowestSeen    time.Time
+	// baselines has an entry for each power of two of the bytes that a request sends. A part takes
+	// much longer than the request that began its upload, even if nothing queues.
+	baselines [64]baseline
 
 	pacer pacer
 	timer *time.Timer // grants the next paced request
+}
+
+// A timing describes an attempt that has ended.
+type timing struct {
+	latency   time.Duration // to the first byte of data or, if there was none, to the end
+	sentBytes int64
+}
+
+// A baseline is the lowest recent latency of similar requests.
+type baseline struct {
+	lowest time.Duration
+	seen   time.Time
+}
+
+// observe records a latency, and reports whether it shows no sign of queueing.
+func (b *baseline) observe(latency time.Duration, now time.Time) bool {
+	if latency <= b.lowest || now.Sub(b.seen) > latencyWindow {
+		b.lowest = latency
+		b.seen = now
+	}
+	return latency <= 2*b.lowest+latencySlack
 }
 
 // A ticket is the time at which a request was sent.
@@ -92,8 +117,8 @@ func (t *throttle) takeLocked(int64) bool {
 	return wait <= 0
 }
 
-// release records the outcome of a request and its time to the first byte.
-func (t *throttle) release(sent ticket, err error, latency time.Duration) {
+// release records the outcome of a request.
+func (t *throttle) release(sent ticket, err error, took timing) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := time.Now()
@@ -106,11 +131,8 @@ func (t *throttle) release(sent ticket, err error, latency time.Duration) {
 			t.cut = now
 		}
 	case err == nil:
-		if latency <= t.lowestLatency || now.Sub(t.lowestSeen) > latencyWindow {
-			t.lowestLatency = latency
-			t.lowestSeen = now
-		}
-		holds := latency <= 2*t.lowestLatency+latencySlack
+		sizeClass := bits.Len64(uint64(took.sentBytes))
+		holds := t.baselines[sizeClass].observe(took.latency, now)
 		limiting := 2*t.inFlight >= t.limit && t.nextLocked() != nil
 		if t.limit < initialConcurrency || (holds && limiting) {
 			t.limit = min(t.limit+1, maxConcurrency)

@@ -383,12 +383,12 @@ func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
 	}
 	if o.awaitPermit != nil {
 		if err := o.awaitPermit(ctx); err != nil {
-			o.writeThrottle.release(ticket, context.Canceled, 0)
+			o.writeThrottle.release(ticket, context.Canceled, timing{})
 			return err
 		}
 	}
-	latency, err := op.run(ctx, func() {})
-	o.writeThrottle.release(ticket, err, latency)
+	took, err := op.run(ctx, func() {})
+	o.writeThrottle.release(ticket, err, took)
 	return err
 }
 
