@@ -135,8 +135,9 @@ type Config struct {
 	CallTimeout time.Duration
 
 	// ReadAheadBytes limits the memory that all open Readers together use to read ahead. The default
-	// is 128 MiB. A quarter of it is enough for data that the nodes have. The rest is used only to hide
-	// the latency of an origin.
+	// follows the machine: 128 MiB up to 16 cores, and 8 MiB for each core above that, if memory
+	// allows. A quarter of it is enough for data that the nodes have. The rest is used only to hide the
+	// latency of an origin.
 	ReadAheadBytes int
 
 	// Dialer, if set, opens the network connections for gRPC.
@@ -170,11 +171,12 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.DialTimeout, 30*time.Second)
 	setDefault(&c.ConnectTimeout, 2*time.Second)
 	setDefault(&c.CallTimeout, 5*time.Second)
-	setDefault(&c.ReadAheadBytes, 128<<20)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
-	tuning.Of(&c).SetDefaults()
+	params := tuning.Of(&c)
+	params.SetDefaults()
+	setDefault(&c.ReadAheadBytes, params.Machine.ClientBytes())
 	return c
 }
 
@@ -277,6 +279,7 @@ func (c Config) sessionConfig() session.Config {
 		StallTimeout:        params.StallTimeout,
 		RetryMin:            params.RetryMin,
 		RetryMax:            params.RetryMax,
+		Machine:             params.Machine,
 		Jitter:              params.Jitter,
 		Clock:               params.Clock,
 	}

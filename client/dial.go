@@ -46,7 +46,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	params := tuning.Of(&cfg)
 	c.records = read.NewReader(cluster, read.Config{HedgeMin: params.HedgeMin, MaxLocations: params.MaxLocations})
 	c.chunks = chunk.NewReader(cluster)
-	window := write.NewWindow()
+	window := write.NewWindow(params.Machine)
 	c.writes = write.NewSender(cluster, window, c.records)
 	c.locks = lock.NewTable(cluster)
 	c.uploads = upload.NewUploader(cluster, window)

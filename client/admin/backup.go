@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -135,7 +136,7 @@ type Importer struct {
 // NewImporter fetches the target cluster's metadata and returns an Importer for it.
 func (a *Client) NewImporter(ctx context.Context) (*Importer, error) {
 	c, err := a.BackupCluster(ctx)
-	return &Importer{a: a, cluster: c, window: write.NewWindow()}, err
+	return &Importer{a: a, cluster: c, window: write.NewWindow(machine.Detect())}, err
 }
 
 // Cluster returns the target cluster's metadata, which NewImporter fetched.

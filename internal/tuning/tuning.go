@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/written"
 )
 
@@ -28,6 +29,8 @@ type Params struct {
 	OriginTTL time.Duration
 	// Written holds the parts of such a client's URL in which the host's writers shorten that TTL.
 	Written *written.Set
+	// Machine determines the client's windows.
+	Machine machine.Size
 	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or node
 	// being retried, which lets simulations be deterministic. It must be safe for concurrent use.
 	Jitter func(id uint64) float64
@@ -42,6 +45,7 @@ func (p *Params) SetDefaults() {
 	p.StallTimeout = cmp.Or(p.StallTimeout, 3*time.Second)
 	p.HedgeMin = cmp.Or(p.HedgeMin, time.Millisecond)
 	p.MaxLocations = cmp.Or(p.MaxLocations, 1<<22)
+	p.Machine = cmp.Or(p.Machine, machine.Detect())
 	if p.Jitter == nil {
 		p.Jitter = func(uint64) float64 { return rand.Float64() }
 	}

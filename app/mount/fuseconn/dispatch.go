@@ -5,6 +5,8 @@ import (
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/kvd-io/kvd/internal/machine"
 )
 
 // Subtype is the name under which the mount table lists the file system, as in fuse.kvd.
@@ -58,7 +60,7 @@ func protocolOptions(opts Options) *fuse.MountOptions {
 	return &fuse.MountOptions{
 		Name:          Subtype,
 		MaxWrite:      MaxRequest,
-		MaxBackground: 64,
+		MaxBackground: min(machine.Detect().MountRequests(), MaxSlots/2), // other requests need slots too
 		DisableXAttrs: true,
 		// The file system invalidates cached pages itself when an inode's contents change, so the
 		// kernel need not drop them whenever the size or the modification time differs.

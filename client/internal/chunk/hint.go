@@ -33,7 +33,7 @@ func (r *Reader) SendHints(ctx context.Context, mode kvdv1.FetchRequest_Mode, hi
 	}
 	batchSize := layout.RunChunks
 	maxBytes := layout.MaxFetchBytes
-	concurrency := waitingFactor * r.Parallelism()
+	concurrency := r.coldParallelism()
 	if mode == kvdv1.FetchRequest_MODE_RELEASE {
 		// A release moves no data, so only the number of chunks limits a request.
 		batchSize = releaseBatch

@@ -16,7 +16,7 @@ import (
 const (
 	// minRequests is the number of requests that one call keeps in flight in a small cluster.
 	minRequests = 8
-	// waitingFactor is how many times more requests it keeps in flight while they wait for the origin.
+	// waitingFactor is how many times more it keeps in flight, at least, while they wait for the origin.
 	waitingFactor = 8
 	// batchBytes limits the total fetchSize of the parts in one request to a node, unless they are one run.
 	batchBytes = layout.MaxFetchBytes / 2
@@ -175,6 +175,11 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 // Parallelism returns the number of requests that keeps all nodes busy.
 func (r *Reader) Parallelism() int { return max(minRequests, 2*len(r.cluster.Members.All())) }
 
+// coldParallelism returns the number of requests that one call keeps in flight while they wait for the origin.
+func (r *Reader) coldParallelism() int {
+	return max(waitingFactor*r.Parallelism(), r.cluster.Config().Machine.Requests())
+}
+
 // partPool exists because parts are large: allocating them takes several percent of an epoch over
 // shared memory.
 var partPool syncutil.SlicePool[part]
@@ -249,7 +254,7 @@ func inParallel[T any](r *Reader, items []T, through *session.Node, f func(item 
 		first = int(start * float64(len(items)))
 	}
 	var started, spare atomic.Int64
-	spare.Store(int64(workers * (waitingFactor - 1)))
+	spare.Store(int64(r.coldParallelism() - workers))
 	var wg sync.WaitGroup
 	var work func()
 	work = func() {

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -181,7 +182,10 @@ func (s *Stream) observeLocked(rg *Range, waited bool) {
 		s.coldUntil = rg.Offset + int64(len(rg.Dst)) + int64(s.reader.Parallelism())*layout.MaxFetchBytes
 	}
 	if rg.Cold && waited {
-		s.extra += 2
+		// Prefetches that start together arrive together, so the reader may wait only once in a round
+		// trip. A constant step would then take many of those to open a large window.
+		allowed := s.reader.Parallelism() + s.extra
+		s.extra = min(s.extra+allowed/2, machine.MaxRequests)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -38,8 +39,9 @@ type Config struct {
 	StallTimeout       time.Duration
 	RetryMin, RetryMax time.Duration
 
-	Jitter func(id uint64) float64
-	Clock  interface{ Now() time.Time }
+	Machine machine.Size
+	Jitter  func(id uint64) float64
+	Clock   interface{ Now() time.Time }
 }
 
 // NewBackoff returns an exponential backoff from first to limit, with jitter keyed by id.

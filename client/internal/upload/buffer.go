@@ -59,15 +59,15 @@ func (b *buffer) free() {
 
 const (
 	lentBufferSize = layout.MaxFetchBytes
-	// lentBuffers is the number of buffers in a loan. It suffices for a full congestion window plus
-	// one partly filled buffer for each of many uploads. A buffer takes physical memory only once
-	// it has been used.
-	lentBuffers = 64
+	// fillingBuffers is the number of uploads for which a loan has a partly filled buffer.
+	fillingBuffers = 56
 )
 
 // A loan is shared memory that a client lets the nodes on its host map, so that they can read
 // chunks without gRPC. The zero value is ready to use, and allocates the memory on first use.
 type loan struct {
+	windowBytes int // the most that the client has in flight
+
 	mu     sync.Mutex
 	memory *rdma.Memory
 	failed bool // whether allocating the memory has failed
@@ -76,6 +76,9 @@ type loan struct {
 	free   []int
 	closed bool
 }
+
+// buffers returns the number of buffers in the loan. Each takes physical memory only once it has been used.
+func (l *loan) buffers() int { return l.windowBytes/lentBufferSize + fillingBuffers }
 
 // get returns a buffer with a capacity of size bytes, at most lentBufferSize, or nil if there is
 // none.
@@ -94,13 +97,14 @@ func (l *loan) get(size int) *buffer {
 }
 
 func (l *loan) allocateLocked() {
-	memory, err := rdma.AllocMemory("kvd-writes", lentBuffers*lentBufferSize, rdma.MemoryOptions{Shareable: true})
+	size := uint64(l.buffers()) * lentBufferSize
+	memory, err := rdma.AllocMemory("kvd-writes", size, rdma.MemoryOptions{Shareable: true})
 	if err != nil {
 		l.failed = true
 		return
 	}
 	l.memory = memory
-	for i := range lentBuffers {
+	for i := range l.buffers() {
 		l.free = append(l.free, i*lentBufferSize)
 	}
 }
@@ -122,7 +126,7 @@ func (l *loan) close() {
 }
 
 func (l *loan) freeIfUnusedLocked() {
-	if l.closed && len(l.free) == lentBuffers {
+	if l.closed && len(l.free) == l.buffers() {
 		_ = l.memory.Free() // Free fails only for an invalid address
 	}
 }

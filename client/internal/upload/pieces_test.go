@@ -17,6 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -48,7 +49,7 @@ func (c *pieceCluster) uploader() *Uploader {
 	return &Uploader{
 		MaxInline:   testChunkSize,
 		CallTimeout: 10 * time.Second,
-		Window:      write.NewWindow(),
+		Window:      write.NewWindow(machine.Size{}),
 		ShardOf:     func([]byte) uint32 { return 1 },
 		CallLeader: func(ctx context.Context, _ uint32, rpc RPC) error {
 			return rpc(ctx, &conn.Remote{Uploads: c, Pieces: c})
@@ -191,7 +192,7 @@ func withPieces(t *testing.T, seed uint64, failureRate float64, f func(*pieceClu
 		f(c, u)
 		u.Close()
 		up.Close()
-		require.Len(t, c.loan.free, lentBuffers)
+		require.Len(t, c.loan.free, c.loan.buffers())
 	})
 }
 

@@ -96,7 +96,7 @@ func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
 		MaxInline:   cluster.Namespace().MaxValue,
 		CallTimeout: cluster.Config().CallTimeout,
 		Window:      window,
-		holders:     &clusterHolders{cluster: cluster},
+		holders:     &clusterHolders{cluster: cluster, loan: loan{windowBytes: cluster.Config().Machine.SaveBytes()}},
 		ShardOf: func(key []byte) uint32 {
 			_, shard := cluster.Namespace().HashKey(key)
 			return shard.ID

@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -28,7 +29,7 @@ func newUploader(node kvdv1.UploadsClient) *Uploader {
 	return &Uploader{
 		MaxInline:   1,
 		CallTimeout: 10 * time.Second,
-		Window:      write.NewWindow(),
+		Window:      write.NewWindow(machine.Size{}),
 		ShardOf:     func([]byte) uint32 { return 1 },
 		CallLeader: func(ctx context.Context, _ uint32, rpc RPC) error {
 			return rpc(ctx, &conn.Remote{Uploads: node})

@@ -4,12 +4,13 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/machine"
 )
 
 const (
 	minWindowBytes     = 2 << 20
 	initialWindowBytes = 4 << 20
-	maxWindowBytes     = 32 << 20
 	// targetLatency is the write latency that a Window aims for. It is well below the default
 	// timeouts of a write attempt and of a Raft election.
 	targetLatency = 400 * time.Millisecond
@@ -22,16 +23,22 @@ const (
 // It also bounds the memory of uploads, which wait for it before they fill another chunk. A Window is
 // safe for concurrent use.
 type Window struct {
-	turn  chan struct{} // held by the write at the head of the queue
-	freed chan struct{} // wakes the write at the head of the queue
+	maxLimit int
+	turn     chan struct{} // held by the write at the head of the queue
+	freed    chan struct{} // wakes the write at the head of the queue
 
 	mu          sync.Mutex
 	used, limit int
 }
 
-// NewWindow returns an empty Window.
-func NewWindow() *Window {
-	return &Window{turn: make(chan struct{}, 1), freed: make(chan struct{}, 1), limit: initialWindowBytes}
+// NewWindow returns an empty Window for a client on a machine of the given size.
+func NewWindow(m machine.Size) *Window {
+	return &Window{
+		maxLimit: max(m.SaveBytes(), initialWindowBytes),
+		turn:     make(chan struct{}, 1),
+		freed:    make(chan struct{}, 1),
+		limit:    initialWindowBytes,
+	}
 }
 
 // Acquire waits for its turn and for space for a write of the given size in bytes. The caller must
@@ -63,7 +70,7 @@ func (w *Window) release(size int, latency time.Duration, err error) {
 	case latency > targetLatency:
 		w.limit = max(w.limit-size/2, minWindowBytes)
 	case w.used > w.limit/2: // raise the limit only if most of it is in use
-		w.limit = min(w.limit+size/2, maxWindowBytes)
+		w.limit = min(w.limit+size/2, w.maxLimit)
 	}
 	w.used -= size
 	select {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -15,7 +16,7 @@ func TestWindowAdapts(t *testing.T) {
 	const writes, size, roundTrip = 2000, 256 << 10, 50 * time.Millisecond
 	for _, perWrite := range []time.Duration{time.Millisecond, 50 * time.Millisecond} {
 		testutil.Bubble(t, func(t *testing.T) {
-			w, disk, start := NewWindow(), make(chan struct{}, 1), time.Now()
+			w, disk, start := NewWindow(machine.Size{}), make(chan struct{}, 1), time.Now()
 			write := func() error {
 				sent := time.Now()
 				disk <- struct{}{}

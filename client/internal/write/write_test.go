@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/sessiontest"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/writetest"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -58,7 +59,7 @@ func start(t testing.TB, o clienttest.Options, edit func(*session.Config)) *fixt
 	}
 	cluster := sessiontest.Dial(t, cfg)
 	sessiontest.AwaitSessions(t, cluster, fake)
-	return &fixture{Cluster: fake, c: NewSender(cluster, NewWindow(), noLocations{})}
+	return &fixture{Cluster: fake, c: NewSender(cluster, NewWindow(machine.Size{}), noLocations{})}
 }
 
 // put writes a value with at most one precondition, and fails unless the write is applied.
