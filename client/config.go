@@ -253,6 +253,7 @@ func (c Config) connConfig() conn.Config {
 		TokenFile:           c.TokenFile,
 		AllowPlaintextToken: c.AllowPlaintextToken,
 		TLS:                 c.TLS,
+		Requester:           tuning.Of(&c).Requester,
 		Dialer:              c.Dialer,
 		Connect:             c.Connect,
 		Logger:              c.Logger,

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // Client administers one cluster. It needs no namespace or session, so it can inspect a cluster
@@ -44,6 +45,7 @@ func Dial(cfg client.Config) (*Client, error) {
 		TokenFile:           cfg.TokenFile,
 		AllowPlaintextToken: cfg.AllowPlaintextToken,
 		TLS:                 cfg.TLS,
+		Requester:           tuning.Of(&cfg).Requester,
 		Dialer:              cfg.Dialer,
 		Connect:             cfg.Connect,
 		Logger:              cfg.Logger.With(conn.LogSource),

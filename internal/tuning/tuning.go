@@ -31,6 +31,8 @@ type Params struct {
 	Written *written.Set
 	// Machine determines the client's windows.
 	Machine machine.Size
+	// Requester is the ID under which the client's process has registered with the local cache.
+	Requester string
 	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or node
 	// being retried, which lets simulations be deterministic. It must be safe for concurrent use.
 	Jitter func(id uint64) float64

@@ -47,6 +47,7 @@ type Config struct {
 	AllowPlaintextToken bool
 	TLS                 *tls.Config
 	ConnectTimeout      time.Duration
+	Requester           string // sent as kvdv1.RequesterHeader, if set
 	Dialer              func(ctx context.Context, addr string) (net.Conn, error)
 	Connect             func(addr string) (grpc.ClientConnInterface, error)
 	Logger              *slog.Logger
@@ -212,6 +213,9 @@ func (p *Pool) options() []grpc.DialOption {
 	if p.bearer != nil {
 		opts = append(opts, grpc.WithPerRPCCredentials(p.bearer))
 	}
+	if p.cfg.Requester != "" {
+		opts = append(opts, grpc.WithPerRPCCredentials(requester(p.cfg.Requester)))
+	}
 	return opts
 }
 
@@ -229,3 +233,12 @@ func (p *Pool) Close() {
 	}
 	p.probes.Close()
 }
+
+// A requester adds its value to each request as [kvdv1.RequesterHeader].
+type requester string
+
+func (r requester) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{kvdv1.RequesterHeader: string(r)}, nil
+}
+
+func (requester) RequireTransportSecurity() bool { return false }
