@@ -73,6 +73,10 @@ var (
 	ErrOriginArchived = conn.ErrOriginArchived
 	// ErrOriginFull means that the origin has no space for a write. It wraps ErrOrigin.
 	ErrOriginFull = conn.ErrOriginFull
+	// ErrOriginCredentials means that a read failed because the credentials for the origin are expired,
+	// unknown or missing, so renewing them may help. The error also matches ErrOriginUnavailable if they
+	// have worked before, and usually ErrOriginDenied otherwise.
+	ErrOriginCredentials = conn.ErrOriginCredentials
 	// ErrDirtyLimit means that a write timed out waiting for earlier ones to reach the origin. It had no
 	// effect. It wraps ErrExhausted.
 	ErrDirtyLimit = conn.ErrDirtyLimit

@@ -103,7 +103,7 @@ func rootError(dir string, err error) error {
 	case errors.Is(err, ErrNotFound):
 		return notMounted(dir, errNoDir)
 	case errors.Is(err, ErrDenied):
-		return MaybeTransient(err) // NFS answers so while a Kerberos ticket has expired
+		return BadCredentials(err) // NFS answers so while a Kerberos ticket has expired
 	}
 	return err
 }

@@ -24,6 +24,9 @@ var (
 	ErrInvalidKey = errors.New("invalid key")
 	// ErrDenied means that the node's credentials are insufficient, or have never worked.
 	ErrDenied = errors.New("access denied")
+	// ErrCredentials means that the credentials are expired, unknown or missing. The error also matches
+	// one of the others. See [BadCredentials].
+	ErrCredentials = errors.New("bad credentials")
 	// ErrMisconfigured means that the bucket or directory is not at the configured location, or that
 	// the store does not support the request.
 	ErrMisconfigured = errors.New("misconfigured")

@@ -24,6 +24,14 @@ func (e maybeTransient) Unwrap() error { return e.error }
 // must have had no effect.
 func MaybeTransient(err error) error { return maybeTransient{err} }
 
+type badCredentials struct{ error }
+
+func (e badCredentials) Unwrap() error      { return e.error }
+func (badCredentials) Is(target error) bool { return target == ErrCredentials }
+
+// BadCredentials is like [MaybeTransient], and also makes the error match [ErrCredentials].
+func BadCredentials(err error) error { return MaybeTransient(badCredentials{err}) }
+
 // A Classifier remembers whether a configuration has worked since the process began. It is safe for
 // concurrent use, and its zero value has seen no request.
 type Classifier struct {
@@ -46,8 +54,12 @@ func (c *Classifier) Classify(err error) error {
 		return err
 	}
 	renewed := c.Renewed != nil && c.Renewed()
-	if renewed || c.worked.Load() {
-		return Answered(fmt.Errorf("%w: it worked before, but now reports %v", ErrTransient, err))
+	if !renewed && !c.worked.Load() {
+		return err
 	}
-	return err
+	transient := Answered(fmt.Errorf("%w: it worked before, but now reports %v", ErrTransient, err))
+	if errors.Is(err, ErrCredentials) {
+		return badCredentials{transient}
+	}
+	return transient
 }

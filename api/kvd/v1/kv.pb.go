@@ -1827,12 +1827,15 @@ func (x *OpenWriterResponse) GetWriterId() uint64 {
 // ErrorDetail is attached to a gRPC status so that clients can handle errors without parsing
 // messages.
 type ErrorDetail struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Reason        ErrorDetail_Reason     `protobuf:"varint,1,opt,name=reason,proto3,enum=kvd.v1.ErrorDetail_Reason" json:"reason,omitempty"`
-	LeaderNode    uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"`
-	RetryAfterMs  uint32                 `protobuf:"varint,3,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Reason       ErrorDetail_Reason     `protobuf:"varint,1,opt,name=reason,proto3,enum=kvd.v1.ErrorDetail_Reason" json:"reason,omitempty"`
+	LeaderNode   uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"`
+	RetryAfterMs uint32                 `protobuf:"varint,3,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	// The origin has rejected the credentials as expired or unknown, or there are none. The reason says whether they
+	// have worked before.
+	OriginCredentials bool `protobuf:"varint,4,opt,name=origin_credentials,json=originCredentials,proto3" json:"origin_credentials,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ErrorDetail) Reset() {
@@ -1884,6 +1887,13 @@ func (x *ErrorDetail) GetRetryAfterMs() uint32 {
 		return x.RetryAfterMs
 	}
 	return 0
+}
+
+func (x *ErrorDetail) GetOriginCredentials() bool {
+	if x != nil {
+		return x.OriginCredentials
+	}
+	return false
 }
 
 type ListResponse_Item struct {
@@ -2144,12 +2154,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"1\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
-	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xba\t\n" +
+	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xe9\t\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xaf\b\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\x12-\n" +
+	"\x12origin_credentials\x18\x04 \x01(\bR\x11originCredentials\"\xaf\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +

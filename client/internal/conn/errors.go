@@ -34,6 +34,7 @@ var (
 	ErrChanged           = errors.New("value changed during the read")
 	ErrOrigin            = errors.New("origin failed")
 	ErrOriginDenied      = fmt.Errorf("%w: access denied", ErrOrigin)
+	ErrOriginCredentials = errors.New("the credentials for the origin are expired or unknown")
 	ErrOriginUnavailable = fmt.Errorf("%w: %w", ErrOrigin, ErrUnavailable)
 	ErrOriginConflict    = fmt.Errorf("%w: changed by someone else", ErrOrigin)
 	ErrOriginArchived    = fmt.Errorf("%w: object archived", ErrOrigin)
@@ -90,6 +91,11 @@ type Error struct {
 
 func (e *Error) Error() string { return e.Message }
 func (e *Error) Unwrap() error { return e.Class }
+
+// Is matches ErrOriginCredentials, which is independent of the class.
+func (e *Error) Is(target error) bool {
+	return target == ErrOriginCredentials && e.Detail.GetOriginCredentials()
+}
 
 // ReasonOf returns the reason that the node attached to err, if any.
 func ReasonOf(err error) kvdv1.ErrorDetail_Reason {

@@ -39,7 +39,7 @@ const (
 
 var validAccount = regexp.MustCompile(`^[a-z0-9]{3,24}$`)
 
-var errNoAzureCredentials = origin.MaybeTransient(fmt.Errorf("%w: failed to obtain credentials; give the node a "+
+var errNoAzureCredentials = origin.BadCredentials(fmt.Errorf("%w: failed to obtain credentials; give the node a "+
 	"managed identity, run az login there, set AZURE_STORAGE_CONNECTION_STRING, or add ?anonymous=true to the URL of "+
 	"a public container", origin.ErrDenied))
 

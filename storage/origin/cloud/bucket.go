@@ -94,7 +94,7 @@ func (b *bucket) explainBadSignature(ctx context.Context, request func() error) 
 	_, _, err := b.api.list(ctx, origin.Query{Prefix: b.prefix, Shallow: true}, "", 1)
 	switch {
 	case errors.Is(err, errBadSignature):
-		return origin.MaybeTransient(err)
+		return origin.BadCredentials(err)
 	case errors.Is(err, origin.ErrUnavailable):
 		return origin.Answered(err)
 	}

@@ -297,7 +297,7 @@ func (r *hubRepository) send(ctx context.Context, method, address, byteRange str
 	// The Hub takes a request for an anonymous one if its token has expired, or is missing because its
 	// file is being replaced. The code may then claim that the repository does not exist.
 	if resp.StatusCode == http.StatusUnauthorized && r.hub.owns(req.URL) && r.hub.hadToken.Load() {
-		return nil, origin.MaybeTransient(err)
+		return nil, origin.BadCredentials(err)
 	}
 	return nil, err
 }

@@ -129,7 +129,7 @@ var (
 	errNoBucket = fmt.Errorf(
 		"%w: the bucket does not exist; check its spelling, and the endpoint",
 		origin.ErrMisconfigured)
-	errNoCredentials = origin.MaybeTransient(fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
+	errNoCredentials = origin.BadCredentials(fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
 		"environment, check their provider, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied))
 	// errNotPermitted is the case of origin.ErrDenied in which nothing is wrong with the credentials.
 	errNotPermitted = fmt.Errorf("%w", origin.ErrDenied)
@@ -175,7 +175,7 @@ func describeStatus(status int, code string) string {
 
 // credentialsError returns the error for credentials that the store reports as expired or unknown.
 func credentialsError(status int, code string) error {
-	return origin.MaybeTransient(fmt.Errorf("%w (%s): the node's credentials are expired or unknown; renew them",
+	return origin.BadCredentials(fmt.Errorf("%w (%s): the node's credentials are expired or unknown; renew them",
 		origin.ErrDenied, describeStatus(status, code)))
 }
 

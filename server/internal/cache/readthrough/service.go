@@ -271,15 +271,19 @@ var originReasons = map[error]kvdv1.ErrorDetail_Reason{
 
 // ToStatus converts an origin error to a status error and returns other errors unchanged.
 func ToStatus(err error) error {
+	detail := &kvdv1.ErrorDetail{OriginCredentials: errors.Is(err, origin.ErrCredentials)}
 	if errors.Is(err, origin.ErrUnavailable) {
 		// During an origin's outage, a node fails requests for it immediately. The error therefore
 		// tells clients to wait before they retry, or they would keep the nodes busy in a tight
 		// loop.
-		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, time.Second, "%v", err)
+		detail.Reason = kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
+		detail.RetryAfterMs = uint32(time.Second.Milliseconds())
+		return rpcerr.Detailed(detail, "%v", err)
 	}
 	for class, reason := range originReasons {
 		if errors.Is(err, class) {
-			return rpcerr.New(reason, "%v", err)
+			detail.Reason = reason
+			return rpcerr.Detailed(detail, "%v", err)
 		}
 	}
 	return err
