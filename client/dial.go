@@ -60,6 +60,8 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		Locks:     c.locks,
 		OriginTTL: params.OriginTTL,
 		Written:   params.Written,
+
+		Invalidations: params.Invalidations,
 	})
 	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	if err := c.checkNotObject(ctx); err != nil {

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"path"
 	"slices"
 	"sync"
 	"time"
@@ -24,7 +25,13 @@ type localNode struct {
 	through *writethrough.Waiter
 
 	mu        sync.Mutex
-	refreshed [][]byte // prefixes
+	refreshed []refresh
+}
+
+// A refresh records that a backend has listed a prefix.
+type refresh struct {
+	prefix   []byte
+	sequence uint64 // of the local cache's invalidations, before the listing
 }
 
 func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*client.Client, *localNode, error) {
@@ -73,7 +80,11 @@ func (b *backend) lost() bool {
 func (n *localNode) prefixes() [][]byte {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return slices.Clone(n.refreshed)
+	var prefixes [][]byte
+	for _, r := range n.refreshed {
+		prefixes = append(prefixes, r.prefix)
+	}
+	return prefixes
 }
 
 // openRevision is like Client.At. If a local cache has lost the revision, it lists what the lost backend has listed.
@@ -91,20 +102,24 @@ func (b *backend) openRevision(ctx context.Context, id string) (*client.Client, 
 	return b.client.At(ctx, id)
 }
 
-// refreshOnce lists a prefix in the origin, unless the backend has done so. Nobody else
-// refreshes the local cache, so a new job would get the dataset of an earlier one.
+// refreshOnce lists a prefix in the origin, unless the backend has done so since this host last wrote there.
+// Nobody else refreshes the local cache, so a new job would get the dataset of an earlier one.
 func (n *localNode) refreshOnce(ctx context.Context, c *client.Client, prefix []byte) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	invalidations := n.handle.Invalidations()
+	sequence := invalidations.Sequence()
+	dir, _ := path.Split(string(prefix))
 	for _, done := range n.refreshed {
-		if bytes.HasPrefix(prefix, done) {
+		if bytes.HasPrefix(prefix, done.prefix) && !invalidations.InvalidatedSince(dir, done.sequence) {
 			return nil
 		}
 	}
 	if err := c.CatchUp(ctx, prefix); err != nil {
 		return err
 	}
-	n.refreshed = append(n.refreshed, bytes.Clone(prefix))
+	n.refreshed = slices.DeleteFunc(n.refreshed, func(r refresh) bool { return bytes.Equal(r.prefix, prefix) })
+	n.refreshed = append(n.refreshed, refresh{prefix: bytes.Clone(prefix), sequence: sequence})
 	return nil
 }
 

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/invalidation"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/internal/written"
@@ -65,6 +66,8 @@ type Handle struct {
 	dial      func(context.Context, string) (net.Conn, error)
 	release   func()
 	lost      context.Context
+
+	invalidations *invalidation.Table
 }
 
 // Configure returns cfg with the fields that select a cluster and a namespace set to the URL's.
@@ -73,6 +76,7 @@ func (h *Handle) Configure(cfg client.Config) client.Config {
 	cfg.Dialer = h.dial
 	cfg.Namespace = h.namespace
 	tuning.Of(&cfg).OriginTTL = h.ttl
+	tuning.Of(&cfg).Invalidations = h.invalidations
 	tuning.Of(&cfg).Written = h.written
 	return cfg
 }
@@ -88,6 +92,9 @@ func (h *Handle) Dial(ctx context.Context, cfg client.Config) (*client.Client, e
 
 // Written returns the parts of the URL that the host's writers are changing.
 func (h *Handle) Written() *written.Set { return h.written }
+
+// Invalidations returns the table that tells which keys under the URL have been written on this host.
+func (h *Handle) Invalidations() *invalidation.Table { return h.invalidations }
 
 // Lost returns a context that ends once the Handle's clients cannot continue, because their node is gone for good.
 // Opening the URL again gives a new one, without the old one's revisions and tags.
@@ -146,6 +153,11 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	if err != nil {
 		return nil, NewFailure(err)
 	}
+	invalidations, err := invalidation.Open(u.dir.Entry(invalidationsName), LocationOf(rawURL).Path)
+	if err != nil {
+		u.close()
+		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", u.path, err, DirRemedy))
+	}
 	ttl := cmp.Or(opts.TTL, DefaultTTL)
 	watch, err := watchWriters(root, LocationOf(rawURL), ttl)
 	if err != nil {
@@ -163,6 +175,8 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 		dial:      u.dial,
 		release:   release,
 		lost:      lost,
+
+		invalidations: invalidations,
 	}, nil
 }
 

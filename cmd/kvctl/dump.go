@@ -90,6 +90,8 @@ func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) 
 			return nil, err
 		}
 		c = view
+	} else if err := c.CatchUp(ctx, []byte(prefix)); err != nil {
+		return nil, err
 	}
 	if c.Writable() {
 		return c, nil

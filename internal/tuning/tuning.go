@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/invalidation"
 	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/written"
 )
@@ -27,6 +28,8 @@ type Params struct {
 	// OriginTTL replaces the TTL of a node whose clients follow the origin. The local cache's clients each
 	// have their own.
 	OriginTTL time.Duration
+	// Invalidations tells such a client which keys have been written on its host.
+	Invalidations *invalidation.Table
 	// Written holds the parts of such a client's URL in which the host's writers shorten that TTL.
 	Written *written.Set
 	// Machine determines the client's windows.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -36,7 +37,22 @@ type follower struct {
 
 type confirmation struct {
 	version uint64
-	asked   int64 // when the request to the origin began
+	asked   requestStart
+}
+
+// A requestStart says when a request to the origin began.
+type requestStart struct {
+	nanos    int64
+	sequence uint64 // of originFinder.localWrites
+}
+
+func (f *originFinder) startRequest() requestStart {
+	return requestStart{nanos: f.cluster.Nanos(), sequence: f.localWrites.Sequence()}
+}
+
+// writtenSince reports whether a writer on this host has invalidated a key or directory.
+func (f *originFinder) writtenSince(name string, sequence uint64) bool {
+	return f.localWrites.InvalidatedSince(strings.TrimPrefix(name, f.cluster.Namespace().Prefix), sequence)
 }
 
 func newFollower(now func() int64, ttl time.Duration) *follower {
@@ -44,7 +60,7 @@ func newFollower(now func() int64, ttl time.Duration) *follower {
 }
 
 // confirm records that a version of a key was current at some time after asked.
-func (f *follower) confirm(key []byte, version uint64, asked int64) {
+func (f *follower) confirm(key []byte, version uint64, asked requestStart) {
 	if f == nil {
 		return
 	}
@@ -59,20 +75,20 @@ func (f *follower) confirm(key []byte, version uint64, asked int64) {
 }
 
 // doubt withdraws a key's confirmation.
-func (f *follower) doubt(key []byte) { f.confirm(key, 0, 0) }
+func (f *follower) doubt(key []byte) { f.confirm(key, 0, requestStart{}) }
 
-// confirmed returns the version of a key that was current within maxAge, or zero.
-func (f *follower) confirmed(key []byte, maxAge time.Duration) uint64 {
+// confirmed returns a key's confirmation if it is younger than maxAge, and otherwise the zero value.
+func (f *follower) confirmed(key []byte, maxAge time.Duration) confirmation {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	c, ok := f.young[string(key)]
 	if !ok {
 		c = f.old[string(key)]
 	}
-	if f.now()-c.asked >= int64(maxAge) {
-		return 0
+	if f.now()-c.asked.nanos >= int64(maxAge) {
+		return confirmation{}
 	}
-	return c.version
+	return c
 }
 
 // Revalidating returns a Namespace whose lookups ignore earlier confirmations. ns learns what they find.
@@ -90,7 +106,11 @@ func (f *originFinder) confirmed(key []byte) uint64 {
 	if f.revalidates {
 		return 0
 	}
-	return f.follower.confirmed(key, f.maxAge(string(key), time.Duration(f.follower.ttl)))
+	c := f.follower.confirmed(key, f.maxAge(string(key), time.Duration(f.follower.ttl)))
+	if f.writtenSince(string(key), c.asked.sequence) {
+		return 0
+	}
+	return c.version
 }
 
 // describeRecent is like chunk.Reader.Describe, but accepts only descriptions that are confirmed.
@@ -109,7 +129,7 @@ func (f *originFinder) describeRecent(ctx context.Context, keys []chunk.Unlisted
 
 // revalidate is like chunk.Reader.Revalidate, and records the origin's answers.
 func (f *originFinder) revalidate(ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool) {
-	asked := f.cluster.Nanos()
+	asked := f.startRequest()
 	f.chunks.Revalidate(ctx, keys, invalidations, willRead)
 	for _, u := range keys {
 		if u.Err == nil {
@@ -165,7 +185,7 @@ func (f *writableFinder) revalidateRecord(ctx context.Context, key []byte) error
 	if record.Manifest != nil && record.Manifest.IsTombstone() {
 		follower.doubt(key)
 	} else {
-		follower.confirm(key, record.Version, asked)
+		follower.confirm(key, record.Version, requestStart{nanos: asked})
 	}
 	return nil
 }
@@ -272,7 +292,7 @@ func (f *writableFinder) withoutOutdated(
 		case removed[i]:
 			outdated[string(k.Key)] = true
 		case len(k.OriginVersion) > 0:
-			f.origin.follower.confirm(k.Key, k.Version, page.asked)
+			f.origin.follower.confirm(k.Key, k.Version, requestStart{nanos: page.asked})
 		}
 	}
 	return slices.DeleteFunc(written, func(it overlayItem) bool { return outdated[string(it.Key)] }), nil

@@ -307,7 +307,7 @@ func (f *originFinder) browseWithMarkers(ctx context.Context, q Query, yield fun
 		Delimiter:   q.Delimiter,
 	}
 	left := q.Limit
-	asked := f.cluster.Nanos()
+	asked := f.startRequest()
 	return owner.Call(ctx, f.cluster, "list", q.Prefix, func(call *conn.CacheCall) error {
 		req.Limit = uint32(min(left, 1<<30))
 		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {

@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/invalidation"
 	"github.com/kvd-io/kvd/internal/written"
 )
 
@@ -90,6 +91,8 @@ type Layers struct {
 	Locks     *lock.Table
 	OriginTTL time.Duration // if set, replaces the TTL with which the node has its clients follow the origin
 	Written   *written.Set  // may be nil
+
+	Invalidations *invalidation.Table // may be nil
 }
 
 // A Namespace looks up, reads and writes objects. It is safe for concurrent use.
@@ -109,6 +112,7 @@ func NewNamespace(l Layers) *Namespace {
 		return ns
 	}
 	ns.origin = &originFinder{cluster: l.Cluster, chunks: l.Chunks, revisions: revision.NewStore(l.Cluster, l.Records)}
+	ns.origin.localWrites = l.Invalidations
 	ns.origin.written = l.Written
 	if info.FollowsOrigin() {
 		ns.origin.follower = newFollower(l.Cluster.Nanos, cmp.Or(l.OriginTTL, info.OriginTTL))

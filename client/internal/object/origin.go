@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/invalidation"
 	"github.com/kvd-io/kvd/internal/written"
 	"github.com/kvd-io/kvd/storage/index"
 )
@@ -24,6 +25,8 @@ type originFinder struct {
 	follower  *follower          // nil unless reads follow the origin; see follow.go
 	seen      *listingCache      // may be nil
 	written   *written.Set       // may be nil
+	// localWrites, which may be nil, invalidates what follower and seen remember.
+	localWrites *invalidation.Table
 	// revalidates makes every lookup ask the origin. It matters only with a follower.
 	revalidates bool
 }

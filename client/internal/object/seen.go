@@ -40,6 +40,7 @@ type answer struct {
 	skipped  Skipped
 	complete bool
 	asked    time.Time
+	sequence uint64 // of originFinder.localWrites at that time
 }
 
 // has reports whether the answer about a key is the given version.
@@ -55,9 +56,9 @@ func (a *answer) find(name string) *answer {
 	})
 	switch {
 	case found:
-		return &answer{items: a.items[i : i+1], complete: true, asked: a.asked}
+		return &answer{items: a.items[i : i+1], complete: true, asked: a.asked, sequence: a.sequence}
 	case i < len(a.items) || a.complete:
-		return &answer{complete: true, asked: a.asked}
+		return &answer{complete: true, asked: a.asked, sequence: a.sequence}
 	}
 	return nil
 }
@@ -141,7 +142,10 @@ func (c *listingCache) getLocked(q question) *answer {
 // recall returns the latest answer to q, or nil if there is none that may be used.
 func (f *originFinder) recall(q question) *answer {
 	a := f.seen.latest(q)
-	if a != nil && f.seen.strict && time.Since(a.asked) >= f.maxAge(q.name, f.seen.maxAge) {
+	if a == nil || f.writtenSince(q.name, a.sequence) {
+		return nil
+	}
+	if f.seen.strict && time.Since(a.asked) >= f.maxAge(q.name, f.seen.maxAge) {
 		return nil
 	}
 	return a
@@ -209,6 +213,7 @@ func (f *originFinder) describeUnlisted(
 	request.Key = bytes.Clone(u.Key)
 	ask := func(ctx context.Context) (layout.Description, error) {
 		asked := time.Now()
+		sequence := f.localWrites.Sequence()
 		results := []chunk.Unlisted{request}
 		describe(ctx, results, invalidations, willRead)
 		r := results[0]
@@ -216,9 +221,9 @@ func (f *originFinder) describeUnlisted(
 		case r.Err == nil && last != nil && !last.has(r.Version):
 			// Only corrections are cached, so that reading a dataset does not push out the listings.
 			it := Item{Size: r.Size, ModTime: r.ModTime, originVersion: []byte(r.Version)}
-			f.seen.add(q, &answer{items: []Item{it}, complete: true, asked: asked})
+			f.seen.add(q, &answer{items: []Item{it}, complete: true, asked: asked, sequence: sequence})
 		case errors.Is(r.Err, conn.ErrNotFound):
-			f.seen.add(q, &answer{complete: true, asked: asked})
+			f.seen.add(q, &answer{complete: true, asked: asked, sequence: sequence})
 		}
 		return r.Description, r.Err
 	}
@@ -334,7 +339,7 @@ func (f *originFinder) fetchFirstPage(ctx context.Context, asked question) (*ans
 	if asked.kind == aboutDirectory {
 		q.Delimiter = []byte("/")
 	}
-	first := &answer{asked: time.Now()}
+	first := &answer{asked: time.Now(), sequence: f.localWrites.Sequence()}
 	q.Skipped = &first.skipped
 	err := f.browseWithMarkers(ctx, q, func(page []Item) bool {
 		first.items = append(first.items, page...)
