@@ -14,7 +14,8 @@ import (
 // A write or delete in such a namespace returns once it is on the disks of two nodes, and is dirty until
 // the cluster has repeated it in the origin. It takes effect there only after all that were acknowledged before it
 // began, except for logs (see [AsLog]). It replaces whatever the origin has, unless it has a condition,
-// appends, or has waited for more than ten minutes. Keys must be relative paths, and values cannot
+// appends, or has waited for more than ten minutes. Nor does it replace an object that kvd has written
+// without this cluster, unless that is known to be older. Keys must be relative paths, and values cannot
 // expire. At the namespace's dirty limit, writes wait for the origin and then fail with [ErrDirtyLimit].
 // The Client logs a warning once a minute while its writes wait, or while uploads are blocked.
 func (c *Client) WritesBack() bool { return c.objects.WritesBack() }

@@ -132,7 +132,8 @@ func newResolve(s *settings) *cobra.Command {
 		Use:   "resolve [URL | KEY] (--overwrite | --discard | --rollback)",
 		Short: "Decide a conflict with the bucket, or give up lost writes",
 		Long: `A write or delete normally replaces whatever the bucket has. It stops at another program's change only
-if it has a condition, appends to the object, or has waited for more than ten minutes. Later changes then
+if it has a condition, appends to the object, or has waited for more than ten minutes. It also stops at an
+object that kvd has written without this cluster, unless that is known to be older. Later changes then
 wait too, and kvctl flush and kvctl cluster health name the key. This command ends that, even while the
 bucket is down. --discard also drops a write that the bucket rejects for another reason.
 

@@ -16,7 +16,7 @@ import (
 // # Conflicts
 //
 // Other programs can change the origin while a change is queued. Like a direct writer, a change
-// normally replaces whatever object it finds. That would be wrong in three cases, which are
+// normally replaces whatever object it finds. That would be wrong in four cases, which are
 // conflicts:
 //
 //   - The writer relied on the earlier version, through a condition, an append or an edit, and the
@@ -25,6 +25,7 @@ import (
 //     cluster does not know.
 //   - The object comes from a later change. A recovery from quorum loss can restore a queue from
 //     before that change, and even from before a successor cluster made it.
+//   - The object is another kvd writer's, and is not known to precede the change (precedence.go).
 //
 // For example, a cluster loses its connection to the bucket with "latest" still queued. The job is
 // requeued on another cluster, and writes a newer "latest". When the first cluster reconnects an
@@ -34,8 +35,7 @@ import (
 // The steps are:
 //
 //  1. While a change is not yet stale, uploader.learn records in the background which object the
-//     origin has under its key. No upload waits for that, and the origin's clock is never
-//     consulted.
+//     origin has under its key. No upload waits for that.
 //  2. Before each request, task.attempt passes the origin's current object to
 //     observedObject.conflict. The request is conditional on that object. A store that ignores
 //     conditions can lose a write that another program makes between the two.
@@ -162,8 +162,8 @@ func (o observedObject) isFromLaterChange() bool {
 
 // writeIDFormat is the format of a write ID, which is stored with each uploaded object and names
 // the change that wrote it. It joins the result of keyTag with the change's generation, version and
-// time. The time orders nothing. It only keeps the IDs of two clusters apart that were recovered
-// from the same one without a state, and so have the same generation.
+// time. The time does not order related writes. It keeps the IDs of two clusters apart that were
+// recovered from the same one without a state, and so have the same generation.
 const writeIDFormat = "%x-%d-%d-%d"
 
 func formatWriteID(scope layout.CacheScope, c *kvdv1.Change) string {
@@ -178,10 +178,20 @@ type writePosition struct {
 // relatedWrite reports whether this cluster, a predecessor or a successor uploaded the origin's
 // object, for this key and namespace. If so, it also returns the position of that write.
 func (o observedObject) relatedWrite() (write writePosition, related bool) {
-	var tag []byte
-	var unixMs int64
-	_, err := fmt.Sscanf(o.writeID, writeIDFormat, &tag, &write.generation, &write.version, &unixMs)
-	return write, err == nil && bytes.Equal(tag, keyTag(o.scope, o.change.Key))
+	id, ok := parseWriteID(o.writeID)
+	return id.writePosition, ok && bytes.Equal(id.tag, keyTag(o.scope, o.change.Key))
+}
+
+// A parsedWriteID holds the fields of writeIDFormat.
+type parsedWriteID struct {
+	tag []byte
+	writePosition
+	unixMs int64
+}
+
+func parseWriteID(text string) (id parsedWriteID, ok bool) {
+	_, err := fmt.Sscanf(text, writeIDFormat, &id.tag, &id.generation, &id.version, &id.unixMs)
+	return id, err == nil
 }
 
 // keyTag returns a tag that is unique to a key, its namespace and the clusters that descend from

@@ -19,6 +19,7 @@
 //   - order.go: which changes wait for which, and logs, whose uploads are deferred.
 //   - task.go: late requests, which the origin applies after their sender has given up.
 //   - conflict.go: objects that another program has changed.
+//   - precedence.go: objects that kvd has written without this cluster.
 //   - senders.go: which node sends each part of a large value.
 //   - resume.go: continuing a multipart upload after a change of leader.
 //   - room.go: the limits on dirty data.

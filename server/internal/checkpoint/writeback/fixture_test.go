@@ -41,12 +41,15 @@ const (
 // large value are its name, and each of its parts stands for all of them.
 type object struct {
 	contents, writeID string
+	modTime           time.Time // set only for the objects of other kvd writers
 }
 
 // A world is a real shard, for which the test plays Raft, and a fake origin. It runs in virtual time.
 type world struct {
 	t     *testing.T
 	shard *fsm.Shard
+	// originSkew is how far the origin's clock is ahead.
+	originSkew time.Duration
 
 	mu      sync.Mutex
 	term    uint64
@@ -353,7 +356,7 @@ func (w *world) change(write origin.Write, contents string) error {
 	if current.contents != write.Replaces {
 		return origin.ErrUnavailable
 	}
-	w.objects[write.Key] = object{contents, write.ID}
+	w.objects[write.Key] = object{contents: contents, writeID: write.ID}
 	if contents == "" {
 		delete(w.objects, write.Key)
 	}
@@ -464,13 +467,17 @@ func (*node) Read(context.Context, layout.Manifest) ([]byte, error) { panic("no 
 
 func (*node) Reserve(context.Context, int) (func(), error) { return func() {}, nil }
 
+func (w *world) originTime() time.Time { return time.Now().Add(w.originSkew).Truncate(time.Second) }
+
+func (n *node) Now(context.Context) (time.Time, error) { return n.originTime(), nil }
+
 func (n *node) Inspect(_ context.Context, key string) (obj origin.Object, writeID string, err error) {
 	err = n.request("inspect", key, func() error {
 		o, ok := n.objects[key]
 		if !ok {
 			return origin.ErrNotFound
 		}
-		obj = origin.Object{Version: o.contents}
+		obj = origin.Object{Version: o.contents, ModTime: o.modTime}
 		writeID = o.writeID
 		return nil
 	})

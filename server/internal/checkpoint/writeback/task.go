@@ -58,6 +58,7 @@ type task struct {
 	*uploaderConfig
 	*turn
 	queue            fsm.Queue
+	originClock      *originClock
 	serverSideCopies *semaphore.Weighted
 	// checkEarlier returns an error while a queued write before the given Raft log index cannot be
 	// uploaded because its data is lost or on unreachable nodes.
@@ -661,6 +662,9 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 		}
 		observed := observedObject{scope: t.scope, change: t.change, known: known, current: current, writeID: writeID}
 		if err := observed.conflict(t.clock.Now()); err != nil {
+			return err
+		}
+		if err := observed.checkPrecedence(ctx, t.originClock); err != nil {
 			return err
 		}
 		var steps []*kvdv1.WriteBackOp_Step

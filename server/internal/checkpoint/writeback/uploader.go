@@ -82,6 +82,7 @@ const (
 // Origin is the part of origin.Origin that an uploader uses.
 type Origin interface {
 	Reserve(ctx context.Context, n int) (release func(), err error)
+	Now(ctx context.Context) (time.Time, error)
 	Inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
 	Put(ctx context.Context, w origin.Write, data []byte) (origin.Object, error)
 	Delete(ctx context.Context, w origin.Write) error
@@ -144,6 +145,7 @@ type uploaderConfig struct {
 type uploader struct {
 	uploaderConfig
 	queue            fsm.Queue
+	originClock      *originClock
 	serverSideCopies *semaphore.Weighted
 	pauses           chan pause
 
@@ -161,6 +163,7 @@ func newUploader(cfg uploaderConfig) *uploader {
 	return &uploader{
 		uploaderConfig:   cfg,
 		queue:            cfg.shard.Queue(cfg.scope.Namespace),
+		originClock:      &originClock{local: cfg.clock, originNow: cfg.origin.Now},
 		serverSideCopies: semaphore.NewWeighted(maxServerSideCopies),
 		pauses:           make(chan pause),
 	}
@@ -275,6 +278,7 @@ func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
 	t := &task{
 		uploaderConfig:   &u.uploaderConfig,
+		originClock:      u.originClock,
 		turn:             turn,
 		queue:            u.queue,
 		serverSideCopies: u.serverSideCopies,

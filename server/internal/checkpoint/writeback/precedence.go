@@ -1,0 +1,127 @@
+package writeback
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// # Other kvd writers
+//
+// Another kvd writer is a client without a cluster, or a cluster that neither descends from this
+// one nor is its ancestor. kvd has acknowledged its writes too, so an older change must not replace
+// them. For example, a node dies with latest=200 queued, a shell that lacks KVD_ENDPOINTS writes
+// latest=300 straight to the bucket, and the node restarts.
+//
+// Yet replacing such an object is normal: yesterday's job ran without a cluster, and today's has
+// one. A change may therefore replace it if it is known to precede the change. What uploader.learn
+// has recorded does not show that, because it looks only after the change. These do:
+//
+//   - The client had seen the object when it made the change.
+//   - The origin dates the object before the change. The uploader measures the offset of the
+//     origin's clock, so the two need not be synchronized.
+//   - The origin's time is too coarse to tell, and the time in the write ID is before the change.
+//     That time counts only if the origin's confirms it, so a wrong clock can misorder only writes
+//     that are less than maxTie apart.
+//
+// A change is dated by the leader that accepted it. If another uploads it, the difference between
+// their clocks adds to the error. S3 dates a multipart upload by its start, so a file that was open
+// during the change counts as earlier, which is a valid order of two concurrent writes.
+//
+// A delete leaves no write ID, and neither does a file system without extended attributes. Both
+// count as another program's change.
+
+const (
+	// modTimeResolution is that of an HTTP date, the coarsest of any origin.
+	modTimeResolution = time.Second
+	// maxTie is the longest interval within which a writer's own clock decides the order.
+	maxTie = 5 * time.Second
+	// offsetLifetime is how long a measurement of the origin's clock is used.
+	offsetLifetime = time.Minute
+)
+
+// checkPrecedence returns an error that wraps origin.ErrConflict if the object is another kvd
+// writer's, and is not known to precede the change.
+func (o observedObject) checkPrecedence(ctx context.Context, originClock *originClock) error {
+	// Any other condition names the version to replace, or is an operator's decision.
+	replacesAny := o.change.Condition == kvdv1.Change_CONDITION_UNTIL_STALE
+	_, related := o.relatedWrite()
+	seenByClient := o.known.GetSeen() != 0 && o.isKnown()
+	if !replacesAny || o.writeID == "" || related || seenByClient {
+		return nil
+	}
+	if !o.current.ModTime.IsZero() {
+		modified, err := originClock.toLocal(ctx, o.current.ModTime)
+		if err != nil {
+			return fmt.Errorf("read the origin's clock: %w", err)
+		}
+		if precedes(modified, writeTimeOf(o.writeID), time.UnixMilli(o.change.UnixMs)) {
+			return nil
+		}
+	}
+	return otherWriterError{}
+}
+
+type otherWriterError struct{}
+
+func (otherWriterError) Error() string {
+	return "the object was written through kvd without this cluster, and may be newer than this change"
+}
+
+func (otherWriterError) Unwrap() error { return origin.ErrConflict }
+
+// precedes reports whether an object is known to be older than a change. modified is its time
+// according to the origin, and claimed according to its writer.
+func precedes(modified interval, claimed, changed time.Time) bool {
+	if modified.latest.Before(changed) {
+		return true
+	}
+	confirmed := modified.latest.Sub(modified.earliest) <= maxTie && !claimed.Before(modified.earliest)
+	return confirmed && claimed.Before(changed)
+}
+
+// writeTimeOf returns the time in a write ID, by its writer's clock, or zero if it has none.
+func writeTimeOf(writeID string) time.Time {
+	if id, ok := parseWriteID(writeID); ok {
+		return time.UnixMilli(id.unixMs)
+	}
+	written, _ := origin.DirectWriteTime(writeID)
+	return written
+}
+
+// An interval bounds the time of an event, by this node's clock.
+type interval struct{ earliest, latest time.Time }
+
+// An originClock converts an origin's times to this node's. It is safe for concurrent use.
+type originClock struct {
+	local     clock.Clock
+	originNow func(context.Context) (time.Time, error)
+
+	mu      sync.Mutex // held during a measurement, so that all tasks share one
+	reading time.Time  // the latest result of originNow
+	readAt  interval
+}
+
+// toLocal returns the interval in which the origin's clock showed t.
+func (c *originClock) toLocal(ctx context.Context, t time.Time) (interval, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if now := c.local.Now(); now.Sub(c.readAt.latest).Abs() > offsetLifetime {
+		reading, err := c.originNow(ctx)
+		if err != nil {
+			return interval{}, err
+		}
+		c.reading = reading
+		c.readAt = interval{earliest: now, latest: c.local.Now()}
+	}
+	sinceReading := t.Sub(c.reading)
+	return interval{
+		earliest: c.readAt.earliest.Add(sinceReading).Add(-modTimeResolution),
+		latest:   c.readAt.latest.Add(sinceReading).Add(modTimeResolution),
+	}, nil
+}

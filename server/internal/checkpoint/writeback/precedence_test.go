@@ -1,0 +1,95 @@
+package writeback
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func directID(at time.Time) string { return fmt.Sprint("direct-WRITER-", at.UnixNano()) }
+
+func otherClusterID(at time.Time) string {
+	change := &kvdv1.Change{Key: written("k"), UnixMs: at.UnixMilli()}
+	return formatWriteID(layout.CacheScope{Seed: 2, Namespace: 1}, change)
+}
+
+// otherWriter writes "theirs" to the key "k" in the origin, as another kvd writer would.
+func (w *world) otherWriter(writeID string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.objects["k"] = object{contents: "theirs", writeID: writeID, modTime: w.originTime()}
+}
+
+func TestOtherKvdWriters(t *testing.T) {
+	const moment = 10 * time.Millisecond
+	for name, test := range map[string]struct {
+		after                  time.Duration // from the change to the other write
+		writerSkew, originSkew time.Duration
+		conflicts              bool
+	}{
+		"earlier":                    {after: -time.Minute},
+		"just earlier":               {after: -moment},
+		"earlier, fast clocks":       {after: -3 * time.Second, writerSkew: time.Hour, originSkew: time.Hour},
+		"just earlier, wrong origin": {after: -moment, originSkew: time.Hour + time.Second/2},
+		"just earlier, wrong writer": {after: -moment, writerSkew: -time.Hour, conflicts: true},
+		"later":                      {after: time.Minute, conflicts: true},
+		"just later":                 {after: moment, conflicts: true},
+		"later, slow clocks":         {after: time.Minute, writerSkew: -time.Hour, originSkew: -time.Hour, conflicts: true},
+		"just later, slow writer":    {after: moment, writerSkew: -3 * time.Second, conflicts: true},
+	} {
+		for _, writeID := range []func(time.Time) string{directID, otherClusterID} {
+			t.Run(name, func(t *testing.T) {
+				inWorld(t, func(w *world) {
+					w.originSkew = test.originSkew
+					time.AfterFunc(time.Minute+test.after, func() { w.otherWriter(writeID(time.Now().Add(test.writerSkew))) })
+					pass(time.Minute)
+					w.put("k", "ours")
+					pass(2 * time.Minute)
+
+					// The uploader learns of the object before it can upload, which must prove nothing.
+					w.setFault(failing("inspect", "k", origin.ErrUnavailable))
+					w.elect()
+					pass(2 * learnInterval)
+					w.setFault(nil)
+					w.settle()
+					if test.conflicts {
+						require.Equal(w.t, "theirs", w.contents()["k"])
+						require.Equal(w.t, kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, w.backlog().Error.Detail.Reason)
+						require.NoError(w.t, w.overwrite("k"))
+						w.settle()
+					}
+					require.Equal(w.t, "ours", w.contents()["k"])
+				})
+			})
+		}
+	}
+}
+
+func TestDeleteKeepsALaterDirectWrite(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.outside("k", "old")
+		w.delete("k")
+		pass(time.Second)
+		w.otherWriter(directID(time.Now()))
+		w.elect()
+		w.settle()
+		require.Equal(w.t, "theirs", w.contents()["k"])
+		require.Equal(w.t, kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, w.backlog().Error.Detail.Reason)
+	})
+}
+
+func TestObjectThatTheClientSawNeedsNoClock(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.otherWriter(directID(time.Now().Add(time.Hour)))
+		w.delete("k")
+		w.elect()
+		w.settle()
+		require.Empty(w.t, w.contents())
+	})
+}
