@@ -9,7 +9,10 @@ import (
 )
 
 // RegionID identifies a region within a Domain. Region 0 is ControlRegion; the others hold the
-// namespace's data. IDs are at most MaxRegionID and are not reused until the target restarts.
+// namespace's data. IDs are at most MaxRegionID.
+//
+// A connection keeps what it has learned about an ID. Before a server registers another region under
+// the same ID, it must therefore close every Endpoint that existed while the old one was registered.
 type RegionID uint32
 
 // ControlRegion holds the node's control records.

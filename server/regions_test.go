@@ -65,6 +65,45 @@ func TestReadsLoadRegions(t *testing.T) {
 	}
 }
 
+// A client whose connection ends because a region's ID is reused sees no error, and returns to its
+// transport.
+func TestReadsSurviveReuseOfRegionID(t *testing.T) {
+	t.Parallel()
+	page, err := rdma.AllocMemory("region", 4096, rdma.MemoryOptions{Shareable: true})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, page.Free()) })
+	providers := []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
+	node := startCluster(t, 1, 1, func(cfg *Config) {
+		cfg.Providers = providers
+		cfg.HostID = "here"
+	}).nodes[0]
+	exporter := node.access.Exporter
+	require.NoError(t, exporter.AddRegion(defaultNamespaceID, rdma.MaxRegionID, page))
+	for _, p := range providers {
+		c, err := client.Dial(t.Context(), client.Config{
+			Endpoints: []string{node.Address()},
+			Providers: providers,
+			Transport: p.Name(),
+			HostID:    "here",
+		})
+		require.NoError(t, err)
+		t.Cleanup(func() { require.NoError(t, c.Close()) })
+		_, err = c.Put(t.Context(), []byte("key"), []byte(p.Name()))
+		require.NoError(t, err)
+		before := c.Stats().Peers[0].Connections
+
+		exporter.RemoveRegion(defaultNamespaceID, rdma.MaxRegionID)
+		require.NoError(t, exporter.AddRegion(defaultNamespaceID, rdma.MaxRegionID, page))
+		testutil.Eventually(t, "a read over a new connection", func() bool {
+			peer := c.Stats().Peers[0]
+			got, err := c.Get(t.Context(), []byte("key"))
+			require.NoError(t, err)
+			require.Equal(t, p.Name(), string(got.Data))
+			return peer.Connections > before && peer.Transport == p.Name()
+		})
+	}
+}
+
 // BenchmarkConnect measures the CPU time that a client and a node together spend on opening and
 // closing a session. A 470 GiB arena has 7,500 regions.
 func BenchmarkConnect(b *testing.B) {

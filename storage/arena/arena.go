@@ -40,6 +40,8 @@ type Config struct {
 	// OnRegionAdded is called before any data in a new region becomes reachable, without holding
 	// locks that lookups need. Namespace.Regions already includes the region, so a caller that
 	// subscribes and then lists may see it twice but cannot miss it. An error rejects the region.
+	// The ID may be that of a removed region. The call must then end all connections that may still
+	// take it for that region.
 	// OnRegionRemoved is called before a region is freed, including a rejected one.
 	OnRegionAdded   func(namespace uint32, id rdma.RegionID, m *rdma.Memory) error
 	OnRegionRemoved func(namespace uint32, id rdma.RegionID)
@@ -55,6 +57,10 @@ const (
 	pageShift = 12
 	pageSize  = 1 << pageShift
 	hugePage  = rdma.HugePageSize
+
+	// maxFullRegions limits the size of an arena, in regions of the largest size. It leaves a quarter
+	// of the IDs for smaller regions, and to make their reuse rare; see regionIDs.
+	maxFullRegions = (layout.MaxRegion + 1) / 4 * 3
 )
 
 func (c Config) withDefaults() Config {
@@ -97,6 +103,9 @@ func (c Config) Validate() error {
 			c.MaxRegionBytes, pageSize, c.MinRegionBytes, uint64(layout.MaxRegionSize))
 	case c.LimitBytes < pageSize:
 		return fmt.Errorf("arena: LimitBytes is %d: want at least one page of %d", c.LimitBytes, pageSize)
+	case c.LimitBytes > maxFullRegions*c.MaxRegionBytes:
+		return fmt.Errorf("arena: LimitBytes is %d: want at most %d regions of MaxRegionBytes (%d); "+
+			"lower --memory or raise --max-region-size", c.LimitBytes, maxFullRegions, c.MaxRegionBytes)
 	case c.StagingBytes > c.LimitBytes/2:
 		return fmt.Errorf("arena: StagingBytes is %d: want at most half of LimitBytes (%d)", c.StagingBytes, c.LimitBytes)
 	case c.Prefault && c.Limit != nil:

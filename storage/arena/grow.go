@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // regionRetry is the backoff after a failed region allocation.
@@ -126,26 +125,25 @@ func remaining(limit, used uint64) uint64 {
 // addRegionLocked adds a region that is not yet in n.mu.runs, or returns nil. The caller must hold
 // growMu. It temporarily releases the lock.
 func (n *Namespace) addRegionLocked(pages, count int) *region {
-	id := uint32(len(n.mu.regions) + 1)
 	size := n.reserve(pages, count)
-	if size == 0 || id > layout.MaxRegion {
-		n.a.registered.Add(-size)
+	if size == 0 {
 		return nil
 	}
 	n.mu.Unlock()
-	mem, err := n.allocRegion(id, size, &n.a.spareObjects)
+	c, err := n.allocRegion(size, &n.a.spareObjects)
 	n.mu.Lock()
 	if err != nil {
 		n.a.registered.Add(-size)
 		n.a.cfg.Logger.Warn("arena: failed to add memory region; continuing with existing memory",
-			"namespace", n.id, "region", id, "bytes", size, "err", err)
-		n.mu.regions = append(n.mu.regions, nil) // never reuse the region ID; clients may have seen it
+			"namespace", n.id, "bytes", size, "err", err)
 		n.mu.growAfter = n.a.cfg.Clock.Now().Add(regionRetry)
 		return nil
 	}
 	n.registered.Add(size)
-	c := newRegion(id, mem, size)
-	n.mu.regions = append(n.mu.regions, c)
+	for len(n.mu.regions) < int(c.id) {
+		n.mu.regions = append(n.mu.regions, nil)
+	}
+	n.mu.regions[c.id-1] = c
 	n.mu.growAfter = time.Time{}
 	return c
 }
@@ -174,34 +172,45 @@ func (a *Arena) allocMemory(name string, size uint64) (*rdma.Memory, error) {
 	})
 }
 
-// allocRegion takes a region from spares or maps a new one, and passes it to OnRegionAdded.
-func (n *Namespace) allocRegion(id uint32, size uint64, spares *sparePool) (mem *rdma.Memory, err error) {
-	if mem = spares.take(size); mem == nil {
+// allocRegion takes a region from spares or maps a new one, and passes it to OnRegionAdded. The
+// caller must hold growMu.
+func (n *Namespace) allocRegion(size uint64, spares *sparePool) (*region, error) {
+	id, ok := n.ids.take()
+	if !ok {
+		return nil, fmt.Errorf("arena: namespace %d has reached the limit of %d regions; raise --max-region-size",
+			n.id, n.ids.limit)
+	}
+	mem := spares.take(size)
+	if mem == nil {
+		var err error
 		if mem, err = n.a.allocMemory(fmt.Sprintf("ns%d-region%d", n.id, id), size); err != nil {
+			n.ids.put(id)
 			return nil, err
 		}
 	}
-	rid := rdma.RegionID(id)
-	n.list.Store(rid, mem)
+	c := newRegion(id, mem, size)
+	n.list.Store(rdma.RegionID(id), mem)
 	if n.a.cfg.OnRegionAdded == nil {
-		return mem, nil
+		return c, nil
 	}
-	if err := n.a.cfg.OnRegionAdded(n.id, rid, mem); err != nil {
-		n.discard(rid, mem)
+	if err := n.a.cfg.OnRegionAdded(n.id, rdma.RegionID(id), mem); err != nil {
+		n.discard(c)
 		return nil, fmt.Errorf("arena: register region %d of namespace %d: %w", id, n.id, err)
 	}
-	return mem, nil
+	return c, nil
 }
 
-// discard unpublishes and frees a region.
-func (n *Namespace) discard(id rdma.RegionID, mem *rdma.Memory) {
+// discard unpublishes and frees a region. The caller must hold growMu.
+func (n *Namespace) discard(c *region) {
+	id := rdma.RegionID(c.id)
 	n.list.Delete(id)
 	if n.a.cfg.OnRegionRemoved != nil {
 		n.a.cfg.OnRegionRemoved(n.id, id)
 	}
-	if err := mem.Free(); err != nil {
+	if err := c.mem.Free(); err != nil {
 		n.a.cfg.Logger.Error("arena: failed to free memory region", "namespace", n.id, "region", id, "err", err)
 	}
+	n.ids.put(c.id)
 }
 
 // releaseRegions frees the regions that have only free pages, if they are closed or the
@@ -224,7 +233,7 @@ func (n *Namespace) releaseRegions(now time.Time) {
 	n.mu.Unlock()
 	for _, c := range gone {
 		size := uint64(len(c.bytes))
-		n.discard(rdma.RegionID(c.id), c.mem)
+		n.discard(c)
 		n.registered.Add(-size)
 		n.a.registered.Add(-size)
 		n.a.released.Notify()

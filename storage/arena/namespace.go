@@ -25,11 +25,12 @@ type Namespace struct {
 	staged     atomic.Uint64 // total bytes of the staging regions
 	list       sync.Map      // rdma.RegionID to *rdma.Memory; see Regions
 	growMu     sync.Mutex    // serializes adding and releasing regions; acquired before mu
+	ids        regionIDs     // guarded by growMu
 	staging    staging
 
 	mu struct {
 		sync.Mutex
-		regions []*region // indexed by ID-1; nil if released or for staging, as IDs are never reused
+		regions []*region // indexed by ID-1; nil if released or for staging
 		runs    runTree   // indexed like regions; kept current by indexLocked
 		added   uint64    // number of regions ever added for objects
 		shards  map[uint32]*Shard
@@ -66,7 +67,7 @@ type retiredRun struct {
 }
 
 func newNamespace(a *Arena, id uint32) *Namespace {
-	n := &Namespace{a: a, id: id}
+	n := &Namespace{a: a, id: id, ids: regionIDs{limit: layout.MaxRegion}}
 	n.mu.shards = make(map[uint32]*Shard)
 	return n
 }

@@ -176,8 +176,8 @@ type candidate struct {
 
 func colderFirst(a, b candidate) int { return cmp.Compare(a.warm, b.warm) }
 
-// candidates returns the namespace's regions, newest first, with an estimate of how much of each is
-// warm (recently used). An object is warm unless it has been idle for longer than both the given
+// candidates returns the namespace's regions, highest ID first, with an estimate of how much of each
+// is warm (recently used). An object is warm unless it has been idle for longer than both the given
 // threshold and the namespace's own.
 func (n *Namespace) candidates(cold uint32) (all []candidate) {
 	n.mu.Lock()

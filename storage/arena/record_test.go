@@ -90,6 +90,7 @@ func TestConfigIsChecked(t *testing.T) {
 		"slots":                {Shards: 1, Slots: -1},
 		"unaligned region":     {Shards: 1, MinRegionBytes: 5000},
 		"region too large":     {Shards: 1, MaxRegionBytes: layout.MaxRegionSize * 2},
+		"too many regions":     {Shards: 1, LimitBytes: 1 << 40, MaxRegionBytes: 2 << 20},
 		"min over max":         {Shards: 1, MinRegionBytes: 1 << 20, MaxRegionBytes: 1 << 19},
 		"limit below one page": {Shards: 1, LimitBytes: 100},
 		"reuse delay":          {Shards: 1, ReuseDelay: -1},

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -110,7 +111,7 @@ func TestRefusedRegion(t *testing.T) {
 	refuse = nil
 	r.clock.Advance(2 * time.Second)
 	require.True(t, r.put("key", "value", 3))
-	require.Equal(t, []rdma.RegionID{1, 2}, asked, "region IDs must not be reused")
+	require.Equal(t, []rdma.RegionID{1, 2}, asked, "unused IDs go first")
 
 	// A key was left out of memory before the index table existed, so the table cannot be used to
 	// prove that any key is absent.
@@ -185,5 +186,65 @@ func keyOf(r *fixture, s *Shard) string {
 		if key := fmt.Sprint("k", i); r.shard(key) == s {
 			return key
 		}
+	}
+}
+
+// A namespace can fill and release its memory for ever. An address from an earlier fill never yields
+// a value, even if its region's ID is in use again.
+func TestLimitsRegionsEverAdded(t *testing.T) {
+	regions, ids, keys := 2000, uint32(50), 20
+	if testutil.FullSize() {
+		regions, ids, keys = 1_000_000, layout.MaxRegion, 500
+	}
+	added := 0
+	live := map[rdma.RegionID]bool{}
+	r := newFixture(t, Config{
+		LimitBytes:     4 << 20,
+		StagingBytes:   pageSize,
+		MinRegionBytes: pageSize,
+		MaxRegionBytes: pageSize,
+		OnRegionAdded: func(_ uint32, id rdma.RegionID, _ *rdma.Memory) error {
+			require.False(t, live[id], "ID %d names two regions", id)
+			require.True(t, id >= 1 && uint32(id) <= ids, "ID %d", id)
+			live[id] = true
+			added++
+			return nil
+		},
+		OnRegionRemoved: func(_ uint32, id rdma.RegionID) { delete(live, id) },
+	})
+	r.n.ids.limit = ids
+	g := &reader{r: r, rng: rand.New(rand.NewPCG(1, 1)), pause: func() {}}
+	type cached struct {
+		key string
+		loc Location
+	}
+	earlier := map[uint32]cached{} // by region
+	value := make([]byte, pageSize/2)
+	for version := uint64(1); added < regions; version++ {
+		for i := range keys {
+			key := fmt.Sprint(i)
+			loc, ok := r.shards[0].Put(Item{Key: []byte(key), Value: value, Version: version})
+			require.True(t, ok, "no memory after %d regions", added)
+			o, _, out := g.get(0, r.route(0), key)
+			require.Equal(t, present, out)
+			require.Equal(t, version, o.Version)
+			if old, ok := earlier[loc.Place.Region]; ok {
+				require.Greater(t, loc.LayoutGen, old.loc.LayoutGen)
+				_, out := g.getCached(0, old.loc, old.key)
+				require.Equal(t, retry, out)
+			}
+			earlier[loc.Place.Region] = cached{key, loc}
+		}
+		slot := r.n.NewSlot(1)
+		require.NotNil(t, slot, "no staging memory after %d regions", added)
+		slot.Free()
+
+		r.shards[0].Drop()
+		for range 2 { // one tick retires the pages, and the next releases them
+			r.a.Tick()
+			r.clock.Advance(r.a.cfg.ReuseDelay)
+		}
+		require.Empty(t, live)
+		r.shards[0] = r.n.OpenShard(1, r.recs[0])
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -135,24 +134,20 @@ func (n *Namespace) allocSlot(pages int) *Slot {
 func (n *Namespace) addStagingRegion(pages int) bool {
 	now := n.a.cfg.Clock.Now()
 	n.mu.Lock()
-	id := uint32(len(n.mu.regions) + 1)
 	backingOff := now.Before(n.mu.growAfter)
 	n.mu.Unlock()
-	if backingOff || id > layout.MaxRegion {
+	if backingOff {
 		return false
 	}
 	size := n.reserveStaging(uint64(pages) << pageShift)
 	if size == 0 {
 		return false
 	}
-	mem, err := n.allocRegion(id, size, &n.a.spareStaging)
-	n.mu.Lock()
-	n.mu.regions = append(n.mu.regions, nil) // the ID is taken
+	c, err := n.allocRegion(size, &n.a.spareStaging)
 	if err != nil {
+		n.mu.Lock()
 		n.mu.growAfter = now.Add(regionRetry)
-	}
-	n.mu.Unlock()
-	if err != nil {
+		n.mu.Unlock()
 		n.a.staged.Add(-size)
 		n.a.cfg.Logger.Warn("arena: failed to add staging region; sending data over gRPC",
 			"namespace", n.id, "bytes", size, "err", err)
@@ -161,7 +156,7 @@ func (n *Namespace) addStagingRegion(pages int) bool {
 	n.staged.Add(size)
 	n.staging.mu.Lock()
 	defer n.staging.mu.Unlock()
-	n.staging.regions = append(n.staging.regions, &stagingRegion{region: newRegion(id, mem, size), lastUsed: now})
+	n.staging.regions = append(n.staging.regions, &stagingRegion{region: c, lastUsed: now})
 	return true
 }
 
@@ -259,7 +254,7 @@ func (n *Namespace) releaseStaging(now time.Time) {
 	n.staging.mu.Unlock()
 	for _, c := range gone {
 		size := uint64(len(c.bytes))
-		n.discard(rdma.RegionID(c.id), c.mem)
+		n.discard(c.region)
 		n.staged.Add(-size)
 		n.a.staged.Add(-size)
 		n.a.released.Notify()

@@ -35,3 +35,7 @@ func Seed(t testing.TB) uint64 {
 	t.Logf("replay with KVD_SEED=%d", seed)
 	return seed
 }
+
+// FullSize reports whether a test of a limit should run at the size that docs/reference/limits.md states,
+// instead of with narrowed limits. "make test-limits" requests that for the tests named TestLimits*.
+func FullSize() bool { return os.Getenv("KVD_FULL_SIZE") != "" }

@@ -46,6 +46,9 @@
 //   - Memory is freed only after all its registrations are gone, including those in progress and
 //     those in a domain that is closing. Otherwise a connection could read whatever is put there
 //     next.
+//   - A connection never sees two regions under one ID (domain.closeStaleEndpoints). It would apply
+//     the old region's length and access key to addresses in the new one, and a device may have
+//     given that key to a third region.
 //
 // # Rejected alternatives
 //

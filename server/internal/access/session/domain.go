@@ -1,6 +1,7 @@
 package session
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -32,7 +33,11 @@ type domain struct {
 	mu struct {
 		sync.Mutex
 		regions map[rdma.RegionID]*registration
-		closed  bool
+		// endpoints holds the open connections, and removed the IDs of the former regions that any of
+		// them may know.
+		endpoints map[rdma.Endpoint]struct{}
+		removed   map[rdma.RegionID]bool
+		closed    bool
 		// warned suppresses further warnings until a memory registration succeeds.
 		warned   bool
 		retrying bool
@@ -52,6 +57,8 @@ type registration struct {
 func newDomain(e *Exporter, key domainKey, t *target, regions map[rdma.RegionID]*rdma.Memory) *domain {
 	d := &domain{exporter: e, key: key, target: t, opened: make(chan struct{}), closeDone: make(chan struct{})}
 	d.mu.regions = map[rdma.RegionID]*registration{}
+	d.mu.endpoints = map[rdma.Endpoint]struct{}{}
+	d.mu.removed = map[rdma.RegionID]bool{}
 	d.beginLocked(rdma.ControlRegion, e.control)
 	for id, m := range regions {
 		d.beginLocked(id, m)
@@ -102,10 +109,48 @@ func (d *domain) open() error {
 	return d.openErr
 }
 
+// accept is like Accept, and keeps the connection in d.mu.endpoints for as long as it is open.
+func (d *domain) accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]byte, rdma.Endpoint, error) {
+	answer, ep, err := d.Accept(ctx, peer, offer)
+	if err != nil || ep == nil {
+		return answer, nil, err
+	}
+	d.mu.Lock()
+	d.mu.endpoints[ep] = struct{}{}
+	d.mu.Unlock()
+	forget := func() {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		delete(d.mu.endpoints, ep)
+	}
+	d.exporter.spawn(func() {
+		select {
+		case <-ep.Done():
+		case <-d.exporter.closing:
+		}
+		forget()
+	}, forget)
+	return answer, ep, nil
+}
+
+// closeStaleEndpoints closes all connections if any of them may know a former region by the given
+// ID. Their sessions stay open, and their clients connect again.
+func (d *domain) closeStaleEndpoints(id rdma.RegionID) {
+	d.mu.Lock()
+	var stale map[rdma.Endpoint]struct{}
+	if d.mu.removed[id] {
+		stale = maps.Clone(d.mu.endpoints)
+		clear(d.mu.removed)
+	}
+	d.mu.Unlock()
+	closeEndpoints(stale)
+}
+
 // add registers a memory region. If the transport pins memory, which is slow, the registration runs
 // in the background.
 func (d *domain) add(id rdma.RegionID, m *rdma.Memory) error {
 	<-d.opened
+	d.closeStaleEndpoints(id)
 	d.mu.Lock()
 	if d.openErr != nil || d.mu.closed || d.mu.regions[id] != nil {
 		d.mu.Unlock()
@@ -139,6 +184,7 @@ func (d *domain) remove(id rdma.RegionID) error {
 	<-r.done
 	d.mu.Lock()
 	registered := r.region != nil
+	d.mu.removed[id] = registered
 	d.mu.Unlock()
 	if !registered {
 		return nil

@@ -192,6 +192,9 @@ func (e *Exporter) Transports() []string {
 
 // AddRegion registers a new memory region in all RDMA protection domains of its namespace. It does
 // not wait for transports that pin memory. If it fails, the caller must call RemoveRegion.
+//
+// If the ID is that of a removed region, AddRegion first closes the connections that may know that
+// region. Calls for one namespace must not overlap.
 func (e *Exporter) AddRegion(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
 	if err := m.HugeErr(); err != nil {
 		e.hugePageWarning.Do(func() {
@@ -333,14 +336,14 @@ func (e *Exporter) retry() {
 // concurrent key rotation has closed d, it uses the domain that replaced d.
 func (e *Exporter) accept(ctx context.Context, d *domain, s *session, offer []byte) ([]byte, rdma.Endpoint, error) {
 	peer := rdma.Peer{Name: s.client, Session: s.logID()}
-	answer, ep, err := d.Accept(ctx, peer, offer)
+	answer, ep, err := d.accept(ctx, peer, offer)
 	if err == nil || !d.isClosed() {
 		return answer, ep, err
 	}
 	if d, err = e.domain(d.key.namespace, d.key.transport); err != nil {
 		return nil, nil, err
 	}
-	return d.Accept(ctx, peer, offer)
+	return d.accept(ctx, peer, offer)
 }
 
 // Stats returns the counters of each transport by name.

@@ -2,6 +2,7 @@ package session
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -18,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
 )
 
@@ -518,4 +520,70 @@ func (s *syncBuffer) String() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.b.String()
+}
+
+// Reusing a region's ID ends the connections that may know the old region, and no others.
+func TestRegionIDReused(t *testing.T) {
+	for _, p := range []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}} {
+		t.Run(p.Name(), func(t *testing.T) {
+			memory := func(size uint64, last byte) *rdma.Memory {
+				m, err := rdma.AllocMemory("test", size, rdma.MemoryOptions{Shareable: true})
+				require.NoError(t, err)
+				t.Cleanup(func() { require.NoError(t, m.Free()) })
+				m.Bytes()[size-1] = last
+				return m
+			}
+			const small, large = 64 << 10, 128 << 10
+			e := NewExporter(ExporterConfig{Providers: []rdma.Provider{p}, BootID: 1, Logger: slog.New(slog.DiscardHandler)})
+			defer e.Close()
+			require.NoError(t, e.Open(1))
+			e.SetControl(memory(small, 0))
+			initiator, err := p.NewInitiator(rdma.InitiatorConfig{})
+			require.NoError(t, err)
+			defer initiator.Close()
+			connect := func(namespace uint32) rdma.Conn {
+				d, err := e.domain(namespace, p.Name())
+				require.NoError(t, err)
+				accept := func(ctx context.Context, offer []byte) ([]byte, error) {
+					answer, _, err := e.accept(ctx, d, &session{id: "test"}, offer)
+					return answer, err
+				}
+				c, err := rdma.Connect(t.Context(), initiator, rdma.Remote{Accept: accept})
+				require.NoError(t, err)
+				for _, r := range d.regions(nil) {
+					require.NoError(t, c.AddRegion(rdma.RegionID(r.GetId()), r.GetLength(), r.GetAttr()))
+				}
+				return c
+			}
+			// last returns the last byte of a region of the given size, or nil if the READ fails.
+			last := func(c rdma.Conn, id rdma.RegionID, size uint64) []byte {
+				b := &rdma.Batch{Reads: []rdma.Read{{Region: id, Offset: size - 1, Dst: make([]byte, 1)}}}
+				b.Reset()
+				c.Post(b)
+				require.True(t, b.Wait(t.Context(), testutil.WaitTimeout))
+				if b.Err() != nil {
+					return nil
+				}
+				return b.Reads[0].Dst
+			}
+
+			require.NoError(t, e.AddRegion(1, 1, memory(small, 'a')))
+			require.NoError(t, e.AddRegion(1, 2, memory(small, 'b')))
+			require.NoError(t, e.AddRegion(2, 1, memory(small, 'c')))
+			old, tenant := connect(1), connect(2)
+			e.RemoveRegion(1, 1)
+			require.NoError(t, e.AddRegion(1, 3, memory(small, 'd')))
+			require.Equal(t, []byte("b"), last(old, 2, small), "a new ID ends no connection")
+			e.RemoveRegion(1, 2)
+
+			require.NoError(t, e.AddRegion(1, 1, memory(large, 'e')))
+			require.Nil(t, last(old, 1, small))
+			require.Nil(t, last(old, rdma.ControlRegion, small))
+			require.Equal(t, []byte("c"), last(tenant, 1, small))
+
+			renewed := connect(1)
+			require.NoError(t, e.AddRegion(1, 2, memory(small, 'f')))
+			require.Equal(t, []byte("e"), last(renewed, 1, large), "this connection never knew the old region 2")
+		})
+	}
 }

@@ -130,8 +130,11 @@ func (s *session) revoke() {
 	eps := s.mu.endpoints
 	s.mu.endpoints, s.mu.closed = nil, true
 	s.mu.Unlock()
-	// The client can read this node's memory until its connections are closed. An RDMA device can
-	// be slow to close a connection, so close them in parallel.
+	closeEndpoints(eps) // until then, the client can read this node's memory
+}
+
+// closeEndpoints closes connections in parallel, because an RDMA device can be slow to close one.
+func closeEndpoints(eps map[rdma.Endpoint]struct{}) {
 	var closing sync.WaitGroup
 	for ep := range eps {
 		closing.Go(func() { _ = ep.Close() })
