@@ -228,6 +228,7 @@ func (a *Arena) Tick() {
 	a.enforceLimit(now, all)
 	for _, n := range all {
 		n.enforceQuota(now)
+		n.makeRoomForTable(now)
 		n.rebalance(now, all)
 		n.shareStaging(now, all)
 	}

@@ -21,7 +21,10 @@ const growthDivisor = 16
 // grew. If the limits allow, the region is count times that large. It temporarily releases the
 // lock.
 func (n *Namespace) growLocked(pages, count int) bool {
-	if !n.mayGrowLocked(pages) {
+	if n.regionSize(pages, count) == 0 {
+		return false
+	}
+	if !n.mu.growAfter.IsZero() && n.a.cfg.Clock.Now().Before(n.mu.growAfter) {
 		return false
 	}
 	seen := n.mu.added
@@ -42,8 +45,12 @@ func (n *Namespace) growLocked(pages, count int) bool {
 
 // addDedicatedLocked adds a region whose pages are all allocated to one table, or returns nil. It
 // temporarily releases the lock.
+//
+// It ignores n.mu.growAfter, so that objects cannot take back what makeRoomForTable has released.
+// Shard.noGrow limits the attempts instead.
 func (n *Namespace) addDedicatedLocked(pages int) *region {
-	if !n.mayGrowLocked(pages) {
+	if n.regionSize(pages, 1) == 0 {
+		n.mu.tableDemand = uint64(pages) << pageShift
 		return nil
 	}
 	n.lockGrowthLocked()
@@ -57,14 +64,6 @@ func (n *Namespace) addDedicatedLocked(pages int) *region {
 	n.mu.heldPages += pages
 	n.indexLocked(c)
 	return c
-}
-
-// mayGrowLocked reports whether it is worth trying to add a region of the given number of pages.
-func (n *Namespace) mayGrowLocked(pages int) bool {
-	if n.regionSize(pages, 1) == 0 {
-		return false
-	}
-	return n.mu.growAfter.IsZero() || !n.a.cfg.Clock.Now().Before(n.mu.growAfter)
 }
 
 // lockGrowthLocked acquires growMu. It temporarily releases the lock, which is ordered after growMu.

@@ -47,7 +47,9 @@ type Namespace struct {
 		// tablesWaiting is set while free pages are reserved for index tables that must move out of
 		// regions being released.
 		tablesWaiting bool
-		draws         uint64 // state of the random number generator in randomLocked
+		// tableDemand is the size in bytes of a dedicated region that was denied since the last Tick.
+		tableDemand uint64
+		draws       uint64 // state of the random number generator in randomLocked
 
 		freed      uint64 // incremented whenever pages may have become available
 		emptyPages int    // pages in empty slabs
@@ -266,7 +268,6 @@ func (n *Namespace) tick(now time.Time) {
 		n.mu.Unlock() // let writes proceed
 		n.mu.Lock()
 	}
-	n.mu.freed++ // the arena may have room for another region by now
 	n.mu.idleTicks++
 	n.mu.spareTicks++
 	if n.mu.spareTicks > inactiveTicks {
@@ -281,6 +282,9 @@ func (n *Namespace) tick(now time.Time) {
 	n.mu.Unlock()
 	n.releaseRegions(now)
 	n.releaseStaging(now)
+	n.mu.Lock()
+	n.mu.freed++ // the arena may have room for another region by now
+	n.mu.Unlock()
 }
 
 func (n *Namespace) free() error {

@@ -21,6 +21,8 @@ const (
 	regionSamples = 64
 	// A slab or region is cold if at most 1/warmShare of its sampled blocks were used recently.
 	warmShare = 4
+	// Objects are evicted for a table only if it takes at most 1/tableShare of the namespace.
+	tableShare = 8
 )
 
 // demand summarizes the allocations that found memory full since the last rebalancing.
@@ -129,6 +131,30 @@ func (n *Namespace) takeRegions(now time.Time, all []*Namespace, want uint64, co
 		}
 	}
 	return got
+}
+
+// makeRoomForTable releases the namespace's coldest regions if a table could not grow for lack of a
+// dedicated region. Otherwise an arena that large objects have filled could never index more of the
+// small ones that replace them.
+func (n *Namespace) makeRoomForTable(now time.Time) {
+	isLeaving := func(r *region) bool { return r != nil && r.leaving() }
+	n.mu.Lock()
+	want := n.mu.tableDemand
+	n.mu.tableDemand = 0
+	needed := want > 0 && !slices.ContainsFunc(n.mu.regions, isLeaving)
+	n.mu.Unlock()
+	if !needed || want > n.registered.Load()/tableShare || n.regionSize(int(want>>pageShift), 1) > 0 {
+		return
+	}
+	candidates := n.candidates(0)
+	slices.SortStableFunc(candidates, colderFirst)
+	var got uint64
+	for _, c := range candidates {
+		got += c.release(now, 0)
+		if got >= want {
+			return
+		}
+	}
 }
 
 // enforceQuota releases the coldest regions of a namespace whose quota was lowered.

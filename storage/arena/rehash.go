@@ -188,6 +188,7 @@ func (s *Shard) rebuildLocked(old *table, c *region, page, pages int, regions []
 			s.n.mu.Lock()
 			s.frozen = false
 		}()
+		c.mem.Populate(uint64(page)<<pageShift, uint64(pages)<<pageShift)
 	}
 	grown := newTable(id, c, page, pages)
 	ok := true

@@ -124,3 +124,26 @@ func TestTablesLargerThanRegions(t *testing.T) {
 		})
 	}
 }
+
+// A table outgrows a region even if large objects have taken all memory.
+func TestLargeTableGrowsInFullArena(t *testing.T) {
+	const keys, regionBytes = 20_000, 128 << 10
+	r := newFixture(t, Config{LimitBytes: 16 << 20, MinRegionBytes: regionBytes, MaxRegionBytes: regionBytes})
+	large := string(make([]byte, 120<<10))
+	for i := range 200 {
+		r.put(fmt.Sprint("large", i), large, 1)
+	}
+	missing := keys
+	for second := 0; second < 120 && missing > 0; second++ {
+		missing = 0
+		for i := range keys {
+			key := fmt.Sprint(i)
+			if _, ok := r.shards[0].Lookup([]byte(key)); !ok {
+				missing++
+				r.put(key, "", 1)
+			}
+		}
+		r.wait(1)
+	}
+	require.Zero(t, missing)
+}
