@@ -2,26 +2,45 @@ package arena
 
 import (
 	"context"
+	"runtime"
 	"sync"
 	"sync/atomic"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/rdma"
 )
 
+const (
+	// A large arena is prefaulted by one thread for each prefaultBytes, which takes it a few seconds.
+	// That also keeps the regions in preparation a small share of the arena.
+	prefaultBytes = 8 << 30
+	// The threads take at most 1/prefaultCoreShare of the cores, because jobs may be running.
+	prefaultCoreShare = 4
+)
+
 // Prefault backs the memory that no namespace has yet with physical pages, and does so again for
-// memory that namespaces release, until ctx is done. It uses one thread, and holds no lock that
-// readers or writers need. It returns at once unless Config.Prefault is set, and must have returned
-// before Close is called.
+// memory that namespaces release, until ctx is done. It holds no lock that readers or writers need.
+// It returns at once unless Config.Prefault is set, and must have returned before Close is called.
 //
 // The first touch of a page costs more than receiving its contents from the network, above all in a
 // virtual machine. A job would otherwise pay for that while it fills the cache.
 func (a *Arena) Prefault(ctx context.Context) {
-	if !a.cfg.Prefault {
-		return
+	if a.cfg.Prefault {
+		a.prefault(ctx, prefaultThreads(a.cfg.LimitBytes, runtime.GOMAXPROCS(0)))
 	}
+}
+
+func prefaultThreads(arenaBytes uint64, cores int) int {
+	return max(1, min(int(arenaBytes/prefaultBytes), cores/prefaultCoreShare))
+}
+
+func (a *Arena) prefault(ctx context.Context, threads int) {
+	var workers errgroup.Group
+	workers.SetLimit(threads)
 	for ctx.Err() == nil {
 		// Staging memory goes first, because it is small and every miss and save needs it.
-		if a.addSpare(&a.spareStaging) || a.addSpare(&a.spareObjects) {
+		if a.addSpare(&a.spareStaging, &workers) || a.addSpare(&a.spareObjects, &workers) {
 			continue
 		}
 		select {
@@ -29,10 +48,11 @@ func (a *Arena) Prefault(ctx context.Context) {
 		case <-ctx.Done():
 		}
 	}
+	_ = workers.Wait() // they return no errors
 }
 
-// addSpare adds one region to a pool, and reports whether the pool had room for it.
-func (a *Arena) addSpare(p *sparePool) bool {
+// addSpare has a worker add one region to a pool, and reports whether the pool had room for it.
+func (a *Arena) addSpare(p *sparePool, workers *errgroup.Group) bool {
 	if !p.hasRoom() {
 		return false
 	}
@@ -41,8 +61,12 @@ func (a *Arena) addSpare(p *sparePool) bool {
 		a.cfg.Logger.Warn("arena: failed to prefault memory; allocating it on demand", "bytes", p.size, "err", err)
 		return false
 	}
-	mem.Populate(0, p.size)
-	p.put(mem)
+	p.expect()
+	workers.Go(func() error {
+		mem.Populate(0, p.size)
+		p.put(mem)
+		return nil
+	})
 	return true
 }
 
@@ -56,21 +80,30 @@ type sparePool struct {
 	limit uint64         // on the total bytes of the spares and the regions in use
 	used  *atomic.Uint64 // total bytes of the regions in use
 
-	mu     sync.Mutex
-	spares []*rdma.Memory
+	mu      sync.Mutex
+	spares  []*rdma.Memory
+	pending int // spares that are being faulted in
 }
 
 func (p *sparePool) hasRoom() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return len(p.spares) < p.capacity()
+	return len(p.spares)+p.pending < p.capacity()
 }
 
 // capacity returns the number of spares that fit beside the regions in use.
 func (p *sparePool) capacity() int { return int(remaining(p.limit, p.used.Load()) / p.size) }
 
+// expect announces a call to put.
+func (p *sparePool) expect() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.pending++
+}
+
 func (p *sparePool) put(mem *rdma.Memory) {
 	p.mu.Lock()
+	p.pending--
 	p.spares = append(p.spares, mem)
 	p.mu.Unlock()
 	p.trim(p.capacity())

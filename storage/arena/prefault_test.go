@@ -28,7 +28,7 @@ func TestPrefault(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer synctest.Wait()
 		defer cancel()
-		go r.a.Prefault(ctx)
+		go r.a.prefault(ctx, 4)
 		pool := &r.a.spareObjects
 		total := func() uint64 {
 			synctest.Wait()
@@ -58,4 +58,10 @@ func TestPrefault(t *testing.T) {
 		require.Zero(t, r.a.registered.Load())
 		require.EqualValues(t, limit-staging, total(), "released memory is prefaulted again")
 	})
+}
+
+func TestPrefaultThreads(t *testing.T) {
+	require.Equal(t, 48, prefaultThreads(1<<40, 192))
+	require.Equal(t, 1, prefaultThreads(1<<40, 2))
+	require.Equal(t, 1, prefaultThreads(1<<30, 192))
 }
