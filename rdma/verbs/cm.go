@@ -284,7 +284,7 @@ const (
 func encodeCMOffer(addrs []netip.Addr) []byte {
 	addrs = addrs[:min(len(addrs), maxCMOfferAddrs)]
 	w := wire.Writer{}
-	w.U8(uint8(len(addrs)))
+	w.Count(len(addrs))
 	for _, a := range addrs {
 		b := a.As16()
 		w = append(w, b[:]...)
@@ -311,7 +311,7 @@ type cmAnswer struct {
 
 func (a cmAnswer) encode() []byte {
 	w := append(wire.Writer{}, a.token[:]...)
-	w.U8(uint8(len(a.at)))
+	w.Count(len(a.at))
 	for _, at := range a.at {
 		b := at.Addr().As16()
 		w = append(w, b[:]...)

@@ -159,7 +159,7 @@ func writeSide(w *wire.Writer, s side) {
 	w.U8(uint8(s.mtu))
 	w.U8(s.depth)
 	*w = append(*w, s.addr[:]...)
-	w.U8(uint8(len(s.extra)))
+	w.Count(len(s.extra))
 	*w = append(*w, s.extra...)
 }
 
@@ -206,7 +206,7 @@ func writePort(w *wire.Writer, p portInfo) {
 	w.U8(uint8(p.link))
 	w.U64(p.speed)
 	w.U16(p.pkey)
-	w.U8(uint8(len(p.gids)))
+	w.Count(len(p.gids))
 	for _, g := range p.gids {
 		writeGID(w, g)
 	}
@@ -250,7 +250,7 @@ func (a answer) encode() []byte {
 	w.U64(a.node)
 	w.U64(a.boot)
 	w = append(w, a.fabric.trafficClass, a.fabric.serviceLevel, a.fabric.timeout, a.fabric.retry)
-	w.U8(uint8(len(a.ports)))
+	w.Count(len(a.ports))
 	for _, p := range a.ports {
 		writePort(&w, p)
 	}
@@ -339,7 +339,7 @@ func (a attr) encode() []byte {
 	w.U64(a.boot)
 	w.U64(a.addr)
 	w.U64(a.length)
-	w.U8(uint8(len(a.keys)))
+	w.Count(len(a.keys))
 	for _, k := range a.keys {
 		w.U32(k.device)
 		w.U32(k.rkey)

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"math"
 
 	"github.com/kvd-io/kvd/rdma"
 )
@@ -25,8 +26,19 @@ func (w *Writer) U32(v uint32) { *w = binary.LittleEndian.AppendUint32(*w, v) }
 // U64 appends v.
 func (w *Writer) U64(v uint64) { *w = binary.LittleEndian.AppendUint64(*w, v) }
 
-// Text appends s with a length prefix. s must be at most 65,535 bytes.
+// Count appends a one-byte element count. It panics if n exceeds 255.
+func (w *Writer) Count(n int) {
+	if n > math.MaxUint8 {
+		panic(fmt.Sprintf("wire: count %d does not fit in a byte", n))
+	}
+	w.U8(uint8(n))
+}
+
+// Text appends s with a length prefix. It panics if s exceeds 65,535 bytes.
 func (w *Writer) Text(s string) {
+	if len(s) > math.MaxUint16 {
+		panic(fmt.Sprintf("wire: text of %d bytes is too long", len(s)))
+	}
 	w.U16(uint16(len(s)))
 	*w = append(*w, s...)
 }

@@ -56,3 +56,9 @@ func TestReader(t *testing.T) {
 		require.ErrorIs(t, read(message()[:n:n], "magic", 3, 9, 9), rdma.ErrHandshake, "%d bytes", n)
 	}
 }
+
+func TestWriterChecksRanges(t *testing.T) {
+	var w Writer
+	require.Panics(t, func() { w.Count(256) })
+	require.Panics(t, func() { w.Text(string(make([]byte, 1<<16))) })
+}

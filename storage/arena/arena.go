@@ -94,6 +94,8 @@ func (c Config) Validate() error {
 	switch {
 	case c.Shards == 0:
 		return errors.New("arena: Shards is 0: set the cluster's number of data shards")
+	case c.Shards > layout.MaxShard:
+		return fmt.Errorf("arena: Shards is %d: want at most %d", c.Shards, layout.MaxShard)
 	case c.Slots < 1:
 		return fmt.Errorf("arena: Slots is %d: want at least 1 control record", c.Slots)
 	case c.MinRegionBytes < pageSize || c.MinRegionBytes%pageSize != 0:

@@ -130,3 +130,12 @@ func TestPutLookupDelete(t *testing.T) {
 	}
 	require.EqualValues(t, 10000, r.a.Stats().Objects)
 }
+
+// An item that a header cannot represent is left to the engine instead of being truncated.
+func TestItemOutOfRange(t *testing.T) {
+	r := newFixture(t, Config{})
+	require.True(t, r.put("key", "old", 1))
+	r.shards[0].Put(Item{Key: []byte("key"), Version: 2, ModTime: layout.MaxModTime + 1})
+	_, _, resident := r.get("key")
+	require.False(t, resident)
+}

@@ -175,7 +175,7 @@ func (s *Shard) hash(key []byte) layout.KeyHash {
 func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, req request) (block, bool) {
 	n := s.n
 	c := layout.ClassFor(it.size())
-	if c == 0 || len(it.Key) == 0 || len(it.Key) > layout.MaxKeySize {
+	if c == 0 || len(it.Key) == 0 || !layout.FitsHeader(len(it.Key), len(it.Value), len(it.Attributes), it.ModTime) {
 		return block{}, false
 	}
 	req.class = c

@@ -223,8 +223,12 @@ func DecodeDescription(b *[DescriptionSize]byte) Description {
 // encoding as fits. If that is not all, chunk 1 is the whole encoding.
 const AttributesHeadSize = 256
 
-// EncodeAttributesHead returns chunk 0 for encoded attributes.
+// EncodeAttributesHead returns chunk 0 for encoded attributes. It panics if they exceed
+// MaxAttributesSize, which valid ones cannot.
 func EncodeAttributesHead(attributes []byte) []byte {
+	if len(attributes) > MaxAttributesSize {
+		panic("layout: attributes exceed MaxAttributesSize")
+	}
 	head := make([]byte, AttributesHeadSize)
 	binary.LittleEndian.PutUint16(head, uint16(len(attributes)))
 	copy(head[2:], attributes)

@@ -2,7 +2,8 @@
 // with one-sided READs. It performs no I/O and keeps no state.
 //
 // Integers are little-endian. Decoders treat their input as untrusted and never panic or read out
-// of bounds. Clients reject nodes with a different Version.
+// of bounds. Encoders never truncate a field, and most panic instead, so callers must validate what
+// comes from outside. Clients reject nodes with a different Version.
 //
 // # Control record
 //

@@ -154,7 +154,7 @@ func (m Manifest) Shared() []ValueID {
 func (e Extent) append(b []byte) []byte {
 	b = append(b, e.ID[:]...)
 	b = binary.LittleEndian.AppendUint64(b, uint64(e.UploadSize))
-	b = binary.LittleEndian.AppendUint32(b, uint32(e.ChunkSize))
+	b = appendChunkSize(b, e.ChunkSize)
 	b = binary.LittleEndian.AppendUint64(b, uint64(e.Offset))
 	return binary.LittleEndian.AppendUint64(b, uint64(e.Length))
 }

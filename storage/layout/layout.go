@@ -33,6 +33,9 @@ const (
 	// MaxRegion is the largest region ID. Data regions start at 1; region 0 is the control table.
 	MaxRegion = 1<<16 - 1
 
+	// MaxShard is the largest shard number that a KeyTag can hold.
+	MaxShard = 1<<16 - 1
+
 	// RetiredTerm marks the control record of a removed replica. It is higher than any real term,
 	// so the replica never counts toward a read's quorum.
 	RetiredTerm = math.MaxUint64

@@ -289,3 +289,24 @@ func TestWords(t *testing.T) {
 	require.Equal(t, b[8:], dst)
 	CopyWords(dst[:0], nil)
 }
+
+func TestEncodersCheckRanges(t *testing.T) {
+	object := func(o Object) func() {
+		return func() { EncodeObject(make([]byte, 1<<17), testSeed, Place{}, o) }
+	}
+	for name, encode := range map[string]func(){
+		"control region":  func() { MakeSlot(1, 1, Place{}) },
+		"region":          func() { MakeSlot(1, 1, Place{Region: MaxRegion + 1}) },
+		"offset":          func() { MakeSlot(1, 1, Place{Region: 1, Offset: MaxRegionSize}) },
+		"alignment":       func() { MakeSlot(1, 1, Place{Region: 1, Offset: 1}) },
+		"chain":           func() { BucketHeader(1, 0, 0, MaxChain+1, new([SlotsPerBucket]Slot)) },
+		"key":             object(Object{Key: make([]byte, MaxKeySize+1)}),
+		"attributes":      object(Object{Attributes: make([]byte, 1<<16)}),
+		"time":            object(Object{ModTime: MaxModTime + 1}),
+		"attributes head": func() { EncodeAttributesHead(make([]byte, 1<<16)) },
+	} {
+		require.Panics(t, encode, name)
+	}
+	_, err := DecodeManifest(Manifest{Size: 1, ChunkSize: 1<<32 + 1}.Encode())
+	require.Error(t, err)
+}

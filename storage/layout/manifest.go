@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 
 	"github.com/zeebo/xxh3"
 )
@@ -73,7 +74,7 @@ func (m Manifest) ChunkLen(i int64) int {
 func (m Manifest) Encode() []byte {
 	b := append(make([]byte, 0, manifestSize+len(m.OriginVersion)+len(m.Extents)*extentSize), manifestFormat)
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.Size))
-	b = binary.LittleEndian.AppendUint32(b, uint32(m.ChunkSize))
+	b = appendChunkSize(b, m.ChunkSize)
 	b = append(b, m.ID[:]...)
 	if m.OriginKey != "" {
 		b[0] = borrowedFormat
@@ -91,6 +92,11 @@ func (m Manifest) Encode() []byte {
 		b = e.append(b)
 	}
 	return b
+}
+
+// appendChunkSize encodes a size that does not fit as one that DecodeManifest rejects.
+func appendChunkSize(b []byte, size int) []byte {
+	return binary.LittleEndian.AppendUint32(b, uint32(min(uint64(size), math.MaxUint32)))
 }
 
 var errManifest = errors.New("manifest is truncated or has an unsupported format")

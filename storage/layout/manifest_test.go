@@ -30,3 +30,28 @@ func FuzzManifest(f *testing.F) {
 func TestChunkFillsItsSizeClass(t *testing.T) {
 	require.Equal(t, 1<<20, ClassSize(ClassFor(ObjectSize(chunkKeySize, ChunkSize))))
 }
+
+// The manifests of the largest file and the largest multipart value locate their last bytes.
+func TestLargestValues(t *testing.T) {
+	parts := make([]Extent, MaxParts)
+	for i := range parts {
+		id := ValueID{1, byte(i), byte(i >> 8)}
+		parts[i] = Extent{ID: id, UploadSize: MaxPartSize, ChunkSize: ChunkSize, Length: MaxPartSize}
+	}
+	for _, c := range []struct {
+		manifest   Manifest
+		lastID     ValueID
+		uploadSize int64
+	}{
+		{Manifest{ID: ValueID{2}, Size: MaxWriteBackSize, ChunkSize: ChunkSize}, ValueID{2}, MaxWriteBackSize},
+		{Compose(ValueID{3}, parts), parts[MaxParts-1].ID, MaxPartSize},
+	} {
+		m, err := DecodeManifest(c.manifest.Encode())
+		require.NoError(t, err)
+		require.Equal(t, c.manifest, m)
+		last := m.SpanAt(m.Size - 1)
+		require.Equal(t, c.lastID, last.ID)
+		require.Equal(t, c.uploadSize-1, last.Index*ChunkSize+int64(last.Offset))
+		require.Equal(t, last.Offset+1, last.ChunkLen)
+	}
+}

@@ -2,6 +2,8 @@ package layout
 
 import (
 	"encoding/binary"
+	"fmt"
+	"math"
 	"sync/atomic"
 
 	"github.com/zeebo/xxh3"
@@ -79,6 +81,13 @@ func StateWord(s State, sum uint64) uint64 { return uint64(s) | sum<<8 }
 // WithState returns an object's first word with the state replaced by s.
 func WithState(word uint64, s State) uint64 { return word&^0xff | uint64(s) }
 
+// FitsHeader reports whether an object's header can represent the given lengths in bytes and
+// modification time.
+func FitsHeader(keyLen, valueLen, attributesLen int, modTime int64) bool {
+	return keyLen <= MaxKeySize && valueLen <= MaxObjectSize && attributesLen <= math.MaxUint16 &&
+		modTime >= -MaxModTime-1 && modTime <= MaxModTime
+}
+
 func sizeWord(flags uint8, keyLen, valueLen int) uint64 {
 	return uint64(flags) | uint64(uint16(keyLen))<<16 | uint64(uint32(valueLen))<<32
 }
@@ -145,11 +154,16 @@ func objectSum(seed uint64, at Place, sizes, version, expiry, times uint64, key 
 }
 
 // EncodeObject writes o to dst in StatePending and returns its ObjectSize. dst must be 8-byte
-// aligned and at least StoredSize long. Publish the object with StoreState.
+// aligned and at least StoredSize long. Publish the object with StoreState. It panics unless o
+// satisfies FitsHeader.
 //
 // Readers may access dst concurrently, but it must not hold a live object. The checksum is cleared
 // atomically before any other byte changes and stored last, so a partial object never validates.
 func EncodeObject(dst []byte, seed uint64, at Place, o Object) int {
+	if !FitsHeader(len(o.Key), len(o.Value), len(o.Attributes), o.ModTime) {
+		panic(fmt.Sprintf("layout: a header cannot hold key length %d, value length %d, attributes length %d and time %d",
+			len(o.Key), len(o.Value), len(o.Attributes), o.ModTime))
+	}
 	size := o.Size()
 	split := HeaderSize + len(o.Key)
 	key, body := dst[HeaderSize:split], dst[split:size]
