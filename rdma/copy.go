@@ -10,12 +10,13 @@ import (
 // WholeReadBytes is the largest READ whose aligned 8-byte words are guaranteed not to be torn.
 const WholeReadBytes = 64
 
-// loadsInOrder is true if the CPU does not reorder loads, so a plain copy preserves READ order.
-const loadsInOrder = runtime.GOARCH == "amd64"
+// hasLoadFence is true if loadFence works on this CPU, so that a plain copy can preserve READ order.
+// Other CPUs load every word atomically, which is several times slower.
+const hasLoadFence = runtime.GOARCH == "amd64" || runtime.GOARCH == "arm64"
 
 // CopyExposed copies src to dst with the guarantees of a READ, while src may be written
-// concurrently. For copies of at most WholeReadBytes bytes, each aligned word is loaded atomically,
-// and all loads of one call precede those of the next. src must be within a Memory, or a mapping of
+// concurrently. For copies of at most WholeReadBytes bytes, each aligned word is loaded atomically.
+// All loads of one call precede those of the next. src must be within a Memory, or a mapping of
 // one, and have the same length as dst.
 //
 // Passing exposed memory directly to write(2) or sendmsg(2) is not equivalent: on some CPUs the
@@ -27,16 +28,18 @@ func CopyExposed(dst, src []byte) {
 	if len(src) == 0 {
 		return
 	}
-	if loadsInOrder && len(src) > WholeReadBytes {
+	if hasLoadFence && len(src) > WholeReadBytes {
 		copy(dst, src)
+		loadFence()
 		return
 	}
-	copyWords(dst, src)
+	CopyWords(dst, src)
 }
 
-// copyWords atomically loads each aligned 8-byte word that overlaps src. The first and last word
-// may extend beyond src, but never into another page.
-func copyWords(dst, src []byte) {
+// CopyWords is like CopyExposed for a src that is not empty, but atomically loads each aligned 8-byte
+// word that overlaps it, whatever its length. A plain copy does that only if dst is aligned too.
+// The first and last word may extend beyond src, but never into another page.
+func CopyWords(dst, src []byte) {
 	first := unsafe.Pointer(unsafe.SliceData(src))
 	skew := int(uintptr(first) & 7)
 	p := unsafe.Add(first, -skew)

@@ -22,7 +22,7 @@ func TestCopyExposed(t *testing.T) {
 	for i := range src {
 		src[i] = byte(rnd.Uint32())
 	}
-	for name, f := range map[string]func(dst, src []byte){"CopyExposed": CopyExposed, "copyWords": copyWords} {
+	for name, f := range map[string]func(dst, src []byte){"CopyExposed": CopyExposed, "CopyWords": CopyWords} {
 		for off := range 17 {
 			for _, n := range []int{1, 2, 7, 8, 9, 15, 16, 63, 64, 65, 72, 100, 1000, 4096} {
 				for _, at := range []int{off, len(src) - off - n} { // both ends of the mapping

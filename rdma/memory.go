@@ -8,8 +8,9 @@ import (
 	"sync"
 )
 
-// HugePageSize is the size in bytes of a huge page on amd64 and most arm64 kernels. On other
-// systems regular pages are used.
+// HugePageSize is the size in bytes of the huge pages that this package asks for. amd64 and arm64
+// kernels can reserve such pages whatever their page size and their default huge page size, which is
+// 512 MiB with pages of 64 KiB. Only kernels with pages of 4 KiB also form them transparently.
 const HugePageSize = 2 << 20
 
 // Memory is an allocation outside the Go heap that can be exposed to peers. It is page aligned,

@@ -64,7 +64,7 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 	case shareable:
 		flags |= unix.MAP_SHARED
 	case huge:
-		flags |= unix.MAP_PRIVATE | unix.MAP_ANONYMOUS | unix.MAP_HUGETLB
+		flags |= unix.MAP_PRIVATE | unix.MAP_ANONYMOUS | unix.MAP_HUGETLB | unix.MAP_HUGE_2MB
 	default:
 		flags |= unix.MAP_PRIVATE | unix.MAP_ANONYMOUS
 	}
@@ -102,7 +102,7 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 func makeMemfd(name string, size uint64, huge bool) (int, error) {
 	flags := unix.MFD_CLOEXEC | unix.MFD_ALLOW_SEALING
 	if huge {
-		flags |= unix.MFD_HUGETLB
+		flags |= unix.MFD_HUGETLB | unix.MFD_HUGE_2MB
 	}
 	fd, err := unix.MemfdCreate(name, flags)
 	if err != nil {

@@ -141,3 +141,22 @@ func TestPopulate(t *testing.T) {
 	require.GreaterOrEqual(t, allocated(), int64(m.Size()))
 	require.EqualValues(t, 42, m.Bytes()[HugePageSize])
 }
+
+// Reserved pages of HugePageSize are used even if the kernel's default huge page has another size,
+// as it does in "make test-arm64".
+func TestReservedHugePages(t *testing.T) {
+	count := func(name string) (n int) {
+		text, _ := os.ReadFile("/sys/kernel/mm/hugepages/hugepages-2048kB/" + name)
+		_, _ = fmt.Sscan(string(text), &n)
+		return n
+	}
+	for _, shareable := range []bool{true, false} {
+		available := count("free_hugepages") > count("resv_hugepages")
+		m, err := AllocMemory("huge", HugePageSize, MemoryOptions{HugePages: true, Shareable: shareable})
+		require.NoError(t, err)
+		if available {
+			require.NoError(t, m.HugeErr())
+		}
+		require.NoError(t, m.Free())
+	}
+}

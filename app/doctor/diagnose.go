@@ -9,6 +9,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -311,12 +312,13 @@ func (out *findings) hugePages(h Host, req Requirements) {
 		return
 	}
 	for _, p := range h.HugePages {
-		if p.Free > 0 {
+		if p.Bytes == rdma.HugePageSize && p.Free > 0 {
 			return
 		}
 	}
-	out.add(Notice, "memory", "reserve huge pages with sysctl vm.nr_hugepages=N, or request hugepages-2Mi in Kubernetes",
-		"huge pages were requested but none is free; regular pages will be used")
+	out.add(Notice, "memory", "reserve them in /sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages, "+
+		"or request hugepages-2Mi in Kubernetes",
+		"huge pages of 2 MiB were requested but none is free; regular pages will be used")
 }
 
 // isBenign reports whether a probe's reason code means success or an inapplicable transport.

@@ -254,9 +254,9 @@ func TestDiagnoseHost(t *testing.T) {
 		},
 		"no huge pages": {
 			base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) {
-				h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}}
+				h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}, {Bytes: 512 << 20, Total: 1, Free: 1}}
 			},
-			want: []want{{Notice, "memory", "none is free", "vm.nr_hugepages"}},
+			want: []want{{Notice, "memory", "none is free", "nr_hugepages"}},
 		},
 		"huge pages": {base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) {
 			h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8, Free: 1}}

@@ -272,7 +272,12 @@ func (s *session) segment(src []byte, last, checksummed bool) {
 	if last {
 		h.code = codeLast
 	}
-	rdma.CopyExposed(s.out[at+responseHeaderSize:], src)
+	if payload := s.out[at+responseHeaderSize:]; checksummed && len(src) > 0 {
+		// One READ may span many control records. Nothing would reveal a torn word in them.
+		rdma.CopyWords(payload, src)
+	} else {
+		rdma.CopyExposed(payload, src)
+	}
 	h.finish(s.out[at:], checksummed) // checksum the copy, since src may change
 }
 

@@ -198,8 +198,8 @@ func (e *Exporter) Transports() []string {
 func (e *Exporter) AddRegion(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
 	if err := m.HugeErr(); err != nil {
 		e.hugePageWarning.Do(func() {
-			e.cfg.Logger.Warn("huge pages are unavailable, which slows down RDMA; reserve them with vm.nr_hugepages",
-				"reason", err)
+			e.cfg.Logger.Warn("huge pages are unavailable, which slows down RDMA; reserve them in "+
+				"/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages", "reason", err)
 		})
 	}
 	e.mu.Lock()
