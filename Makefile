@@ -231,6 +231,16 @@ jobsim: ## simulate training jobs on a failing fleet, with new seeds for JOBSIM_
 test-scale: ## count the work of a job on 32, 64 and 128 hosts; needs 12 GiB of memory
 	cd server && $(GO) test -tags $(TAGS) -timeout 45m -v -run '^TestLargeJobs$$' $(TEST_FLAGS) -jobsim.hosts 128
 
+.PHONY: test-limits test-arm64
+test-limits: ## restart a shard of 30 million keys, and age an arena through a million regions; needs 8 GiB of memory
+	@KVD_FULL_SIZE=1 $(GOTEST) -count=1 -p 1 -run '^TestLimits' $(TEST_FLAGS) ./storage/arena ./server/internal/store/fsm
+
+# gotestsum runs on the host, so only the command that it starts gets GOARCH.
+test-arm64: ## test shared memory and the memory format on an emulated arm64 machine (needs Debian and QEMU)
+	@$(GO) tool gotestsum $(ON_SKIP) --jsonfile artifacts/tests/$@.json --raw-command -- \
+		env GOARCH=arm64 CGO_ENABLED=0 $(GO) test -json -vet=off -count=1 -p 1 \
+		-exec $(CURDIR)/internal/tools/arm64-guest.sh $(TEST_FLAGS) ./rdma ./rdma/shm ./storage/layout
+
 replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim
 

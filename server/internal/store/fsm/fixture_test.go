@@ -29,6 +29,8 @@ type fixture struct {
 	bytes  uint64 // arena size
 	shards uint32
 
+	regionBytes uint64 // size of the arena's regions, or 0 for the default
+
 	eng    *engine.Engine
 	arena  *arena.Arena
 	record *arena.Record
@@ -47,12 +49,14 @@ func (r *fixture) open() {
 	r.eng, err = engine.Open(engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20, DisableWALPrefill: true})
 	require.NoError(r.t, err)
 	r.arena, err = arena.New(arena.Config{
-		HashSeed:   hashSeed,
-		BootID:     7,
-		Shards:     r.shards,
-		Slots:      8,
-		LimitBytes: r.bytes,
-		ReuseDelay: time.Nanosecond,
+		HashSeed:       hashSeed,
+		BootID:         7,
+		Shards:         r.shards,
+		Slots:          8,
+		LimitBytes:     r.bytes,
+		MinRegionBytes: r.regionBytes,
+		MaxRegionBytes: r.regionBytes,
+		ReuseDelay:     time.Nanosecond,
 	})
 	require.NoError(r.t, err)
 	r.record, err = r.arena.NewRecord(1, 1, 1)
