@@ -25,6 +25,10 @@ const catchUpPatience = 5 * time.Second
 // seconds. The error names the last revision that has the prefix, which [Client.At] opens without the origin.
 // If the origin neither answers nor fails, CatchUp logs the same and waits.
 func (c *Client) CatchUp(ctx context.Context, prefix []byte) error {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return err
+	}
 	if !c.cluster.Namespace().FollowsOrigin() {
 		return nil
 	}

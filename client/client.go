@@ -23,6 +23,7 @@ type Client struct {
 	uploads *upload.Uploader
 	locks   *lock.Table
 	chunks  *chunk.Reader
+	direct  *directState // nil if there is a cluster
 
 	prefix   []byte // see Prefix
 	revision string // set in a view from At
@@ -37,16 +38,27 @@ func (c *Client) Close() error {
 	if c.revision != "" {
 		return nil // a view does not own the connections
 	}
+	if c.direct != nil {
+		return c.direct.close()
+	}
 	defer c.uploads.Close()
 	return c.cluster.Close()
 }
 
 // ClusterID returns the ID of the cluster that the Client is bound to.
-func (c *Client) ClusterID() string { return c.cluster.ID() }
+func (c *Client) ClusterID() string {
+	if c.direct != nil {
+		return ""
+	}
+	return c.cluster.ID()
+}
 
 // ShardOf returns the key's shard, numbered from 1. The mapping never changes for a cluster.
 func (c *Client) ShardOf(key []byte) uint32 {
-	_, sh := c.cluster.Namespace().HashKey(c.cluster.Namespace().StoredKey(c.fullKey(key)))
+	if c.direct != nil {
+		return 1
+	}
+	_, sh := c.objects.Info().HashKey(c.objects.Info().StoredKey(c.fullKey(key)))
 	return sh.ID
 }
 
@@ -54,18 +66,18 @@ func (c *Client) ShardOf(key []byte) uint32 {
 //
 // Reads in a cache namespace may wait for the origin. Only the context's deadline limits that wait;
 // Config.CallTimeout applies only while no node responds.
-func (c *Client) Origin() string { return c.cluster.Namespace().Origin }
+func (c *Client) Origin() string { return c.objects.Info().Origin }
 
 // Unconfined reports whether the origin is a directory, and the cluster follows symbolic links that
 // leave it. Whoever can create a link there and read through this Client can then read any file
 // that the cluster's user can, so a program must not serve such a namespace to other users.
-func (c *Client) Unconfined() bool { return c.cluster.Namespace().Unconfined }
+func (c *Client) Unconfined() bool { return c.objects.Info().Unconfined }
 
 // Writable reports whether the namespace accepts writes. The Client's token may still forbid them.
 func (c *Client) Writable() bool { return c.objects.Writable() }
 
 // Immutable reports whether the namespace lets each key be written only once.
-func (c *Client) Immutable() bool { return c.cluster.Namespace().Immutable }
+func (c *Client) Immutable() bool { return c.objects.Info().Immutable }
 
 // convert applies f to each element. It preserves nil.
 func convert[From, To any](from []From, f func(From) To) []To {

@@ -189,7 +189,7 @@ func setDefault[T comparable](field *T, value T) {
 
 // Validate checks the configuration. Any error that it returns matches [ErrInvalid].
 func (c Config) Validate() error {
-	if len(c.Endpoints) == 0 {
+	if len(c.Endpoints) == 0 && tuning.Of(&c).Direct == nil {
 		return fmt.Errorf("%w: no endpoints: specify the host:port of at least one kvd node", ErrInvalid)
 	}
 	var errs []error

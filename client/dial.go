@@ -38,6 +38,9 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	}
 	cfg = cfg.WithDefaults()
 	cfg.Logger = cfg.Logger.With(conn.LogSource)
+	if direct := tuning.Of(&cfg).Direct; direct != nil {
+		return dialDirect(ctx, cfg, direct)
+	}
 	cluster, err := session.Dial(ctx, cfg.sessionConfig())
 	if err != nil {
 		return nil, err

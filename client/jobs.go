@@ -113,6 +113,10 @@ type RefreshOptions struct {
 // If the cluster cannot save the revision in its state, Refresh succeeds and logs a warning. To be sure
 // that a revision outlives the cluster, call [Client.Tag], which returns [ErrNotSaved] instead.
 func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return Job{}, err
+	}
 	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: c.fullPrefix(prefix), Force: opts.Force}
 	job, err := c.runJobEverywhere(ctx, "refresh", want, opts.Progress)
 	if err != nil {
@@ -126,6 +130,10 @@ func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions
 // listed. It does not contact the origin. It requires write permission. Like [Client.Refresh], it
 // extends to every [Overlap].
 func (c *Client) Evict(ctx context.Context, prefix []byte) (Job, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return Job{}, err
+	}
 	return c.runJobEverywhere(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: c.fullPrefix(prefix)}, nil)
 }
 
@@ -148,6 +156,10 @@ type WarmOptions struct {
 // Warm continues past objects that cannot be read. It then returns their number in Job.Failed,
 // together with the first error.
 func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return Job{}, err
+	}
 	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_WARM, Prefix: c.fullPrefix(prefix), BytesPerSecond: opts.BytesPerSecond}
 	if opts.MeasureOnly {
 		want.Kind = kvdv1.Job_KIND_MEASURE
@@ -174,6 +186,10 @@ func (c *Client) Jobs(ctx context.Context) ([]Job, error) {
 // CancelJob stops a job, whose error then matches [context.Canceled]. It does nothing if the job has
 // finished. It requires write permission.
 func (c *Client) CancelJob(ctx context.Context, id string) error {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return err
+	}
 	number, err := strconv.ParseUint(id, 16, 64)
 	if err != nil {
 		return fmt.Errorf("cancel job: %w: %q is not the ID of a job", ErrInvalid, id)

@@ -66,15 +66,6 @@ func (c *Client) CacheListings(maxAge time.Duration) *Client {
 	return &view
 }
 
-// Revalidating returns a view that asks the origin whenever it looks up a key that is not dirty. It differs
-// from c only on the private node of a mount, whose clients otherwise trust the origin's answer for a while.
-// It shares c's connections, so close only c.
-func (c *Client) Revalidating() *Client {
-	view := *c
-	view.objects = c.objects.Revalidating()
-	return &view
-}
-
 // list passes items to yield until that returns false.
 func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield func(Item, error) bool) error {
 	left := cmp.Or(o.limit, math.MaxInt)

@@ -31,6 +31,9 @@ type LoaderUsage struct {
 // training job. Call it every two seconds with the usage since the previous call. The report goes to
 // one node and is not retried; after an error, the next one goes to another node.
 func (c *Client) ReportLoaders(ctx context.Context, loaders []LoaderUsage) error {
+	if c = c.connected(); c == nil {
+		return nil
+	}
 	reports := make([]*kvdv1.LoaderUsage, len(loaders))
 	for i, l := range loaders {
 		reports[i] = &kvdv1.LoaderUsage{

@@ -6,6 +6,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/lock"
+	"github.com/kvd-io/kvd/client/internal/object"
 )
 
 // A LockMode is how a Client holds the lock of a key. A greater mode excludes more.
@@ -48,6 +49,9 @@ func (c *Client) ConflictingLock(ctx context.Context, key []byte, mode LockMode)
 }
 
 func (c *Client) checkLock(key []byte, mode LockMode) error {
+	if c.direct != nil {
+		return fmt.Errorf("lock: %w", object.ErrNeedsCluster)
+	}
 	if mode < Unlocked || mode > Exclusive {
 		return fmt.Errorf("lock: %w: unknown mode %d", ErrInvalid, mode)
 	}
@@ -68,7 +72,12 @@ type LockState struct {
 }
 
 // LockState returns the Client's current LockState.
-func (c *Client) LockState() LockState { return LockState(c.locks.State()) }
+func (c *Client) LockState() LockState {
+	if c.direct != nil {
+		return LockState{}
+	}
+	return LockState(c.locks.State())
+}
 
 // A Reservation is the sole right to create a key, for a caller that must know of a conflict before it
 // has the value. It excludes other Reservations of the key, but neither locks nor ordinary writes.

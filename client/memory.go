@@ -8,6 +8,9 @@ import "fmt"
 //
 // It returns [ErrExhausted] if the memory cannot be pinned. Reads into mem still work in that case.
 func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error) {
+	if c.direct != nil { // the local cache is read through shared memory
+		return func() error { return nil }, nil
+	}
 	a, name := c.cluster.Transports.Allocator()
 	if a == nil || len(mem) == 0 {
 		return func() error { return nil }, nil

@@ -56,7 +56,6 @@ type WriteOption struct {
 
 	ifSourceVersion uint64
 	reservation     *lock.Reservation
-	seen            bool
 }
 
 // copyOptions merges opts. A later option overrides an earlier one.
@@ -68,7 +67,6 @@ func copyOptions(opts []WriteOption) object.CopyOptions {
 		o.InOrigin = o.InOrigin || p.explicit
 		o.IfSourceVersion = cmp.Or(p.ifSourceVersion, o.IfSourceVersion)
 		o.Reservation = cmp.Or(p.reservation, o.Reservation)
-		o.Seen = o.Seen || p.seen
 		o.Log = cmp.Or(p.log, o.Log)
 		o.TTL = cmp.Or(p.ttl, o.TTL)
 		o.Attributes.ContentType = cmp.Or(p.contentType, o.Attributes.ContentType)
@@ -103,15 +101,6 @@ func IfAbsent() WriteOption { return IfVersion(0) }
 func IfVersion(version uint64) WriteOption {
 	o := IfUnchanged(version)
 	o.explicit = true
-	return o
-}
-
-// IfSeenVersion is like [IfVersion] for a caller that has looked the version up, and that waits for the
-// upload if the namespace [Client.WritesBack]. It saves a request to the origin: a change that has been
-// made there since then fails the upload with [ErrOriginConflict], instead of failing the write.
-func IfSeenVersion(version uint64) WriteOption {
-	o := IfVersion(version)
-	o.seen = true
 	return o
 }
 

@@ -26,6 +26,10 @@ type Owner struct {
 // clients may see other nodes, so a job that divides its work by owner must share one result. Owners
 // connects to every node.
 func (c *Client) Owners(ctx context.Context) ([]Owner, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
 	if _, err := c.objects.Origin("get owners"); err != nil {
 		return nil, err
 	}
@@ -57,6 +61,9 @@ const RunSize = layout.RunChunks * layout.ChunkSize
 // OwnerOf returns the index in owners of the node that caches the byte at an offset of an origin object, or -1
 // if there are no owners. It sends no request, and gives the same result in every Client of the namespace.
 func (c *Client) OwnerOf(key []byte, offset int64, owners []Owner) int {
+	if c.direct != nil { // the local cache has one node
+		return min(0, len(owners)-1)
+	}
 	placement := c.chunks.Scope().Placement(c.fullKey(key), offset/layout.ChunkSize)
 	best := -1
 	bestScore := 0.0

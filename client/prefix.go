@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -18,17 +19,20 @@ const objectCheckTimeout = time.Second
 func IsURL(namespace string) bool { return objecturl.Is(namespace) }
 
 // Namespace returns the name of the Client's namespace.
-func (c *Client) Namespace() string { return c.cluster.Namespace().Name }
+func (c *Client) Namespace() string { return c.objects.Info().Name }
 
 // Prefix returns what the Client puts before each key. It is empty unless Config.Namespace is a URL inside
 // the namespace's origin, and then ends in a slash.
 //
 // Errors, and descriptions of the whole namespace such as a [Job], a [Backlog] or a [RevisionInfo], have keys
 // with the prefix.
-func (c *Client) Prefix() string { return string(c.prefix) }
+func (c *Client) Prefix() string { return string(cmp.Or(c.connected(), c).prefix) }
 
 // WritableURLs returns the parts of a read-only cache namespace in which reads fail with [ErrWritablePart].
 func (c *Client) WritableURLs() []string {
+	if c.direct != nil {
+		return nil
+	}
 	return convert(c.cluster.WritableParts(), func(part string) string { return c.Origin() + part })
 }
 

@@ -41,6 +41,10 @@ func (c *Client) Release(ctx context.Context, ranges []Range) error {
 }
 
 func (c *Client) sendHints(ctx context.Context, op string, mode kvdv1.FetchRequest_Mode, ranges []Range) error {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return err
+	}
 	origin, err := c.objects.Origin(op)
 	if err != nil {
 		return err

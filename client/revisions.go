@@ -32,6 +32,10 @@ import (
 // a tag or the current revision if the consistency is Linearizable, and by default for the current
 // revision of a writable namespace.
 func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Client, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
 	origin, err := c.objects.Origin("open revision")
 	if err != nil {
 		return nil, err
@@ -71,6 +75,10 @@ type Listing struct {
 //
 // To open the same listing in another process, pass its Revision to [Client.At].
 func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption) (*Listing, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
 	origin, err := c.objects.Origin("list")
 	if err != nil {
 		return nil, err
@@ -173,13 +181,18 @@ type Change struct {
 // the number of changes rather than on the size of the revisions.
 func (c *Client) Diff(ctx context.Context, from, to string, prefix []byte) iter.Seq2[Change, error] {
 	return func(yield func(Change, error) bool) {
-		if err := c.diff(ctx, from, to, string(c.fullPrefix(prefix)), yield); err != nil {
+		if err := c.diff(ctx, from, to, string(prefix), yield); err != nil {
 			yield(Change{}, err)
 		}
 	}
 }
 
 func (c *Client) diff(ctx context.Context, from, to, prefix string, yield func(Change, error) bool) error {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return err
+	}
+	prefix = string(c.prefix) + prefix
 	origin, err := c.objects.Origin("diff")
 	if err != nil {
 		return err
@@ -290,7 +303,11 @@ func (c *Client) Listings(ctx context.Context, opts ...ReadOption) ([]ListingInf
 // A Client of a URL returns [ErrNotListed] unless the revision lists all of that URL, because jobs could
 // not read the tag. The name of a namespace does not say what jobs will read, so any revision will do.
 func (c *Client) Tag(ctx context.Context, name, revision string) (string, error) {
-	revision, err := c.revisionToTag(ctx, revision)
+	c, err := c.connect(ctx)
+	if err != nil {
+		return "", err
+	}
+	revision, err = c.revisionToTag(ctx, revision)
 	if err != nil {
 		return "", fmt.Errorf("tag: %w", err)
 	}
@@ -341,6 +358,10 @@ func (v Versioning) Warning() string {
 
 // Versioning has a node ask the origin of a cache namespace. It requires write permission.
 func (c *Client) Versioning(ctx context.Context) (Versioning, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return Versioning{}, err
+	}
 	origin, err := c.objects.Origin("get versioning")
 	if err != nil {
 		return Versioning{}, err
@@ -351,6 +372,10 @@ func (c *Client) Versioning(ctx context.Context) (Versioning, error) {
 
 // DeleteTag removes a tag, or returns [ErrUnknownRevision]. It requires write permission.
 func (c *Client) DeleteTag(ctx context.Context, name string) error {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return err
+	}
 	return c.changeCatalog(ctx, "delete tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
 		_, err := rpc.DeleteTag(ctx, c.tagRequest(name, ""))
 		return err
@@ -367,6 +392,10 @@ func (c *Client) tagRequest(name, revision string) *kvdv1.TagRequest {
 }
 
 func (c *Client) catalog(ctx context.Context, op string, consistency read.Consistency) (*kvdv1.Catalog, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
 	origin, err := c.objects.Origin(op)
 	if err != nil {
 		return nil, err

@@ -172,6 +172,14 @@ func subCounts(a, b map[string]uint64) map[string]uint64 {
 
 // Stats returns a snapshot of the Client's counters.
 func (c *Client) Stats() Stats {
+	if c.direct != nil {
+		var s Stats
+		if cache := c.connected(); cache != nil {
+			s = cache.Stats()
+		}
+		s.Writes = c.objects.DirectWrites()
+		return s
+	}
 	reads := c.records.Stats()
 	writes := c.writes.Stats()
 	s := Stats{

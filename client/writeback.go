@@ -35,7 +35,7 @@ const MaxTimelineSize = 128
 
 // Timeline returns the Client's timeline, which never changes. It is Config.Timeline if that is set, and
 // otherwise empty unless [Client.WritesBack].
-func (c *Client) Timeline() Timeline { return conn.FormatTimeline(c.cluster.Namespace().Timeline) }
+func (c *Client) Timeline() Timeline { return conn.FormatTimeline(c.objects.Info().Timeline) }
 
 // Backlog describes writes and deletes that the origin does not have yet. Its fields are:
 //

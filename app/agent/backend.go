@@ -113,13 +113,13 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 		set.release(b)
 		return nil, err
 	}
-	if s.Timeline == b.timeline() {
+	if s.Timeline == b.client.Timeline() {
 		return b, nil
 	}
 	// A new Python client of a writable namespace must not inherit the timeline of an earlier one, which
 	// may be fenced. Its backend is therefore filed under the timeline that it got, where no new client
 	// finds it, and yields to an older backend with the same one.
-	s.Timeline = b.timeline()
+	s.Timeline = b.client.Timeline()
 	set.mu.Lock()
 	b.key = s
 	set.mu.Unlock()
@@ -136,15 +136,6 @@ func (set *backendSet) lostPrefixes(s settings) (prefixes [][]byte) {
 		}
 	}
 	return prefixes
-}
-
-// timeline returns the timeline that a Python client must present when it reconnects. A local writer
-// needs none, because it acknowledges only what the origin has.
-func (b *backend) timeline() client.Timeline {
-	if b.node != nil {
-		return ""
-	}
-	return b.client.Timeline()
 }
 
 // startBackend connects to the cluster in the background, so that the attempt can continue if the

@@ -30,10 +30,9 @@ type conn struct {
 	client      *client.Client // the backend's client, or its view of the request's revision
 	lastListing prefixListing
 
-	buffers   [numSlots]buffer
-	readers   *readerTable // set by the opHello request
-	writer    *client.Writer
-	writerKey []byte
+	buffers [numSlots]buffer
+	readers *readerTable // set by the opHello request
+	writer  *client.Writer
 
 	closeMeter func() // set by the opMeter request
 
@@ -53,9 +52,9 @@ var handlers = [...]handler{
 	opGetListed: bounded((*conn).getListed),
 	opGetAt:     bounded((*conn).getAt),
 	opGetRanges: bounded((*conn).getRanges),
-	opPut:       bounded((*conn).put),
-	opDelete:    bounded((*conn).delete),
-	opCopy:      bounded((*conn).copy),
+	opPut:       boundedChange((*conn).put),
+	opDelete:    boundedChange((*conn).delete),
+	opCopy:      boundedChange((*conn).copy),
 	opStat:      bounded((*conn).stat),
 	opOpen:      bounded((*conn).open),
 	opRead:      bounded((*conn).read),
@@ -87,6 +86,17 @@ func bounded(h handler) handler {
 		ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
 		defer cancel()
 		return h(c, ctx)
+	}
+}
+
+// boundedChange is like bounded for a handler that changes keys. Without a cluster, that takes as long
+// as the bucket does, and the client itself fails a change that makes no progress.
+func boundedChange(h handler) handler {
+	return func(c *conn, ctx context.Context) error {
+		if c.backend.node != nil {
+			return h(c, ctx)
+		}
+		return bounded(h)(c, ctx)
 	}
 }
 
@@ -208,7 +218,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.resp.Result = map[string]any{
 		"writable_urls": c.client.WritableURLs(),
 		"backend":       c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
-		"writes_back": c.client.WritesBack(), "timeline": c.backend.timeline(),
+		"writes_back": c.client.WritesBack(), "timeline": c.client.Timeline(),
 	}
 	return nil
 }

@@ -3,7 +3,6 @@
 package agent
 
 import (
-	"bytes"
 	"context"
 
 	"github.com/kvd-io/kvd/client"
@@ -24,9 +23,9 @@ func (c *conn) copy(ctx context.Context) error {
 		return err
 	}
 	opts = append(opts, client.IfSourceVersion(args.IfSourceVersion))
-	call := c.backend.copy
+	call := c.backend.client.Copy
 	if args.Rename {
-		call = c.backend.rename
+		call = c.backend.client.Rename
 	}
 	info, err := call(ctx, c.req.field(0), c.req.field(1), opts...)
 	c.resp.Result = info.Version
@@ -42,7 +41,6 @@ func (c *conn) openAppend(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c.writerKey = bytes.Clone(c.req.field(0))
 	c.writer, err = c.backend.client.OpenAppend(ctx, c.req.field(0), opts...)
 	if err != nil {
 		return err

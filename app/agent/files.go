@@ -3,9 +3,7 @@
 package agent
 
 import (
-	"bytes"
 	"context"
-	"time"
 )
 
 // closeFile aborts the connection's writer, if it has one.
@@ -21,7 +19,6 @@ func (c *conn) create(ctx context.Context) error {
 	c.closeFile()
 	opts, err := c.req.writeOptions()
 	if err == nil {
-		c.writerKey = bytes.Clone(c.req.field(0))
 		c.writer, err = c.backend.client.Create(ctx, c.req.field(0), opts...)
 	}
 	return err
@@ -40,13 +37,12 @@ func (c *conn) write(context.Context) error {
 }
 
 // commit publishes the value being written and returns its version.
-func (c *conn) commit(ctx context.Context) error {
+func (c *conn) commit(context.Context) error {
 	if c.writer == nil {
 		return errMalformed
 	}
 	defer c.closeFile()
-	began := time.Now()
 	err := c.writer.Close()
 	c.resp.Result = c.writer.Info().Version
-	return c.backend.settle(ctx, c.writerKey, began, err)
+	return err
 }

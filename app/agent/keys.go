@@ -132,11 +132,7 @@ func (c *conn) put(ctx context.Context) error {
 	for i := range entries {
 		entries[i] = client.Entry{Key: c.req.fields[2*i], Value: c.req.fields[2*i+1]}
 	}
-	began := time.Now()
 	results := c.backend.client.PutMany(ctx, entries, opts...)
-	for i := range results {
-		results[i].Err = c.backend.settle(ctx, entries[i].Key, began, results[i].Err)
-	}
 	c.resp.appendWrites(results)
 	return nil
 }
@@ -147,11 +143,7 @@ func (c *conn) delete(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	began := time.Now()
 	results := c.backend.client.DeleteMany(ctx, c.req.fields, opts...)
-	for i := range results {
-		results[i].Err = c.backend.settle(ctx, c.req.fields[i], began, results[i].Err)
-	}
 	c.resp.appendWrites(results)
 	return nil
 }

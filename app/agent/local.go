@@ -6,23 +6,18 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"path"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/kvd-io/kvd/app/local"
-	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 )
 
-// A localNode serves a backend that has no cluster: it is the local cache, or a writer. Other hosts have their
-// own and share only the origin, so changes wait for that.
+// A localNode serves a backend that has no cluster.
 type localNode struct {
-	handle  *local.Handle
-	through *writethrough.Waiter
+	handle local.Backend
 
 	mu        sync.Mutex
 	refreshed []refresh
@@ -35,10 +30,10 @@ type refresh struct {
 }
 
 func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*client.Client, *localNode, error) {
-	var handle *local.Handle
+	var handle local.Backend
 	var err error
 	if s.Writable {
-		handle, err = local.OpenWriter(ctx, s.Namespace)
+		handle, err = local.OpenDirect(s.Namespace, local.Options{User: name, CheckWritable: true})
 	} else {
 		handle, err = local.Open(ctx, s.Namespace, local.Options{User: name})
 	}
@@ -56,13 +51,7 @@ func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) 
 		return nil, nil, err
 	}
 	log.Warn(local.Notice + "; set KVD_ENDPOINTS to use a cluster")
-	for _, uploads := range local.UploadsTo(s.Namespace) {
-		log.Warn("files may be missing or outdated: " + uploads.Warning())
-	}
-	if s.Writable { // ranks look for a file just before or after another host writes it
-		c = c.Revalidating()
-	}
-	return c, &localNode{handle: handle, through: writethrough.New(c)}, nil
+	return c, &localNode{handle: handle}, nil
 }
 
 // lost reports whether the backend's node is gone for good. Its connections then end, and Python's clients connect to
@@ -121,36 +110,4 @@ func (n *localNode) refreshOnce(ctx context.Context, c *client.Client, prefix []
 	n.refreshed = slices.DeleteFunc(n.refreshed, func(r refresh) bool { return bytes.Equal(r.prefix, prefix) })
 	n.refreshed = append(n.refreshed, refresh{prefix: bytes.Clone(prefix), sequence: sequence})
 	return nil
-}
-
-// settle returns the outcome of a change of a key, given the error of making it. Without a cluster, it
-// waits until the origin has the change or has refused it.
-func (b *backend) settle(ctx context.Context, key []byte, began time.Time, err error) error {
-	switch {
-	case b.node == nil:
-		return err
-	case errors.Is(err, client.ErrOutcomeUnknown):
-		return errors.Join(err, b.node.through.Withdraw(ctx, string(key)))
-	case err != nil:
-		return err
-	}
-	err = b.node.through.Await(ctx, string(key), began, func() {})
-	if err != nil && ctx.Err() != nil {
-		return fmt.Errorf("%w: the upload did not finish in time: %v", client.ErrOutcomeUnknown, err)
-	}
-	return err
-}
-
-func (b *backend) copy(ctx context.Context, src, dst []byte, opts ...client.WriteOption) (client.Info, error) {
-	began := time.Now()
-	info, err := b.client.Copy(ctx, src, dst, opts...)
-	return info, b.settle(ctx, dst, began, err)
-}
-
-// rename takes two steps without a cluster, so that the source stays if the origin refuses the copy.
-func (b *backend) rename(ctx context.Context, src, dst []byte, opts ...client.WriteOption) (client.Info, error) {
-	if b.node == nil || bytes.Equal(src, dst) {
-		return b.client.Rename(ctx, src, dst, opts...)
-	}
-	return writethrough.Rename(ctx, b.client, b.settle, src, dst, opts...)
 }

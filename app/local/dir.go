@@ -210,14 +210,6 @@ type Record struct {
 	Identities map[string]string `json:"identities,omitempty"`
 	// Cached lists what a cache held when the record was written.
 	Cached []CachedURL `json:"cached,omitempty"`
-
-	// URL and Location are what a writer writes to. Mount is its mount point, if it has one.
-	URL      string   `json:"url,omitempty"`
-	Location Location `json:"location,omitzero"`
-	Mount    string   `json:"mount,omitempty"`
-	Host     string   `json:"host,omitempty"`
-	// Lost means that the writer's own directory was deleted, and that this one only reports it.
-	Lost bool `json:"lost,omitempty"`
 }
 
 // A CachedURL is a URL of which a cache holds data.

@@ -30,14 +30,10 @@
 // it admits no new client of that scheme. It does the same when a file changes that an SDK insists on reading itself,
 // such as the Azure CLI's.
 //
-// # Writers
+// # Writes
 //
-// A writable URL is served by a writer: a node that belongs to one mount or job, so that no other job's scheduler
-// can interrupt its uploads. A write-through writer acknowledges only what the origin has, so its directory is as
-// disposable as a cache's. A write-back writer keeps its data in the user's home, in a directory that exists exactly
-// as long as it may hold writes that the origin lacks. See [Uploads].
-//
-// Readers learn of the writers on their host, so that they never return a file that one has replaced. See readers.go.
+// The client of a writable URL writes straight to the origin, from its own process, so that no other job's scheduler
+// can interrupt it. See [Direct].
 //
 // # Invariants
 //

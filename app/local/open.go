@@ -3,25 +3,21 @@ package local
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/invalidation"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
-	"github.com/kvd-io/kvd/internal/written"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -30,8 +26,6 @@ const (
 	Notice = "no cluster is configured; using the local cache"
 	// Endpoint stands for the address of a node that has only a Unix socket.
 	Endpoint = "127.0.0.1:1"
-	// WriterNamespace is the name of a writer's only namespace.
-	WriterNamespace = "local-writes"
 
 	// DefaultTTL is how long a client that chooses no TTL may miss a change in the origin.
 	DefaultTTL = time.Minute
@@ -48,7 +42,7 @@ var (
 	errDeleted = errors.New("the local cache has been deleted")
 )
 
-// Options configure [Open].
+// Options configure [Open] and [OpenDirect].
 type Options struct {
 	// User names the caller in the cache's status.
 	User string
@@ -56,13 +50,14 @@ type Options struct {
 	TTL time.Duration
 	// Confined keeps symbolic links from leading out of a directory. Set it if other users see what is read.
 	Confined bool
+	// CheckWritable makes [Direct.Dial] write a test object, so that a job fails before its first save.
+	CheckWritable bool
 }
 
-// A Handle keeps a cache or a writer running for one URL.
+// A Handle keeps a cache running for one URL.
 type Handle struct {
 	namespace string
 	ttl       time.Duration
-	written   *written.Set // nil for a writer
 	dial      func(context.Context, string) (net.Conn, error)
 	release   func()
 	lost      context.Context
@@ -77,7 +72,6 @@ func (h *Handle) Configure(cfg client.Config) client.Config {
 	cfg.Namespace = h.namespace
 	tuning.Of(&cfg).OriginTTL = h.ttl
 	tuning.Of(&cfg).Invalidations = h.invalidations
-	tuning.Of(&cfg).Written = h.written
 	return cfg
 }
 
@@ -89,9 +83,6 @@ func (h *Handle) Dial(ctx context.Context, cfg client.Config) (*client.Client, e
 	}
 	return c, nil
 }
-
-// Written returns the parts of the URL that the host's writers are changing.
-func (h *Handle) Written() *written.Set { return h.written }
 
 // Invalidations returns the table that tells which keys under the URL have been written on this host.
 func (h *Handle) Invalidations() *invalidation.Table { return h.invalidations }
@@ -159,19 +150,12 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", u.path, err, DirRemedy))
 	}
 	ttl := cmp.Or(opts.TTL, DefaultTTL)
-	watch, err := watchWriters(root, LocationOf(rawURL), ttl)
-	if err != nil {
-		u.close()
-		return nil, NewFailure(fmt.Errorf("use the local cache: %w; %s", err, DirRemedy))
-	}
 	release := func() {
-		watch.close()
 		u.close()
 	}
 	return &Handle{
 		namespace: withoutQuery(rawURL),
 		ttl:       ttl,
-		written:   &watch.parts,
 		dial:      u.dial,
 		release:   release,
 		lost:      lost,
@@ -326,62 +310,4 @@ func (u *cacheUser) close() {
 	defer u.mu.Unlock()
 	u.closed = true
 	u.disconnect()
-}
-
-// OpenWriter starts a write-through writer for a URL, in a process that ends with the Handle or with this process.
-// The caller must not report a change as done until the origin has it, because the writer discards the others.
-func OpenWriter(ctx context.Context, rawURL string) (*Handle, error) {
-	program, err := findProgram()
-	if err != nil {
-		return nil, NewFailure(err)
-	}
-	cmd := exec.Command(program, WriterCommand, rawURL)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
-	input, err := cmd.StdinPipe()
-	if err != nil {
-		return nil, err
-	}
-	output, err := cmd.StdoutPipe()
-	if err != nil {
-		return nil, err
-	}
-	if err := cmd.Start(); err != nil {
-		return nil, NewFailure(fmt.Errorf("start a writer: %w", err))
-	}
-	abandon := context.AfterFunc(ctx, func() { _ = input.Close() })
-	var resp Response
-	err = json.NewDecoder(output).Decode(&resp)
-	abandon()
-	lost, lose := context.WithCancelCause(context.Background())
-	go func() { lose(fmt.Errorf("the writer has ended: %v", cmd.Wait())) }()
-	release := func() {
-		_ = input.Close()
-		<-lost.Done()
-	}
-	switch {
-	case err != nil:
-		release()
-		return nil, NewFailure(fmt.Errorf("start a writer: %w", context.Cause(lost)))
-	case resp.Failure != nil:
-		release()
-		return nil, resp.Failure
-	}
-	return &Handle{
-		namespace: WriterNamespace,
-		dial:      dialerOf(resp.Dir),
-		release:   release,
-		lost:      lost,
-	}, nil
-}
-
-// dialerOf returns a client.Config.Dialer for the node in the directory at path.
-func dialerOf(path string) func(context.Context, string) (net.Conn, error) {
-	return func(ctx context.Context, _ string) (net.Conn, error) {
-		dir, err := OpenDir(path)
-		if err != nil {
-			return nil, err
-		}
-		defer func() { _ = dir.Close() }()
-		return dir.Dial(ctx, NodeSocket)
-	}
 }

@@ -15,11 +15,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// The hidden commands of kvd that run a cache and a writer.
-const (
-	CacheCommand  = "cache"
-	WriterCommand = "writer"
-)
+// CacheCommand is the hidden command of kvd that runs a cache.
+const CacheCommand = "cache"
 
 // The descriptors that a cache's process inherits.
 const (
@@ -43,16 +40,14 @@ type Request struct {
 	Stop bool
 }
 
-// A Response answers a [Request], or reports how the start of a writer has ended.
+// A Response answers a [Request].
 type Response struct {
 	Failure *Failure
 	// Refused means that the cache holds another identity's data, or sees other files.
 	Refused bool
 	// ClusterID changes if the cache loses its data.
 	ClusterID string
-	// Dir is a writer's directory.
-	Dir    string
-	Status Status
+	Status    Status
 }
 
 // Status describes a running cache.

@@ -1,7 +1,6 @@
 package local
 
 import (
-	"encoding/json"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -74,8 +73,6 @@ func TestLocationIgnoresSpelling(t *testing.T) {
 	require.Equal(t, LocationOf("file://"+dir), LocationOf("file://"+link+"/?strict=true"))
 	require.Equal(t, LocationOf("file://"+dir+"/missing"), LocationOf("file://"+link+"/missing"))
 	require.Equal(t, LocationOf("s3://b/p?endpoint=http://h"), LocationOf("s3://b/p/?region=r&endpoint=http://H/"))
-	require.True(t, LocationOf("s3://b").overlaps(LocationOf("s3://b/runs")))
-	require.False(t, LocationOf("s3://b/runs-2").overlaps(LocationOf("s3://b/runs")))
 }
 
 func TestLocationHasTheEndpointOfTheProfile(t *testing.T) {
@@ -103,30 +100,6 @@ sts =
 		t.Setenv("AWS_PROFILE", profile)
 		require.Equal(t, want, LocationOf("s3://b").Endpoint, profile)
 	}
-}
-
-func TestUploadsOfMount(t *testing.T) {
-	t.Setenv("XDG_DATA_HOME", t.TempDir())
-	const url = "s3://b/old?region=r"
-	path, err := UploadsPath(LocationOf(url))
-	require.NoError(t, err)
-	require.NoError(t, os.MkdirAll(path, 0o700))
-	concerns := func(source string) bool {
-		_, found := UploadsOfMount("/mnt", func(url string) bool { return url == source })
-		return found
-	}
-	require.Empty(t, AllUploads(), "a mount accepts no writes before it has a record")
-
-	record, err := json.Marshal(Record{URL: url, Location: LocationOf(url), Mount: "/mnt"})
-	require.NoError(t, err)
-	require.NoError(t, os.WriteFile(filepath.Join(path, RecordName), record, 0o600))
-	require.True(t, concerns("s3://b/old"))
-	require.False(t, concerns("s3://b/new"))
-
-	require.NoError(t, os.WriteFile(filepath.Join(path, RecordName), record[1:], 0o600))
-	require.True(t, concerns("s3://b/new"))
-	require.Len(t, UploadsTo("s3://b/new"), 1)
-	require.Contains(t, AllUploads()[0].Warning(), path)
 }
 
 func TestIsLockedIgnoresOtherCallers(t *testing.T) {

@@ -87,11 +87,7 @@ func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mou
 		return nil, err
 	}
 	cfg.ReadOnly = readOnly
-	// A mount that uploads each change at once (write-through) must not cache listings, because
-	// other hosts write directly to the origin and expect their files to be seen at once.
-	if !cfg.WriteThrough {
-		cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
-	}
+	cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
 	fs := filesystem.New(cfg.Config, session.conn)
 	if !session.resumed {
 		if err := check(ctx, fs, point, cfg); err != nil {
@@ -128,6 +124,8 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 	switch {
 	case cfg.ReadOnly, !cfg.Client.Writable(), cfg.Client.Revision() != "":
 		return true, nil
+	case cfg.Direct:
+		return false, nil // there is no token
 	case session.resumed:
 		return session.state.readOnly, nil
 	}

@@ -262,9 +262,6 @@ type Entry struct {
 	User int
 }
 
-// Serves reports whether the entry is that of a mount of source, other than a snapshot.
-func (e Entry) Serves(source string) bool { return e.Source == tableSource(source) }
-
 // List returns the kvd mounts that this process can see, except those that another mount on the same
 // directory hides. An unreadable table is treated as empty.
 func List() []Entry {

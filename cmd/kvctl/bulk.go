@@ -57,7 +57,6 @@ type job struct {
 	ctx      context.Context // canceled by the first fatal error
 	stop     context.CancelCauseFunc
 	client   *client.Client
-	barrier  func() error // see settings.barrier
 	progress *progress
 	window   *semaphore.Weighted
 	tasks    sync.WaitGroup
@@ -74,7 +73,6 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 	return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 		j := &job{
 			client:   c,
-			barrier:  s.barrier,
 			progress: newProgress(cmd.ErrOrStderr(), cmd.Name()),
 			window:   semaphore.NewWeighted(windowBytes),
 		}

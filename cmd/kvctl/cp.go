@@ -10,7 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -74,13 +73,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		}
 		if !*prefix {
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, sdk *client.Client) error {
-				var info client.Info
-				var err error
-				if rename && s.flushWriter != nil && src != dst {
-					info, err = writethrough.Rename(ctx, sdk, s.settle, []byte(src), []byte(dst), c.opts...)
-				} else {
-					info, err = c.copy(ctx, sdk, []byte(src), []byte(dst))
-				}
+				info, err := c.copy(ctx, sdk, []byte(src), []byte(dst))
 				if err != nil {
 					return fmt.Errorf("%s %q %q: %w", cmd.Name(), src, dst, err)
 				}
@@ -171,9 +164,6 @@ func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
 		}
 		err := one.resume(j.ctx, j.client, it.Key, append([]byte(dst), it.Key[len(src):]...))
 		if err != nil && !errors.Is(err, errUnchanged) {
-			return fmt.Errorf("%q: %w", it.Key, err)
-		}
-		if err := j.barrier(); err != nil {
 			return fmt.Errorf("%q: %w", it.Key, err)
 		}
 		if !c.rename {

@@ -75,9 +75,6 @@ func deleteNewestFirst(j *job, items []client.Item) error {
 		case err != nil:
 			return fmt.Errorf("%q: %w", it.Key, err)
 		}
-		if err := j.barrier(); err != nil {
-			return fmt.Errorf("%q: %w", it.Key, err)
-		}
 		j.record(string(it.Key), it.Size, err)
 		j.progress.add(uint64(it.Size))
 	}

@@ -1,14 +1,12 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
@@ -36,11 +34,8 @@ func (s *settings) actsOnUploads() bool { return slices.Contains(uploadCommands,
 
 // withLocalClient is withStreamingClient for a host without a cluster.
 func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	for _, uploads := range local.UploadsTo(s.namespace) {
-		s.warnings.Warn("files may be missing or outdated: " + uploads.Warning())
-	}
 	if slices.Contains(writeCommands, s.command.Name()) {
-		return s.withWriter(ctx, f)
+		return s.withDirect(ctx, f)
 	}
 	handle, err := s.openCache(ctx)
 	if err != nil {
@@ -55,7 +50,11 @@ func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, 
 }
 
 func (s *settings) openCache(ctx context.Context) (*local.Handle, error) {
-	return local.Open(ctx, s.namespace, local.Options{User: fmt.Sprintf("kvctl@%s:%d", local.Host(), os.Getpid())})
+	return local.Open(ctx, s.namespace, localOptions())
+}
+
+func localOptions() local.Options {
+	return local.Options{User: fmt.Sprintf("kvctl@%s:%d", local.Host(), os.Getpid())}
 }
 
 // adminConfig returns the configuration for a command that manages the cluster or, given a URL and no cluster, the
@@ -73,7 +72,7 @@ func (s *settings) adminConfig(ctx context.Context) (cfg client.Config, release 
 
 // withHandle calls f with a client of handle, which it closes.
 func (s *settings) withHandle(
-	ctx context.Context, handle *local.Handle, f func(context.Context, *client.Client) error,
+	ctx context.Context, handle local.Backend, f func(context.Context, *client.Client) error,
 ) error {
 	defer handle.Close()
 	ctx, cancel := context.WithCancel(ctx)
@@ -90,58 +89,20 @@ func (s *settings) withHandle(
 	return err
 }
 
-// withWriter calls f with a writer of its own, and waits until the origin has the changes.
-func (s *settings) withWriter(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	// A writer would create a missing directory.
+// withDirect calls f with a client that writes straight to the origin.
+func (s *settings) withDirect(ctx context.Context, f func(context.Context, *client.Client) error) error {
+	// Opening the URL would create a missing directory.
 	dir, isDir := strings.CutPrefix(local.LocationOf(s.namespace).Path, "file://")
 	if isDir && slices.Contains(sourceCommands, s.command.Name()) {
 		if _, err := os.Stat(dir); errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("%s: %w: the directory %s does not exist", s.command.Name(), client.ErrNotFound, dir)
 		}
 	}
-	handle, err := local.OpenWriter(ctx, s.namespace)
+	handle, err := local.OpenDirect(s.namespace, localOptions())
 	if err != nil {
 		return err
 	}
-	return s.withHandle(ctx, handle, func(ctx context.Context, c *client.Client) error {
-		out := s.command.OutOrStdout()
-		var result bytes.Buffer // which would claim success too early
-		s.command.SetOut(&result)
-		s.flushWriter = func() error {
-			flushing, cancel := s.waitContext(s.command)
-			defer cancel()
-			defer context.AfterFunc(handle.Lost(), cancel)()
-			if err := c.Flush(flushing, nil, nil); err != nil {
-				return fmt.Errorf("upload to the origin: %w; kvd does not try again, so run the command again", err)
-			}
-			return nil
-		}
-		if err := f(ctx, c); err != nil {
-			return err
-		}
-		if err := s.flushWriter(); err != nil {
-			return err
-		}
-		_, err := result.WriteTo(out)
-		return err
-	})
-}
-
-// barrier keeps the command's later changes from reaching the origin before its earlier ones. A cluster uploads
-// them in that order by itself. A local writer does not, because it expects its client to wait for each.
-func (s *settings) barrier() error {
-	if s.flushWriter == nil {
-		return nil
-	}
-	return s.flushWriter()
-}
-
-// settle is the writethrough.Settler of a command that has a writer of its own.
-func (s *settings) settle(_ context.Context, _ []byte, _ time.Time, err error) error {
-	if err != nil {
-		return err
-	}
-	return s.barrier()
+	return s.withHandle(ctx, handle, f)
 }
 
 // readdressed is an error whose remedies name a URL.

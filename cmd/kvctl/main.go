@@ -135,8 +135,6 @@ type settings struct {
 	warnings       *slog.Logger   // set by check
 	command        *cobra.Command // the one that runs
 	connected      bool           // a client has reached a cluster
-	// flushWriter is set while the command uses a local writer. See barrier.
-	flushWriter func() error
 
 	// dialer, if set, replaces the network. Tests use it to run in virtual time.
 	dialer func(ctx context.Context, addr string) (net.Conn, error)

@@ -73,14 +73,14 @@ func flushCluster(running context.Context, cfg client.Config, out io.Writer) err
 			continue
 		}
 		cfg.Namespace = name
-		errs = append(errs, flushNamespace(ctx, cfg, backlogs[name], "a second Ctrl-C or SIGTERM", out))
+		errs = append(errs, flushNamespace(ctx, cfg, backlogs[name], out))
 	}
 	return errors.Join(errs...)
 }
 
-// flushNamespace waits for one origin. interrupt tells the user how to end ctx.
+// flushNamespace waits for one origin.
 func flushNamespace(
-	ctx context.Context, cfg client.Config, left client.Backlog, interrupt string, out io.Writer,
+	ctx context.Context, cfg client.Config, left client.Backlog, out io.Writer,
 ) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -94,8 +94,8 @@ func flushNamespace(
 		left = b
 		if b.Changes > 0 && time.Since(reported) >= flushReportInterval {
 			reported = time.Now()
-			fmt.Fprintf(out, "uploading to the bucket: %s left; %s stops waiting and keeps the data\n",
-				backlogText(b), interrupt)
+			fmt.Fprintf(out, "uploading to the bucket: %s left; a second Ctrl-C or SIGTERM stops waiting and keeps the data\n",
+				backlogText(b))
 			if b.Err != nil {
 				fmt.Fprintf(out, "the upload is failing: %v\n", b.Err)
 			}

@@ -6,10 +6,8 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/signal"
 	"slices"
 	"strings"
-	"syscall"
 	"text/tabwriter"
 	"time"
 
@@ -19,7 +17,6 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/app/local/node"
 	"github.com/kvd-io/kvd/app/mount"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -43,25 +40,12 @@ func newCache() *cobra.Command {
 	}
 }
 
-func newWriter() *cobra.Command {
-	return &cobra.Command{
-		Use:    local.WriterCommand,
-		Hidden: true,
-		Args:   cobra.ExactArgs(1),
-		RunE: func(_ *cobra.Command, args []string) error {
-			// A scheduler preempts a job by signaling all of its processes, and the job then saves a checkpoint.
-			signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGPIPE)
-			return node.ServeWriter(args[0])
-		},
-	}
-}
-
 func newStatus() *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show your mounts, local cache and pending uploads on this host",
-		Long: `Show your mounts on this host, what the local cache holds and who uses it, and the files that await
-upload. For a cluster, see kvctl status.
+		Short: "Show your mounts and local cache on this host",
+		Long: `Show your mounts on this host, and what the local cache holds and who uses it.
+For a cluster, see kvctl status.
 
 Without a cluster, your mounts, Python jobs and kvctl share the local cache. The first of them starts it,
 and it stops a minute after the last. It takes its settings from the program that starts it:
@@ -90,18 +74,7 @@ func printStatus(ctx context.Context, out io.Writer) error {
 	for _, path := range local.Entries(root, local.CachePrefix) {
 		contents = append(contents, describeCache(ctx, path)...)
 	}
-	for _, path := range local.Entries(root, local.WriterPrefix) {
-		if record, err := local.ReadRecord(path); err == nil {
-			contents = append(contents, describeWriter(path, record))
-		}
-	}
 	printSection(w, fmt.Sprintf("Local cache (%s in %s)", humanize.IBytes(node.Size(root)), root), contents)
-
-	var pending []string
-	for _, uploads := range local.AllUploads() {
-		pending = append(pending, describeUploads(ctx, uploads))
-	}
-	printSection(w, "Uploads", pending)
 	return w.Flush()
 }
 
@@ -152,42 +125,13 @@ func describeCache(ctx context.Context, path string) []string {
 	return lines
 }
 
-func describeWriter(path string, record local.Record) string {
-	state := "not running"
-	if local.IsLocked(path) {
-		state = "running"
-	}
-	return fmt.Sprintf("writer of %s, %s, %s", record.Location.Path, state, humanize.IBytes(node.Size(path)))
-}
-
-func describeUploads(ctx context.Context, uploads local.Uploads) string {
-	if !uploads.Running() {
-		return uploads.Warning()
-	}
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
-	defer cancel()
-	var left client.Backlog
-	c, err := client.Dial(ctx, uploads.Config())
-	if err == nil {
-		defer func() { _ = c.Close() }()
-		left, err = c.Backlog(ctx)
-	}
-	state := backlogText(left) + " left"
-	if err != nil {
-		state = "unknown: " + err.Error()
-	} else if left.Err != nil {
-		state += "; " + local.Readdress(left.Err.Error(), uploads.URL)
-	}
-	return fmt.Sprintf("%s\t%s\t%s", uploads.Mount, uploads.Location.Path, state)
-}
-
 func newClean() *cobra.Command {
 	return &cobra.Command{
 		Use:   "clean",
 		Short: "Delete your local cache on this host",
 		Long: `Stop the local cache and delete it, with its tags, and delete the logs of mounts that have ended.
 
-The command leaves what a mount or job is using, and then fails. It never deletes files that await upload.
+The command leaves what a mount or job is using, and then fails.
 To free the space of one URL and keep the tags, run kvctl evict URL.`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return clean(cmd.Context(), cmd.OutOrStdout()) },
@@ -204,10 +148,6 @@ func clean(ctx context.Context, out io.Writer) error {
 	for _, path := range local.Entries(root, local.CachePrefix) {
 		errs = append(errs, removeCache(ctx, path))
 	}
-	for _, path := range local.Entries(root, local.WriterPrefix) {
-		errs = append(errs, removeNode(ctx, path, leaveTimeout))
-	}
-	local.RemoveEndedReaders(root)
 	for _, log := range local.Entries(local.LogDir(root), "") {
 		isLogOf := func(m mount.Entry) bool { return defaultLog(root, m.Path) == log }
 		if !slices.ContainsFunc(ownMounts(), isLogOf) {
@@ -215,9 +155,6 @@ func clean(ctx context.Context, out io.Writer) error {
 		}
 	}
 	fmt.Fprintf(out, "freed %s in %s\n", humanize.IBytes(before-min(node.Size(root), before)), root)
-	for _, uploads := range local.AllUploads() {
-		fmt.Fprintln(out, "kept the files that await upload:", uploads.Warning())
-	}
 	return errors.Join(errs...)
 }
 
@@ -251,60 +188,23 @@ func newUnmount() *cobra.Command {
 	return &cobra.Command{
 		Use:     "unmount DIRECTORY",
 		Aliases: []string{"umount"},
-		Short:   "Unmount a file system once its files are safe",
-		Long: `Unmount DIRECTORY. If it was mounted with --write-back and without a cluster, first wait until the origin
-has all of its files, so that the host can be shut down afterwards. A cluster goes on uploading by itself; to
-wait for that, run kvctl flush.
+		Short:   "Unmount a file system",
+		Long: `Unmount DIRECTORY. Without a cluster, the bucket already has every file that was closed. A cluster goes on
+uploading by itself; to wait for that, run kvctl flush.
 
-The command fails, and leaves the directory mounted, if an upload fails or a program is using the mount.`,
+The command fails, and leaves the directory mounted, if a program is using the mount.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 1 {
 				return usageError{fmt.Errorf("wrong number of arguments (%d): expected DIRECTORY", len(args))}
 			}
 			return nil
 		},
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return unmount(cmd.Context(), args[0], cmd.ErrOrStderr())
+		RunE: func(_ *cobra.Command, args []string) error {
+			point, err := mount.Find(args[0])
+			if err != nil {
+				return err
+			}
+			return point.Unmount()
 		},
 	}
-}
-
-func unmount(ctx context.Context, dir string, out io.Writer) error {
-	point, err := mount.Find(dir)
-	if err != nil {
-		return err
-	}
-	serves := func(string) bool { return true } // if nothing is mounted, report what any mount has left
-	for _, m := range mount.List() {
-		if m.Path != point.String() {
-			continue
-		}
-		if m.User != os.Getuid() { // its uploads are in that user's home
-			return fmt.Errorf("user %d has mounted %s; run the command as that user", m.User, point)
-		}
-		serves = m.Serves
-	}
-	uploads, found := local.UploadsOfMount(point.String(), serves)
-	if !found {
-		return point.Unmount()
-	}
-	if !uploads.Running() {
-		return fmt.Errorf("not unmounted: %s", uploads.Warning())
-	}
-	if err := flushNamespace(ctx, uploads.Config(), client.Backlog{}, "Ctrl-C", out); err != nil {
-		return fmt.Errorf("not unmounted: %s", local.Readdress(err.Error(), uploads.URL))
-	}
-	if err := point.Unmount(); err != nil {
-		return err
-	}
-	// A program may have written since the flush. The mount uploads that before it removes its directory.
-	for local.IsLocked(uploads.Path) {
-		if !syncutil.Sleep(ctx, retryInterval) {
-			return errInterrupted
-		}
-	}
-	if _, err := local.ReadRecord(uploads.Path); !errors.Is(err, os.ErrNotExist) {
-		return errors.New(uploads.Warning())
-	}
-	return nil
 }

@@ -116,6 +116,6 @@ Exit codes:
 	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
 	root.AddCommand(newStart(), newDev(), newMount(), newUnmount(), newStatus(), newClean(), newRecover(), newVersion())
-	root.AddCommand(newStandIn(), newCache(), newWriter())
+	root.AddCommand(newStandIn(), newCache())
 	return root
 }

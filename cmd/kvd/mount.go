@@ -29,7 +29,6 @@ type mountSettings struct {
 	revision    string
 	snapshot    bool
 	writable    bool
-	writeBack   bool
 	spoolBytes  uint64
 	background  bool
 	logFile     string
@@ -62,8 +61,7 @@ On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTO
 until you mount again or run kvd unmount, so that a job cannot write to the local disk by mistake.
 
 Without a cluster, the mount shows changes in the bucket once --ttl has passed. With --writable, opening a file
-always asks the bucket, and closing one waits until the bucket has it. With --write-back, files are uploaded
-in the background, and kvd exits only once all are. kvd unmount waits for that; umount does not.`,
+always asks the bucket, and closing one waits until the bucket has it.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
   kvd mount hf://org/model /mnt/model
@@ -83,9 +81,6 @@ in the background, and kvd exits only once all are. kvd unmount waits for that; 
 			s.local = s.isLocal(cmd.Flags(), args[0])
 			if mount.IsServing() {
 				return s.serve(cmd.Context(), args[0], args[1])
-			}
-			if s.local {
-				s.warnOfUploads(args[0], cmd.ErrOrStderr())
 			}
 			parent := inheritedStarter()
 			if s.background && parent == nil {
@@ -113,7 +108,6 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 			"like --revision with the current revision, listing the bucket first if necessary")
 		fs.BoolVar(&s.writable, "writable", false,
 			"accept writes to a URL; without a cluster, closing a file waits until the bucket has it")
-		fs.BoolVar(&s.writeBack, "write-back", false, "like --writable, but upload in the background; for jobs on one host")
 		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
 		fs.DurationVar(&s.fs.TTL, "ttl", 0,
 			"how long stat may miss a change made elsewhere (default: 1s, or 1m for a read-only cache or URL)")
@@ -192,8 +186,8 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 		problem = "--snapshot and --revision are mutually exclusive"
 	case fs.Changed("revision") && s.revision == "":
 		problem = "--revision is empty; use --snapshot for the current revision"
-	case s.acceptsWrites() && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
-		problem = "--writable and --write-back cannot be combined with --read-only, --snapshot or --revision"
+	case s.writable && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
+		problem = "--writable cannot be combined with --read-only, --snapshot or --revision"
 	case s.fs.TTL < 0 || s.fs.Timeout < 0 || s.fs.MaxInodes < 0:
 		problem = "--ttl, --timeout and --max-inodes must be positive"
 	case s.logFile != "" && !s.background:
@@ -203,15 +197,13 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 			source)
 	case objecturl.CheckScheme(source) != nil:
 		problem = objecturl.CheckScheme(source).Error()
-	case !client.IsURL(source) && s.acceptsWrites():
-		problem = "--writable and --write-back apply only if the source is a URL"
+	case !client.IsURL(source) && s.writable:
+		problem = "--writable applies only if the source is a URL"
 	default:
 		return errors.Join(rejectZeros(fs), validateDurations(fs))
 	}
 	return usageError{errors.New(problem)}
 }
-
-func (s *mountSettings) acceptsWrites() bool { return s.writable || s.writeBack }
 
 // isLocal reports whether the source is served without a cluster. Only the configuration decides that.
 func (s *mountSettings) isLocal(fs *pflag.FlagSet, source string) bool {
@@ -222,7 +214,7 @@ func (s *mountSettings) isLocal(fs *pflag.FlagSet, source string) bool {
 }
 
 // run connects to the source and serves it, until the mount ends or is left to another process.
-func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir string) (err error) {
+func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir string) error {
 	point, err := p.session.Point(dir)
 	if err != nil {
 		return err
@@ -242,25 +234,22 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	host, _ := os.Hostname() // the name is only a label
 	cfg.Name = fmt.Sprintf("mount %s:%s", host, point)
 
-	open := s.openCluster
-	switch {
-	case s.local && s.acceptsWrites():
-		open = s.openWriter
-	case s.local:
-		open = s.openCache
+	isNew := !p.started && !p.session.Resumed()
+	var b backend
+	if s.local {
+		b, err = s.openLocal(ctx, source, point, &cfg, isNew)
+	} else {
+		b, err = s.openCluster(source, &cfg)
 	}
-	b, err := open(ctx, source, point, &cfg)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, b.close(p.left)) }()
+	defer b.close()
 	dial := b.config
 	dial.ClientName = cfg.Name
 	dial.CallTimeout = cfg.Timeout
 	dial.Logger = cfg.Logger
-	if !cfg.WriteThrough { // otherwise the origin has every acknowledged write
-		dial.Timeline = p.session.Timeline()
-	}
+	dial.Timeline = p.session.Timeline()
 	c, err := b.dial(ctx, dial)
 	if cfg.Prefix != "" && (errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrUnknownNamespace)) {
 		return fmt.Errorf("%w\nif %q is in a bucket, it lacks a scheme, as in s3://bucket/prefix", err, cfg.Source)
@@ -285,7 +274,6 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	// Creating a namespace checks its origin, but nothing has checked a URL inside one. A writable one may
 	// start empty, and a mount that is in use must come back whatever has happened to its objects.
-	isNew := !p.started && !p.session.Resumed()
 	if isNew && c.Prefix() != "" && !c.Writable() && isKnownEmpty(ctx, cfg.Client) {
 		return s.errEmpty(cfg.Source)
 	}
@@ -298,7 +286,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		}
 	}
 	remedy := ""
-	if s.local && !s.acceptsWrites() && cfg.Client.Revision() == "" {
+	if s.local && !s.writable && cfg.Client.Revision() == "" {
 		remedy = local.OutageRemedy(source)
 	}
 	m, err := p.start(ctx, point, cfg, remedy)

@@ -36,6 +36,8 @@ type Params struct {
 	Machine machine.Size
 	// Requester is the ID under which the client's process has registered with the local cache.
 	Requester string
+	// Direct, if set, replaces the cluster.
+	Direct *Direct
 	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or node
 	// being retried, which lets simulations be deterministic. It must be safe for concurrent use.
 	Jitter func(id uint64) float64

@@ -146,9 +146,14 @@ func (s CacheScope) Manifest(key []byte, version string, size int64) Manifest {
 	return Manifest{Size: size, ChunkSize: ChunkSize, ID: id, InOrigin: true, OriginVersion: version}
 }
 
-// ObjectVersion returns the version that clients report for the origin object with this ID. It is not
-// zero, and fits in a JSON number.
-func (id ValueID) ObjectVersion() uint64 { return binary.LittleEndian.Uint64(id[:])>>11 | 1 }
+// ObjectVersion returns the version that clients report for an origin object. It is the same in every
+// cluster and without one. It is odd, and fits in a JSON number.
+func ObjectVersion(originVersion string, size int64) uint64 {
+	return xxh3.HashStringSeed(ContentVersion(originVersion), uint64(size))>>11 | 1
+}
+
+// ObjectVersion returns the [ObjectVersion] of the origin object that m describes.
+func (m Manifest) ObjectVersion() uint64 { return ObjectVersion(m.OriginVersion, m.Size) }
 
 // DescriptionID names the [Description] of an unlisted key.
 func (s CacheScope) DescriptionID(key []byte) ValueID { return s.name(descriptionName, 0, key, "") }

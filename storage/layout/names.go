@@ -30,6 +30,8 @@ const (
 	// UploadDir and MarkDir are the directories of an origin that kvd keeps for itself.
 	UploadDir = ".kvd-uploads"
 	MarkDir   = ".kvd-namespaces"
+	// TempPrefix starts the name of a temporary object of a client that has no cluster.
+	TempPrefix = UploadDir + "."
 	// acmePrefix is reserved by GCS.
 	acmePrefix = ".well-known/acme-challenge/"
 )
@@ -65,7 +67,8 @@ func CheckNewName(name string, maxSize int) error {
 		case len(element) > maxElementSize:
 			return fmt.Errorf("%w: it has an element of %d bytes; use at most %d between slashes",
 				ErrNameTooLong, len(element), maxElementSize)
-		case element == UploadDir, element == MarkDir, trimmed == ".", trimmed == "..":
+		case element == UploadDir, element == MarkDir, strings.HasPrefix(element, TempPrefix),
+			trimmed == ".", trimmed == "..":
 			return fmt.Errorf("the name %q is reserved; use another", element)
 		}
 	}

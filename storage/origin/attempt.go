@@ -169,6 +169,7 @@ func (op operation) run(ctx context.Context, onProgress func()) (timing, error) 
 	attemptCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	w := &watchdog{timer: time.AfterFunc(op.timeout, cancel), timeout: op.timeout, onProgress: onProgress}
+	w.request = progressTimerOf(ctx)
 	defer w.stop()
 	start := time.Now()
 	err := syncutil.Catch(func() error { return op.call(context.WithValue(attemptCtx, watchdogKey{}, w)) })
@@ -194,6 +195,8 @@ type watchdog struct {
 	timeout    time.Duration
 	onProgress func()
 	stopped    atomic.Bool
+	request    *progressTimer // spans all attempts; may be nil
+	advances   atomic.Int64
 
 	sentBytes int64 // the size of the attempt's Payload
 	firstByte time.Time
@@ -221,6 +224,7 @@ func (w *watchdog) progress() {
 	if !w.stopped.Load() {
 		w.timer.Reset(w.timeout)
 		w.onProgress()
+		w.request.reach(w.advances.Add(1))
 	}
 }
 

@@ -54,6 +54,10 @@ type dirDriver struct {
 	calls  chan struct{} // a semaphore
 	// unconfined lets reads follow symbolic links that leave the origin.
 	unconfined bool
+	// direct is set for a [Direct], which leaves nothing of its own in the directory. The directory may
+	// therefore be empty, and has no UploadDir.
+	direct   bool
+	keyLocks [maxFileCalls]sync.Mutex // see lockKey
 
 	classifier Classifier
 }
@@ -135,6 +139,9 @@ func (d *dirDriver) openRoot() (*os.Root, error) {
 // system. Call it before reporting that something does not exist in root. Opening the directory
 // again would not do, because the mount may have returned in the meantime.
 func (d *dirDriver) checkMounted(root *os.Root) error {
+	if d.direct {
+		return nil
+	}
 	dir, err := root.Open(".")
 	if err == nil {
 		defer dir.Close()

@@ -11,13 +11,15 @@ import (
 	"path"
 	"strconv"
 	"strings"
+	"time"
 
+	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// An object is written to a file in UploadDir, synced, and renamed into place. An upload is such a
+// An object is written to a temporary file, synced, and renamed into place. An upload is such a
 // file, and its parts are written at their offsets. A file system has no conditional rename, so the
 // version is checked just before.
 
@@ -157,6 +159,17 @@ func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, er
 	return found.object, found.writeID, err
 }
 
+// lockKey makes the check of a key's version and the change that follows atomic within this process.
+// Only a Direct needs that, because a cluster changes each key from one goroutine.
+func (d *dirDriver) lockKey(key string) (unlock func()) {
+	if !d.direct {
+		return func() {}
+	}
+	mu := &d.keyLocks[xxh3.HashString(key)%uint64(len(d.keyLocks))]
+	mu.Lock()
+	return mu.Unlock
+}
+
 // checkVersion returns ErrChanged unless key has the version, or is absent and the version is empty.
 func (d *dirDriver) checkVersion(root *os.Root, key, version string) error {
 	var current Object
@@ -174,11 +187,16 @@ func (d *dirDriver) checkVersion(root *os.Root, key, version string) error {
 	return nil
 }
 
-func tempName(uploadID string) string { return UploadDir + "/" + path.Base(uploadID) }
+func (d *dirDriver) tempName(uploadID string) string {
+	if d.direct {
+		return layout.TempPrefix + path.Base(uploadID)
+	}
+	return UploadDir + "/" + path.Base(uploadID)
+}
 
 // createTemp creates the file of an upload, which is as private as the result of w will be.
 func (d *dirDriver) createTemp(root *os.Root, uploadID string, w Write) (*os.File, error) {
-	if err := root.MkdirAll(UploadDir, 0o777); err != nil {
+	if err := root.MkdirAll(path.Dir(d.tempName(uploadID)), 0o777); err != nil {
 		return nil, err
 	}
 	p, err := d.permissionsFor(root, w)
@@ -189,11 +207,11 @@ func (d *dirDriver) createTemp(root *os.Root, uploadID string, w Write) (*os.Fil
 	if p != nil {
 		mode = p.mode | 0o600
 	}
-	return root.OpenFile(tempName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	return root.OpenFile(d.tempName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 }
 
-func openTemp(root *os.Root, uploadID string, flag int) (*os.File, error) {
-	f, err := root.OpenFile(tempName(uploadID), flag, 0)
+func (d *dirDriver) openTemp(root *os.Root, uploadID string, flag int) (*os.File, error) {
+	f, err := root.OpenFile(d.tempName(uploadID), flag, 0)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, ErrNoUpload
 	}
@@ -212,6 +230,9 @@ func writeAt(f *os.File, data *Payload, off int64) error {
 
 // install renames f, the synced file of an upload, to w.Key, and returns its version.
 func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uploadID string, w Write) (string, error) {
+	if d.direct {
+		advanceModTime(root, d.tempName(uploadID), w.Key)
+	}
 	contents, err := stamp(f)
 	if err != nil {
 		return "", err
@@ -230,13 +251,14 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	if err := makeDir(root, path.Dir(w.Key), path.Dir(w.Source)); err != nil {
 		return "", err
 	}
+	defer d.lockKey(w.Key)()
 	if err := d.checkVersion(root, w.Key, w.Replaces); err != nil {
 		return "", err
 	}
 	if err := expired(ctx); err != nil {
 		return "", err
 	}
-	if err := rename(root, tempName(uploadID), w); err != nil {
+	if err := d.moveIntoPlace(root, d.tempName(uploadID), w); err != nil {
 		return "", err
 	}
 	if err := settle(root, w.Key); err != nil {
@@ -244,6 +266,38 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	}
 	obj, err := d.statFile(int(f.Fd()), w.Key)
 	return obj.Version, err
+}
+
+// advanceModTime gives the file temp another version than the files that key has had. A version
+// depends on the modification time, which the kernel rounds to a tick and some file systems to a second,
+// so a cache could take a quick rewrite for the previous contents. A file system that refuses to set
+// times keeps its own.
+func advanceModTime(root *os.Root, temp, key string) {
+	_ = root.Chtimes(temp, time.Time{}, time.Now())
+	replaced, err := root.Stat(key)
+	if err != nil {
+		return
+	}
+	written, err := root.Stat(temp)
+	if err == nil && written.ModTime().Nanosecond() == 0 && !written.ModTime().After(replaced.ModTime()) {
+		_ = root.Chtimes(temp, time.Time{}, replaced.ModTime().Add(time.Second))
+	}
+}
+
+// moveIntoPlace is like rename. Nothing else keeps two direct writers from both creating a key, so
+// they do that exclusively if the file system can.
+func (d *dirDriver) moveIntoPlace(root *os.Root, from string, w Write) error {
+	if !d.direct || w.Replaces != "" {
+		return rename(root, from, w)
+	}
+	if root.Link(from, w.Key) == nil {
+		_ = root.Remove(from) // the write has succeeded in any case
+		return nil
+	}
+	if err := d.checkVersion(root, w.Key, ""); err != nil {
+		return err
+	}
+	return root.Rename(from, w.Key)
 }
 
 // rename moves a file to w.Key. An exclusive write makes a hard link instead, which fails if the name
@@ -272,7 +326,7 @@ func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, er
 		if err != nil {
 			return "", err
 		}
-		defer root.Remove(tempName(id))
+		defer root.Remove(d.tempName(id))
 		defer f.Close()
 		if err := writeAt(f, data, 0); err != nil {
 			return "", err
@@ -286,6 +340,7 @@ func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
 		return d.deleteMarker(ctx, key)
 	}
 	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
+		defer d.lockKey(key)()
 		if err := d.checkVersion(root, key, version); err != nil {
 			return struct{}{}, err
 		}
@@ -328,7 +383,7 @@ func (d *dirDriver) CreateUpload(ctx context.Context, w Write) (string, error) {
 // PutPart returns the offset of the part's end as its tag.
 func (d *dirDriver) PutPart(ctx context.Context, u Upload, p Part, data *Payload) (string, error) {
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		f, err := openTemp(root, u.ID, os.O_WRONLY)
+		f, err := d.openTemp(root, u.ID, os.O_WRONLY)
 		if err != nil {
 			return "", err
 		}
@@ -344,7 +399,7 @@ func (d *dirDriver) CopyParts(ctx context.Context, u Upload, source Object, prog
 			return nil, err
 		}
 		defer from.Close()
-		to, err := openTemp(root, u.ID, os.O_WRONLY)
+		to, err := d.openTemp(root, u.ID, os.O_WRONLY)
 		if err != nil {
 			return nil, err
 		}
@@ -385,7 +440,7 @@ func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Par
 		end = next
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		f, err := openTemp(root, u.ID, os.O_RDONLY) // an earlier attempt may have made it read-only
+		f, err := d.openTemp(root, u.ID, os.O_RDONLY) // an earlier attempt may have made it read-only
 		if err != nil {
 			return "", err
 		}
@@ -403,7 +458,7 @@ func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Par
 
 func (d *dirDriver) Abort(ctx context.Context, u Upload) error {
 	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
-		return struct{}{}, root.Remove(tempName(u.ID))
+		return struct{}{}, root.Remove(d.tempName(u.ID))
 	})
 	if errors.Is(err, ErrNotFound) {
 		return ErrNoUpload

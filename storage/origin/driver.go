@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -67,6 +68,12 @@ type Object struct {
 	IsDir bool
 	// Err is set only in listings, for an entry that cannot be read. It wraps ErrInvalidKey.
 	Err error
+}
+
+// ExplainSkipped returns a short text that names a listed object that has Err, and says why it is skipped.
+func (obj Object) ExplainSkipped() string {
+	cause := cmp.Or(errors.Unwrap(obj.Err), obj.Err) // without the origin and the whole name
+	return fmt.Sprintf("%.200q: %v", obj.Key, cause)
 }
 
 // A Store is a node's definition of where origins can be: an endpoint with credentials, or a

@@ -171,6 +171,7 @@ func (o *Origin) pages(ctx context.Context, q Query) pageSeq {
 				yield(nil, err)
 				return
 			}
+			progressTimerOf(ctx).restart()
 			if page.Unsorted {
 				o.order.Store(orderArbitrary)
 			}

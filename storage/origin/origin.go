@@ -12,10 +12,11 @@
 //
 // Writes (write.go) are conditional, and tell the caller when their outcome is unknown.
 //
-// An Origin does not wait out an outage, because only the caller can turn to another node.
+// An Origin does not wait out an outage, because only the caller can turn to another node. A [Direct],
+// which serves a client that has no cluster, does (direct.go).
 //
 // This package has the driver for directories. The drivers for object stores are in package cloud,
-// so that only the kvd binary links their libraries.
+// so that the users of the SDK do not link their libraries.
 package origin
 
 import (

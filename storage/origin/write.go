@@ -126,7 +126,10 @@ const (
 	partTimeout  = 100 * time.Millisecond
 )
 
-func isHidden(key string) bool { return inDir(key, UploadDir) || inDir(key, MarkDir) }
+func isHidden(key string) bool {
+	isTemp := strings.HasPrefix(key[strings.LastIndexByte(key, '/')+1:], layout.TempPrefix)
+	return isTemp || inDir(key, UploadDir) || inDir(key, MarkDir)
+}
 
 func inDir(key, dir string) bool {
 	return strings.HasPrefix(key, dir+"/") || strings.Contains(key, "/"+dir+"/")
@@ -218,18 +221,22 @@ func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) 
 	return obj, o.wrap("write", w.Key, err)
 }
 
-func (o *Origin) put(ctx context.Context, w Write, data []byte) (Object, error) {
+func (o *Origin) put(ctx context.Context, w Write, segments ...[]byte) (Object, error) {
 	return o.publish(ctx, change{
 		Write:        w,
 		timeout:      writeTimeout,
 		done:         w.made,
 		assumeAbsent: w.ProbablyNew && o.refusesOverwrites(ctx),
-		send: func(ctx context.Context, w Write) (string, error) {
-			payload := newPayload(ctx, data)
-			defer payload.revoke()
-			return o.driver.Put(ctx, w, payload)
-		},
+		send:         o.putRequest(segments),
 	})
+}
+
+func (o *Origin) putRequest(segments [][]byte) func(context.Context, Write) (string, error) {
+	return func(ctx context.Context, w Write) (string, error) {
+		payload := newPayload(ctx, segments...)
+		defer payload.revoke()
+		return o.driver.Put(ctx, w, payload)
+	}
 }
 
 func (w Write) made(_ Object, writeID string) bool { return writeID != "" && writeID == w.ID }
@@ -406,6 +413,10 @@ func (o *Origin) CreateUpload(ctx context.Context, w Write) (Upload, error) {
 	if err := CheckWriteKey(w.Key); err != nil {
 		return Upload{}, o.wrap("upload", w.Key, err)
 	}
+	return o.createUpload(ctx, w)
+}
+
+func (o *Origin) createUpload(ctx context.Context, w Write) (Upload, error) {
 	u := Upload{Key: w.Key}
 	err := o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
 		u.ID, err = o.driver.CreateUpload(ctx, w)

@@ -10,7 +10,6 @@ import (
 	"maps"
 	"net"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -87,7 +86,6 @@ func ServeCache(ctx context.Context, path string) error {
 		first.respond(local.Response{Failure: local.NewFailure(err)})
 		return err
 	}
-	go local.RemoveEndedReaders(filepath.Dir(path))
 	err = c.serve(ctx, first)
 	if dir.Removed() {
 		return nil // the node could not stop cleanly, and has nothing to save

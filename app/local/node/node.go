@@ -1,5 +1,4 @@
-// Package node runs the nodes of a host that has no cluster: the local cache, and the writers. Package local
-// describes them.
+// Package node runs the local cache of a host that has no cluster. Package local describes it.
 package node
 
 import (

@@ -19,13 +19,8 @@ type Config struct {
 	Prefix string
 	// ReadOnly forbids writes. It is implied if the namespace or the token does not allow them.
 	ReadOnly bool
-	// WriteThrough makes each system call that commits a change wait until the change is uploaded
-	// to the bucket, and fail if the bucket refuses it. The mount must be the only writer of its
-	// kvd namespace, because it discards the uploads that the bucket has refused, and could discard
-	// those of another writer.
-	WriteThrough bool
-	// Private means that no other mount can reach the namespace, as when there is no cluster.
-	Private bool
+	// Direct means that Client has no cluster, and writes straight to the bucket.
+	Direct bool
 	// Written, which may be nil, holds the parts that other processes on the host write without a cluster.
 	Written *written.Set
 

@@ -46,11 +46,8 @@
 // A mount of a writable namespace does not let the kernel cache that a name is missing, because the
 // processes of a job often look for a file just before one of them writes it.
 //
-// # Writing through
+// # Without a cluster
 //
-// Without a cluster, each host has a cache of its own, and the hosts share only the origin.
-// Config.WriteThrough makes each change return only once the origin has it, so a job's own barriers
-// order the changes of its hosts. Looking up or opening a file then always asks the origin. A
-// change that fails is removed from the upload queue: it was never acknowledged, so it must not
-// replace a newer object later.
+// Hosts without a cluster share only the origin. The client of a direct mount (Config.Direct) sends
+// each change, lookup and listing there, so a job's own barriers order the changes of its hosts.
 package filesystem

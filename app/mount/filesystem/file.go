@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -71,6 +72,8 @@ type file struct {
 	*fileEnv
 	node    *inode
 	openers openerSet
+	// readWrite is set once a program has opened the file with O_RDWR.
+	readWrite atomic.Bool
 
 	// versionMu is held while the inode switches to a version that another host has written. It
 	// also guards followedAt and divergedTag.
@@ -158,14 +161,11 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 // file has uncommitted changes. It returns errReplaced if the file was replaced or removed in the
 // cluster. As an exception, it accepts a longer version that starts with the contents that were
 // hashed before a restart of the mount. It leaves updating the inode's size to file.follow.
-func (f *file) loadLocked() error { return f.loadFromLocked(f.tree) }
-
-// loadFromLocked is like loadLocked, but looks the file up in source.
-func (f *file) loadFromLocked(source tree) error {
+func (f *file) loadLocked() error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err
 	}
-	r, err := source.open(f.inodes.key(f.node))
+	r, err := f.tree.open(f.inodes.key(f.node))
 	if errors.Is(err, client.ErrNotFound) {
 		return errReplaced
 	}
@@ -324,6 +324,7 @@ func (f *file) modifyLocked(appending bool, modify func(*writeBuffer) error) err
 	if f.inodes.copyOf(f.node).unlinked {
 		f.writeBuf.key = ""
 	}
+	f.writeBuf.readWrite = f.readWrite.Load()
 	f.writeBuf.log = f.writeBuf.log || appending
 	if err := modify(f.writeBuf); err != nil {
 		return f.discardLocked(err)
@@ -353,6 +354,17 @@ func (f *file) commit() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.commitLocked()
+}
+
+// sync is like commit for a file that stays open, and must remain writable even if it is removed.
+func (f *file) sync() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if err := f.commitLocked(); err != nil {
+		return err
+	}
+	_ = f.loadLocked() // The next use of the file tries again.
+	return nil
 }
 
 func (f *file) commitLocked() error {
@@ -385,8 +397,11 @@ func (f *file) commitWritesLocked(unixMS int64) error {
 	f.closeLocked()
 	f.inodes.markCommitted(f.node, tagOf(info.ETag))
 	// Open the committed version now, so that it stays readable if another host replaces it. If
-	// that fails, the next use of the file tries again.
-	_ = f.loadFromLocked(f.tree.cached())
+	// that fails, the next use of the file tries again. A direct mount saves that request, since
+	// nothing would keep the bytes.
+	if !f.tree.direct {
+		_ = f.loadLocked()
+	}
 	return nil
 }
 

@@ -12,7 +12,6 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
-	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -87,7 +86,7 @@ func New(cfg Config, kernel Kernel) *FS {
 		fs.absentTTL = fs.cfg.TTL
 	}
 	fs.fileEnv = &fileEnv{
-		tree:   tree{client: cfg.Client, timeout: cfg.Timeout},
+		tree:   tree{client: cfg.Client, timeout: cfg.Timeout, direct: cfg.Direct},
 		inodes: newInodeTable(cfg.Prefix),
 		spool:  &spoolArea{dir: cfg.SpoolDir, limit: cfg.SpoolBytes},
 		// Notify from another goroutine. The notification needs the directory's lock in the kernel,
@@ -95,13 +94,6 @@ func New(cfg Config, kernel Kernel) *FS {
 		invalidate: func(l dentry) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
 		dropCache:  func(n *inode, from int64) { fs.kernel.InodeNotify(n.id, from, 0) },
 		logError:   func(op string, n *inode, err error) { fs.status(op, n, err) },
-	}
-	if cfg.WriteThrough {
-		fs.tree.uploads = writethrough.New(cfg.Client)
-		// A write-through mount runs its own kvd node, which caches the bucket and does not learn
-		// of other hosts' writes. Make every lookup check the bucket, or an open could miss a file
-		// that another host has just closed.
-		fs.tree = fs.tree.revalidating()
 	}
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
 	fs.renames = newRenameLock(fs.inodes)
@@ -185,7 +177,7 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 }
 
 // lookupFor returns the cheaper way to look up l. Each file's creation begins with the lookup of a
-// missing name, which takes tree.lookup three requests to the bucket on a write-through mount. A
+// missing name, which takes tree.lookup three requests to the bucket on a direct mount. A
 // listing takes one, but costs more than a lookup that finds a file, and some stores read the whole
 // directory for it. It is therefore used only for unknown names in small directories that this mount
 // is filling.
@@ -199,7 +191,7 @@ func (fs *FS) lookupFor(l dentry) func(path string) (attr, error) {
 
 // countNewFile updates the estimate of a directory's size on which lookupFor relies.
 func (fs *FS) countNewFile(dir *inode) {
-	if !fs.cfg.WriteThrough {
+	if !fs.cfg.Direct {
 		return
 	}
 	added := 1
@@ -218,7 +210,7 @@ func (fs *FS) countNewFile(dir *inode) {
 // bucket is unavailable, but they first stat the directory, as os.makedirs does, and that requires
 // listing it. Prefetching puts the listings in the client's cache while the bucket is reachable.
 func (fs *FS) prefetchDirAttr(n *inode) {
-	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.WriteThrough {
+	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.Direct {
 		// The error is ignored, because a later stat fetches the attributes again.
 		_ = fs.refreshAttr(n)
 	}
@@ -369,7 +361,7 @@ func (fs *FS) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 	defer unshare()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
-	if err := fs.revalidate(fs.tree.revalidating(), f, fuseconn.Thread(in.Pid)); err != nil {
+	if err := fs.revalidate(f, fuseconn.Thread(in.Pid)); err != nil {
 		return err
 	}
 	return f.truncate(size)

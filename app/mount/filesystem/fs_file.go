@@ -35,11 +35,7 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	}
 	caller := fuseconn.Thread(in.Pid)
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
-	source := fs.tree
-	if wantsWrite(in.Flags) && in.Flags&syscall.O_TRUNC == 0 {
-		source = source.revalidating()
-	}
-	if err := fs.revalidate(source, f, caller); err != nil {
+	if err := fs.revalidate(f, caller); err != nil {
 		fs.files.release(f)
 		return fs.status("open", f.node, err)
 	}
@@ -54,17 +50,17 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	return fuse.OK
 }
 
-// revalidate checks that f is still the current version of its file in source. If other hosts have
+// revalidate checks that f is still the current version of its file. If other hosts have
 // only appended to the file, revalidate extends f. If the file was replaced or removed, revalidate
 // returns errLookUpAgain, on which the kernel repeats the lookup and the open, and saves what it
 // found in fs.retries for those requests.
-func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
+func (fs *FS) revalidate(f *file, caller fuseconn.Thread) error {
 	key := fs.inodes.key(f.node)
 	started := fs.inodes.currentSeq()
 	r := fs.retries.take(caller, key)
 	if r == nil {
 		var err error
-		r, err = source.open(key)
+		r, err = fs.tree.open(key)
 		if err != nil && !errors.Is(err, client.ErrNotFound) {
 			return err
 		}
@@ -240,7 +236,7 @@ func (fs *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 func (fs *FS) Fsync(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
 	defer fs.files.release(f)
-	return fs.status("sync", f.node, f.commit())
+	return fs.status("sync", f.node, f.sync())
 }
 
 func (fs *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {

@@ -42,7 +42,7 @@ func keepsLocks(cfg Config) bool { return !cfg.ReadOnly }
 // for a writable mount of a cluster. Only such a mount commits files before unlocking and fetches
 // other hosts' changes after locking. A mount that runs its own kvd node has no other hosts to pass
 // a lock to, so those steps would only add waits for the bucket.
-func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && !cfg.Private }
+func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && !cfg.Direct }
 
 // lockOf returns the lock that a request describes.
 func (fs *FS) lockOf(in *fuse.LkIn) lock {

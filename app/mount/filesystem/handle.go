@@ -108,6 +108,9 @@ func newHandle(f *file, flags uint32, caller fuseconn.Thread) *handle {
 	h.opener = caller.Status().Process()
 	f.openers.add(h.opener)
 	f.addWriter(h.log)
+	if flags&syscall.O_ACCMODE == syscall.O_RDWR {
+		f.readWrite.Store(true)
+	}
 	if flags&(syscall.O_CREAT|syscall.O_TRUNC) != 0 {
 		h.beginChange()
 	}

@@ -2,6 +2,7 @@ package filesystem
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"math/rand/v2"
 	"syscall"
@@ -227,7 +228,6 @@ func (f *file) resolveAppendsLocked() error {
 func (f *file) commitAppendsLocked(unixMS int64) error {
 	key := f.inodes.key(f.node)
 	var written client.Info
-	var refusedAsNew bool
 	delay := backoff.Backoff{Min: 500 * time.Microsecond, Max: maxAppendDelay, Jitter: rand.Float64}
 	for {
 		var err error
@@ -235,20 +235,9 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		if err == nil {
 			break
 		}
-		// With write-through mounts, each host runs its own kvd node and the hosts share only the
-		// bucket. If another host appends first, the bucket refuses this host's conditional upload.
-		// This host's node then drops the refused write, so the append can be retried without
-		// adding its bytes twice.
-		refused := errors.Is(err, client.ErrOriginConflict)
-		// A bucket normally refuses to create an object because another host created it first, and
-		// the next attempt then finds that object and sets f.base. If two attempts in a row are
-		// refused and find no object, the bucket must be rejecting the name itself, and retrying
-		// would loop forever.
-		permanent := refused && refusedAsNew && f.base == nil
-		if permanent || (!refused && !errors.Is(err, client.ErrConflict)) {
+		if !errors.Is(err, client.ErrConflict) {
 			return f.discardLocked(err)
 		}
-		refusedAsNew = refused && f.base == nil
 		time.Sleep(delay.Next())
 	}
 	// Open the file again for later reads. Another host may have changed it since the commit. Keep
@@ -274,7 +263,7 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 // client.ErrConflict if another host changes the key in between.
 func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 	var current client.Info
-	r, err := f.tree.revalidating().open(key)
+	r, err := f.tree.open(key)
 	switch {
 	case errors.Is(err, client.ErrNotFound) && f.baseSizeLocked() > 0:
 		return current, errWriteConflict
@@ -282,7 +271,11 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 	case err != nil:
 		return current, err
 	default:
-		if err := f.rebaseLocked(r); err != nil {
+		err := f.rebaseLocked(r)
+		if errors.Is(err, client.ErrChanged) && f.tree.hasReplaced(key, r.Info()) {
+			return current, client.ErrConflict // Another host has appended during the comparison.
+		}
+		if err != nil {
 			return current, err
 		}
 		current = r.Info()
@@ -290,7 +283,7 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 			return current, nil
 		}
 	}
-	w, err := f.tree.create(key, true, f.tree.ifUnchanged(current.Version))
+	w, err := f.tree.create(context.Background(), key, true, client.IfUnchanged(current.Version))
 	if err != nil {
 		return current, err
 	}
@@ -300,7 +293,7 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 	}
 	_, _ = w.Write(f.appendBuf.data) // Close also returns any error of Write.
 	w.SetModTime(storedTime(unixMS))
-	err = f.tree.change(key, w.Close)
+	err = w.Close()
 	return w.Info(), err
 }
 
@@ -345,4 +338,10 @@ func (t tree) extends(r, old *client.Reader) (bool, error) {
 	ctx, cancel := t.context()
 	defer cancel()
 	return r.HasPrefix(ctx, old)
+}
+
+// hasReplaced reports whether key is known to have another version than old.
+func (t tree) hasReplaced(key string, old client.Info) bool {
+	current, err := t.stat(key)
+	return err == nil && current.Version != old.Version
 }

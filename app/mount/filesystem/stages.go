@@ -35,7 +35,7 @@ const (
 // renameStages divides items, which are all keys under the prefix dir from the oldest to the newest,
 // into the stages in which a rename must copy them.
 func (t tree) renameStages(dir string, items []client.Item) [][]client.Item {
-	if t.uploads == nil {
+	if !t.direct {
 		return slices.Collect(slices.Chunk(items, 1))
 	}
 	return markerStages(dir, items)

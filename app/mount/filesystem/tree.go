@@ -14,7 +14,6 @@ import (
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -132,41 +131,20 @@ type entry struct {
 type tree struct {
 	client  *client.Client
 	timeout time.Duration // bounds each request to the cluster
-	// uploads waits until a write has reached the bucket. It is nil unless writes through this
-	// mount must reach the bucket before they return.
-	uploads *writethrough.Waiter
-	// revalidates makes stat, open and readSymlink check the bucket even if the answer cached by
-	// the mount's own kvd node has not expired. It applies only to a mount that runs such a node.
-	revalidates bool
-}
-
-// revalidating returns a copy of t whose lookups of single keys check the bucket instead of
-// trusting cached answers. That matters only if the mount runs its own kvd node, which does not see
-// other hosts' writes. Use the copy to read a file that is about to be modified, because modifying
-// an outdated version would undo another host's write.
-func (t tree) revalidating() tree {
-	t.revalidates = true
-	return t
-}
-
-// cached is the opposite of revalidating. It is for a version that the mount has just written.
-func (t tree) cached() tree {
-	t.revalidates = false
-	return t
-}
-
-// lookupClient returns the client with which to look up single keys. If t.revalidates is set and
-// the mount runs its own kvd node, that client checks the bucket instead of trusting the node's
-// cache.
-func (t tree) lookupClient() *client.Client {
-	if t.revalidates {
-		return t.client.Revalidating()
-	}
-	return t.client
+	direct  bool          // see Config.Direct
 }
 
 func (t tree) context() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), t.timeout)
+}
+
+// transferTimeout bounds a call that writes or copies a file. On a direct mount that takes as long as
+// the bucket does, and the client itself fails a call that makes no progress.
+func (t tree) transferTimeout() time.Duration {
+	if t.direct {
+		return forever
+	}
+	return t.timeout
 }
 
 func (t tree) timeoutError() error {
@@ -261,7 +239,7 @@ func (t tree) dirTime(dir string) (int64, error) {
 func (t tree) stat(key string) (client.Info, error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	return t.lookupClient().Stat(ctx, []byte(key))
+	return t.client.Stat(ctx, []byte(key))
 }
 
 // open returns a Reader of the key's current value.
@@ -270,7 +248,7 @@ func (t tree) open(key string) (*client.Reader, error) {
 	// deadline. A timer cancels it only if Open itself takes too long.
 	ctx, cancel := context.WithCancel(context.Background())
 	timer := time.AfterFunc(t.timeout, cancel)
-	r, err := t.lookupClient().Open(ctx, []byte(key))
+	r, err := t.client.Open(ctx, []byte(key))
 	if timer.Stop() {
 		return r, err
 	}
@@ -326,20 +304,15 @@ func (t tree) holdsOnly(dir, key string) (bool, error) {
 func (t tree) writeMarker(dir string) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	return t.change(dir, func() error {
-		_, err := t.client.Put(ctx, []byte(dir), nil, client.IfUnchanged(0))
-		return err
-	})
+	_, err := t.client.Put(ctx, []byte(dir), nil, client.IfUnchanged(0))
+	return err
 }
 
 // remove deletes a key, and reports whether it existed.
 func (t tree) remove(key string) (found bool, err error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	err = t.change(key, func() error {
-		_, err := t.client.Delete(ctx, []byte(key))
-		return err
-	})
+	_, err = t.client.Delete(ctx, []byte(key))
 	if errors.Is(err, client.ErrNotFound) {
 		return false, nil
 	}
@@ -356,7 +329,7 @@ func (t tree) reserve(key string) (*client.Reservation, error) {
 
 // writeSymlink stores a symbolic link under key. It returns client.ErrConflict if the key exists.
 func (t tree) writeSymlink(key, target string) (attr, error) {
-	w, err := t.create(key, false, t.ifUnchanged(0))
+	w, err := t.create(context.Background(), key, false, client.IfUnchanged(0))
 	if err != nil {
 		return attr{}, err
 	}
@@ -364,7 +337,7 @@ func (t tree) writeSymlink(key, target string) (attr, error) {
 	now := time.Now()
 	w.SetModTime(now)
 	_, _ = w.Write([]byte(target)) // Close also returns any error of Write.
-	if err := t.change(key, w.Close); err != nil {
+	if err := w.Close(); err != nil {
 		return attr{}, err
 	}
 	return attr{isSymlink: true, tag: tagOf(w.Info().ETag), size: int64(len(target)), modTime: now.UnixMilli()}, nil
@@ -374,7 +347,7 @@ func (t tree) writeSymlink(key, target string) (attr, error) {
 func (t tree) readSymlink(key string) ([]byte, error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	v, err := t.lookupClient().Get(ctx, []byte(key))
+	v, err := t.client.Get(ctx, []byte(key))
 	if err == nil && !validTarget(int64(len(v.Data))) {
 		// The stored value is empty or too long to be a link's target. The mount shows such a key
 		// as a regular file with symlinkSuffix in its name, so the link no longer exists.
@@ -387,22 +360,17 @@ func (t tree) readSymlink(key string) ([]byte, error) {
 func (t tree) setModTime(key string, unixMS int64) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	return t.change(key, func() error {
-		_, err := t.client.Copy(ctx, []byte(key), []byte(key), client.ModTime(storedTime(unixMS)))
-		return err
-	})
+	_, err := t.client.Copy(ctx, []byte(key), []byte(key), client.ModTime(storedTime(unixMS)))
+	return err
 }
 
 func (t tree) rename(from, to string, opts ...client.WriteOption) error {
 	if len(to) > client.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
-	if t.uploads != nil {
-		return t.renameThrough(from, to, opts...)
-	}
-	ctx, cancel := t.context()
+	ctx, cancel := context.WithTimeout(context.Background(), t.transferTimeout())
 	defer cancel()
-	_, err := t.client.Revalidating().Rename(ctx, []byte(from), []byte(to), opts...)
+	_, err := t.client.Rename(ctx, []byte(from), []byte(to), opts...)
 	return err
 }
 
@@ -481,19 +449,17 @@ func (t tree) copyItem(item *client.Item, to string, opts ...client.WriteOption)
 	if len(to) > client.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
-	ctx, cancel := t.context()
+	ctx, cancel := context.WithTimeout(context.Background(), t.transferTimeout())
 	defer cancel()
-	return t.change(to, func() error {
-		for {
-			source := []client.WriteOption{client.ModTime(item.ModTime), client.IfSourceVersion(item.Version)}
-			_, err := t.client.Copy(ctx, item.Key, []byte(to), append(source, opts...)...)
-			conflict, ok := errors.AsType[*client.ConflictError](err)
-			if !ok || !conflict.Source {
-				return err
-			}
-			item.Version = conflict.Current
+	for {
+		source := []client.WriteOption{client.ModTime(item.ModTime), client.IfSourceVersion(item.Version)}
+		_, err := t.client.Copy(ctx, item.Key, []byte(to), append(source, opts...)...)
+		conflict, ok := errors.AsType[*client.ConflictError](err)
+		if !ok || !conflict.Source {
+			return err
 		}
-	})
+		item.Version = conflict.Current
+	}
 }
 
 // removeItem deletes a listed key. If the key has changed or disappeared since it was listed,
@@ -501,12 +467,8 @@ func (t tree) copyItem(item *client.Item, to string, opts ...client.WriteOption)
 func (t tree) removeItem(item client.Item) error {
 	ctx, cancel := t.context()
 	defer cancel()
-	err := t.change(string(item.Key), func() error {
-		_, err := t.client.Delete(ctx, item.Key, t.ifAsSeen(item.Version))
-		return err
-	})
-	changed := errors.Is(err, client.ErrConflict) || errors.Is(err, client.ErrOriginConflict)
-	if changed || errors.Is(err, client.ErrNotFound) {
+	_, err := t.client.Delete(ctx, item.Key, client.IfUnchanged(item.Version))
+	if errors.Is(err, client.ErrConflict) || errors.Is(err, client.ErrNotFound) {
 		return nil
 	}
 	return err

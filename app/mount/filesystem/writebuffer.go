@@ -1,6 +1,7 @@
 package filesystem
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -8,6 +9,7 @@ import (
 	"syscall"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 const (
@@ -41,7 +43,10 @@ const (
 // read as zeros.
 //
 // A stream cannot be read or truncated. When that becomes necessary, the stream is rewound: its
-// bytes become the new base, and all further writes are spooled.
+// bytes become the new base, and all further writes are spooled. A bucket does not return the parts
+// of an unfinished upload, so a direct mount can rewind all of a large file only if it streams to a
+// temporary object. That costs a copy, so it is done only for files that are open for reading too.
+// In other files, only the first part and the unsent bytes can be read or changed.
 //
 // After an error from any method other than ReadAt, a writeBuffer can only be closed. It is not
 // safe for concurrent use.
@@ -51,6 +56,7 @@ type writeBuffer struct {
 	condition  condition
 	log        bool        // the file was written with O_APPEND
 	replaces   bool        // the opened version was truncated or overwritten
+	readWrite  bool        // the file was opened with O_RDWR
 	original   client.Info // describes the opened version; zero for a new file or after truncation to zero
 	lockLosses uint64      // how often the mount had lost its file locks when the buffer was created
 	// reservation, if set, is that of a new file's name, and ends with the commit. The file owns it.
@@ -64,6 +70,8 @@ type writeBuffer struct {
 	// rewound is set once base has been replaced by a Reader of the bytes that were sent to writer.
 	// Unlike the original base, that Reader belongs to the buffer, which must close it.
 	rewound bool
+	// rewindable means that all bytes of the stream can be read after a rewind.
+	rewindable bool
 }
 
 // newWriteBuffer returns a buffer that starts with the contents of base, which is nil for a new
@@ -95,7 +103,13 @@ func (b *writeBuffer) write(p []byte, off int64) error {
 	// to a file that has not been truncated since the open.
 	startsStream := off == b.baseLen && (off == 0 || off == b.original.Size)
 	if b.writer == nil && b.key != "" && b.spooled.empty() && startsStream {
+		b.rewindable = !b.tree.direct || b.readWrite
 		if err := b.begin(off > 0); err != nil {
+			return err
+		}
+	}
+	if b.writer != nil && !b.rewindable {
+		if err := b.checkOverwrite(off, int64(len(p))); err != nil {
 			return err
 		}
 	}
@@ -105,6 +119,15 @@ func (b *writeBuffer) write(p []byte, off int64) error {
 	}
 	_, err := b.writer.Write(p)
 	return b.translateError(err)
+}
+
+// checkOverwrite fails if the n bytes at off are in a part of the stream that can no longer change. It
+// ends the stream at the first write that goes back, so that the bytes which follow can all change.
+func (b *writeBuffer) checkOverwrite(off, n int64) error {
+	if err := b.rewindIfStreamed(off); err != nil || !b.rewound || off >= b.baseLen {
+		return err
+	}
+	return b.tree.read(b.base, make([]byte, min(n, b.baseLen-off)), off)
 }
 
 // begin creates b.writer with the buffer's commit condition. If appending is set, the writer starts
@@ -130,27 +153,28 @@ func (b *writeBuffer) begin(appending bool) error {
 		// The version number from the open is too strict a condition, because a rename or a new
 		// modification time changes it too. Check the contents by their ETag instead, and make the
 		// write conditional on the version number that the key has now.
-		current, err := b.tree.revalidating().stat(b.key)
+		current, err := b.tree.stat(b.key)
 		if errors.Is(err, client.ErrNotFound) || (err == nil && current.ETag != b.original.ETag) {
 			return errWriteConflict
 		}
 		if err != nil {
 			return err
 		}
-		opts = append(opts, b.tree.ifUnchanged(current.Version))
+		opts = append(opts, client.IfUnchanged(current.Version))
+	}
+	ctx := context.Background()
+	if b.rewindable {
+		ctx = tuning.WithRewind(ctx)
 	}
 	var err error
-	b.writer, err = b.tree.create(b.key, appending, opts...)
+	b.writer, err = b.tree.create(ctx, b.key, appending, opts...)
 	return b.translateError(err)
 }
 
 // ifAbsent returns the write option that keeps a new file from replacing another.
 func (b *writeBuffer) ifAbsent() client.WriteOption {
-	switch {
-	case b.reservation != nil:
+	if b.reservation != nil {
 		return client.Reserved(b.reservation)
-	case b.tree.uploads != nil:
-		return b.tree.ifAsSeen(0)
 	}
 	return client.IfAbsent()
 }
@@ -160,9 +184,6 @@ func (b *writeBuffer) ifAbsent() client.WriteOption {
 func (b *writeBuffer) translateError(err error) error {
 	if b.condition == ifUnchanged && errors.Is(err, client.ErrConflict) {
 		return errWriteConflict
-	}
-	if b.condition == ifAbsent && errors.Is(err, client.ErrOriginConflict) {
-		return fmt.Errorf("%w: another program has created the object in the bucket", client.ErrConflict)
 	}
 	return err
 }
@@ -332,7 +353,7 @@ func (b *writeBuffer) finish(unixMS, shareFrom int64) error {
 		}
 	}
 	b.writer.SetModTime(storedTime(unixMS))
-	return b.tree.change(b.key, b.writer.Close)
+	return b.writer.Close()
 }
 
 func (b *writeBuffer) dropWriter() {

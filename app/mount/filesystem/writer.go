@@ -16,12 +16,12 @@ type writer struct {
 }
 
 // create returns a writer for key, which starts with the current value if appending is set.
-func (t tree) create(key string, appending bool, opts ...client.WriteOption) (*writer, error) {
+func (t tree) create(ctx context.Context, key string, appending bool, opts ...client.WriteOption) (*writer, error) {
 	open := t.client.Create
 	if appending {
 		open = t.client.OpenAppend
 	}
-	ctx, cancel := context.WithCancelCause(context.Background())
+	ctx, cancel := context.WithCancelCause(ctx)
 	w := &writer{tree: t, cancel: cancel}
 	defer w.startTimeout().Stop()
 	var err error
@@ -35,7 +35,7 @@ func (t tree) create(key string, appending bool, opts ...client.WriteOption) (*w
 // startTimeout returns a timer that cancels the writer unless the caller stops the timer within the
 // mount's timeout.
 func (w *writer) startTimeout() *time.Timer {
-	return time.AfterFunc(w.tree.timeout, func() { w.cancel(w.tree.timeoutError()) })
+	return time.AfterFunc(w.tree.transferTimeout(), func() { w.cancel(w.tree.timeoutError()) })
 }
 
 func (w *writer) Write(p []byte) (int, error) {

@@ -122,3 +122,5 @@ func TestGetOfLostValue(t *testing.T) {
 	_, err := ns.Get(t.Context(), []byte("a"), nil, read.Options{})
 	require.ErrorIs(t, err, conn.ErrCorrupt)
 }
+
+func (*store) Parallelism() int { return 1 }

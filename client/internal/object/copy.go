@@ -6,13 +6,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -114,6 +117,9 @@ func (c *copyCall) run(ctx context.Context) error {
 // openSource fetches nothing from an origin, which may make the copy by itself. If the copy only touches
 // the key, the Reader may be unable to read.
 func (c *copyCall) openSource(ctx context.Context) (*Reader, error) {
+	if c.ns.direct != nil {
+		return c.ns.openUncached(ctx, c.src, read.Linearizable)
+	}
 	if !c.ns.WritesBack() {
 		return c.ns.Open(ctx, c.src, read.Linearizable)
 	}
@@ -168,6 +174,9 @@ var archives = []string{"GLACIER", "DEEP_ARCHIVE"}
 // describeSource also reports whether the cluster or its origin can make the copy by itself. If in doubt
 // it says no: reading the bytes then fails the call, instead of blocking the uploads afterwards.
 func (c *copyCall) describeSource(ctx context.Context, r *Reader) (info Info, withoutBytes bool, err error) {
+	if c.ns.direct != nil {
+		return r.info, true, nil
+	}
 	if c.touches() || !r.object.InOrigin() {
 		return r.info, c.touches(), nil
 	}
@@ -186,6 +195,14 @@ func (c *copyCall) writeWithoutBytes(ctx context.Context, p *put, r *Reader) (er
 	if err := p.check(); err != nil {
 		return err
 	}
+	switch {
+	case c.ns.direct != nil && c.touches():
+		c.to, err = c.ns.direct.touch(p, r)
+		return err
+	case c.ns.direct != nil:
+		c.to, err = c.ns.direct.copy(ctx, p, r)
+		return err
+	}
 	p.source = &kvdv1.CopySource{Version: r.info.Version, Size: r.info.Size}
 	if r.object.InOrigin() {
 		p.source.OriginVersion = []byte(r.object.Manifest.OriginVersion)
@@ -198,7 +215,7 @@ func (c *copyCall) writeWithoutBytes(ctx context.Context, p *put, r *Reader) (er
 // Append adds data to the end of a key's value. Unless it has a condition, it starts over if another
 // write intervenes.
 func (ns *Namespace) Append(ctx context.Context, key, data []byte, opts WriteOptions) (Info, error) {
-	delay := ns.layers.Cluster.NewBackoff(0)
+	delay := ns.newBackoff()
 	for {
 		w, err := ns.OpenAppend(ctx, key, opts)
 		if err == nil {
@@ -213,6 +230,13 @@ func (ns *Namespace) Append(ctx context.Context, key, data []byte, opts WriteOpt
 		}
 		syncutil.Sleep(ctx, delay.Next()) // if ctx is done, the next attempt says so
 	}
+}
+
+func (ns *Namespace) newBackoff() *backoff.Backoff {
+	if ns.direct != nil { // an attempt takes several round trips to the origin
+		return &backoff.Backoff{Min: 10 * time.Millisecond, Max: time.Second, Jitter: rand.Float64}
+	}
+	return ns.layers.Cluster.NewBackoff(0)
 }
 
 // OpenAppend is like Create, but the Writer starts with the key's current value, and commits only if
@@ -230,8 +254,12 @@ func (ns *Namespace) openAppend(ctx context.Context, key []byte, opts WriteOptio
 		return nil, err
 	}
 	opts.Log = cmp.Or(opts.Log, new(true))
+	open := ns.Open
+	if ns.direct != nil {
+		open = ns.openUncached
+	}
 	for {
-		r, err := ns.Open(ctx, key, read.Linearizable)
+		r, err := open(ctx, key, read.Linearizable)
 		switch {
 		case errors.Is(err, conn.ErrNotFound) && opts.IfVersion != 0:
 			return nil, &write.ConflictError{}

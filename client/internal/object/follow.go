@@ -91,21 +91,8 @@ func (f *follower) confirmed(key []byte, maxAge time.Duration) confirmation {
 	return c
 }
 
-// Revalidating returns a Namespace whose lookups ignore earlier confirmations. ns learns what they find.
-func (ns *Namespace) Revalidating() *Namespace {
-	if ns.origin == nil || ns.origin.follower == nil {
-		return ns
-	}
-	origin := *ns.origin
-	origin.revalidates = true
-	return ns.withOrigin(&origin)
-}
-
 // confirmed returns the version of a key that a lookup may use without asking the origin, or zero.
 func (f *originFinder) confirmed(key []byte) uint64 {
-	if f.revalidates {
-		return 0
-	}
 	c := f.follower.confirmed(key, f.maxAge(string(key), time.Duration(f.follower.ttl)))
 	if f.writtenSince(string(key), c.asked.sequence) {
 		return 0
@@ -141,7 +128,7 @@ func (f *originFinder) revalidate(ctx context.Context, keys []chunk.Unlisted, in
 }
 
 func (f *originFinder) versionOf(u chunk.Unlisted) uint64 {
-	return f.chunks.Scope().Manifest(u.Key, u.Version, u.Size).ID.ObjectVersion()
+	return f.chunks.Scope().Manifest(u.Key, u.Version, u.Size).ObjectVersion()
 }
 
 // revalidate removes the clean records of those keys that have changed in the origin. It does nothing

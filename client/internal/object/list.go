@@ -90,6 +90,7 @@ type Item struct {
 	Dirty           bool   // see Namespace.dirty
 
 	originVersion []byte // set by a listing of the origin itself
+	originTime    int64  // in a direct namespace, the origin's time, from which ModTime may differ
 }
 
 // isMarker reports whether the item is a directory marker.

@@ -40,7 +40,7 @@ type MultipartInfo struct {
 
 // CreateMultipart starts a multipart upload for key. opts may set only attributes.
 func (ns *Namespace) CreateMultipart(ctx context.Context, key []byte, opts WriteOptions) (*Multipart, error) {
-	err := cmp.Or(opts.check(), ns.CheckPut(key))
+	err := cmp.Or(opts.check(), ns.checkMultipart(key))
 	if err == nil && (opts.conditional() || opts.TTL != 0 || !opts.ModTime.IsZero()) {
 		err = fmt.Errorf("%w: conditions, TTL and ModTime apply when the upload completes; pass them to Complete",
 			conn.ErrInvalid)
@@ -58,27 +58,37 @@ func (ns *Namespace) CreateMultipart(ctx context.Context, key []byte, opts Write
 // Multipart returns the upload for key that has the given ID. It sends no request.
 func (ns *Namespace) Multipart(key []byte, id string) *Multipart {
 	m := ns.newMultipart(key)
-	m.err = ns.CheckPut(key)
+	m.err = ns.checkMultipart(key)
 	if m.err != nil {
 		return m
 	}
 	raw, err := hex.DecodeString(id)
 	copy(m.upload.ID[:], raw)
-	_, shard := ns.layers.Cluster.Namespace().HashKey(m.upload.Key)
+	_, shard := ns.Info().HashKey(m.upload.Key)
 	if err != nil || len(raw) != len(m.upload.ID) || m.upload.ID.Shard() != shard.ID {
 		m.err = upload.ErrNoSuchUpload
 	}
 	return m
 }
 
+func (ns *Namespace) checkMultipart(key []byte) error {
+	if ns.direct != nil {
+		return ErrNeedsCluster
+	}
+	return ns.CheckPut(key)
+}
+
 func (ns *Namespace) newMultipart(key []byte) *Multipart {
 	key = bytes.Clone(key)
-	stored := upload.Multipart{Uploader: ns.layers.Uploads, Key: ns.layers.Cluster.Namespace().StoredKey(key)}
+	stored := upload.Multipart{Uploader: ns.layers.Uploads, Key: ns.Info().StoredKey(key)}
 	return &Multipart{ns: ns, key: key, upload: stored}
 }
 
 // ListMultiparts returns the open multipart uploads whose keys start with prefix.
 func (ns *Namespace) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
+	if ns.direct != nil {
+		return nil, fmt.Errorf("list multipart uploads: %w", ErrNeedsCluster)
+	}
 	cluster := ns.layers.Cluster
 	uploads, err := ns.layers.Uploads.ListMultiparts(ctx, cluster.Namespace().Shards,
 		cluster.Namespace().StoredKey(prefix))

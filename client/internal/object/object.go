@@ -2,8 +2,8 @@
 //
 // In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
 // of the origin, as a revision lists it or as a node has found it. A writable cache namespace lays
-// records over those objects. In each case a lookup yields an [Object], which holds a small value itself
-// and the manifest of a large one.
+// records over those objects, and a direct one asks the origin itself. In each case a lookup yields an
+// [Object], which holds a small value itself and the manifest of a large one.
 //
 // An object's bytes can go away while it is being used. Only [Namespace.successor] decides whether that
 // means that the value was replaced or that it is lost.
@@ -75,11 +75,6 @@ type finder interface {
 	lost(o *Object) error
 }
 
-// A rangeReader moves the bytes of large values. It is implemented by chunk.Reader.
-type rangeReader interface {
-	Read(ctx context.Context, ranges []chunk.Range)
-}
-
 // Layers holds the parts of a client that a Namespace is built on.
 type Layers struct {
 	Cluster   *session.Cluster
@@ -99,8 +94,9 @@ type Layers struct {
 type Namespace struct {
 	layers Layers
 	finder finder
-	origin *originFinder // nil in a replicated namespace
-	chunks rangeReader
+	origin *originFinder // nil in a replicated or direct namespace
+	direct *directFinder // nil in other namespaces; if it is set, layers has only ReadAhead
+	chunks chunk.RangeReader
 }
 
 // NewNamespace returns the Namespace that the cluster was dialed for.
@@ -122,6 +118,14 @@ func NewNamespace(l Layers) *Namespace {
 		ns.finder = &writableFinder{cluster: l.Cluster, records: l.Records, origin: ns.origin}
 	}
 	return ns
+}
+
+// Info returns the parameters of the namespace.
+func (ns *Namespace) Info() *session.Namespace {
+	if ns.direct != nil {
+		return ns.direct.info
+	}
+	return ns.layers.Cluster.Namespace()
 }
 
 // withOrigin returns a copy of a cache namespace that consults the origin through another finder. A

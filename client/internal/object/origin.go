@@ -27,8 +27,6 @@ type originFinder struct {
 	written   *written.Set       // may be nil
 	// localWrites, which may be nil, invalidates what follower and seen remember.
 	localWrites *invalidation.Table
-	// revalidates makes every lookup ask the origin. It matters only with a follower.
-	revalidates bool
 }
 
 // head returns the state in which to look up keys.
@@ -132,7 +130,7 @@ func notListed(op string, name []byte, s *revision.Snapshot) error {
 
 func (f *originFinder) record(key []byte, e index.Entry) read.Record {
 	m := f.chunks.Scope().Manifest(key, e.Version, e.Size)
-	return read.Record{Manifest: &m, Version: m.ID.ObjectVersion(), ModTime: e.ModTime}
+	return read.Record{Manifest: &m, Version: m.ObjectVersion(), ModTime: e.ModTime}
 }
 
 // invalidate makes the owner of an unlisted key ask the origin again. If that fails, the next read

@@ -10,10 +10,13 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/zeebo/xxh3"
+
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // A Reader reads one version of a value in bounded memory. It is safe for concurrent use.
@@ -25,6 +28,8 @@ type Reader struct {
 
 	object Object
 	stream *chunk.Stream // nil if the value is not stored as chunks
+	// contents, if set, takes the place of stream, and bypasses the cache of a direct namespace.
+	contents *origin.Contents
 	// moved continues for a Reader whose value's bytes have moved since it was opened; see follow.
 	moved atomic.Pointer[Reader]
 }
@@ -35,6 +40,13 @@ func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Cons
 	o, err := ns.Lookup(ctx, bytes.Clone(key), read.Options{Consistency: consistency, Attributes: true})
 	if err != nil {
 		return nil, err
+	}
+	if ns.direct != nil {
+		retained, err := ns.retain(ctx, &o)
+		if err != nil {
+			return nil, err
+		}
+		o = *retained
 	}
 	info, err := ns.describe(ctx, &o, consistency)
 	if err != nil {
@@ -52,7 +64,7 @@ func (ns *Namespace) newReader(ctx context.Context, o Object, info Info) *Reader
 	r := &Reader{ns: ns, object: o, info: info}
 	r.ctx, r.cancel = context.WithCancelCause(ctx)
 	if o.Manifest != nil {
-		r.stream = chunk.NewStream(r.ctx, ns.layers.Chunks, ns.layers.ReadAhead, o.Key, o.Manifest)
+		r.stream = chunk.NewStream(r.ctx, ns.chunks, ns.layers.ReadAhead, o.Key, o.Manifest)
 	}
 	return r
 }
@@ -170,7 +182,11 @@ func (r *Reader) readAt(ctx context.Context, p []byte, off int64) (int, error) {
 		return moved.readAt(ctx, p, off)
 	}
 	size := int(min(int64(len(p)), r.info.Size-off))
-	if r.stream == nil {
+	if r.contents != nil {
+		if err := r.contents.ReadAt(ctx, p[:size], off); err != nil {
+			return 0, fromOrigin(err)
+		}
+	} else if r.stream == nil {
 		copy(p, r.object.Data[off:])
 	} else if n, err := r.stream.ReadAt(ctx, p[:size], off); err != nil {
 		if r.follow(ctx, err) {
@@ -191,6 +207,10 @@ func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 	size := prefix.Size()
 	if size > r.Size() {
 		return false, nil
+	}
+	if prefix.ns.direct != nil && prefix.info.Digest != [16]byte{} { // nothing may have kept its bytes
+		digest, err := r.digest(ctx, size)
+		return digest == prefix.info.Digest, err
 	}
 	// Unrelated values nearly always differ at once, so the first read is small.
 	step := int64(4 << 10)
@@ -218,6 +238,20 @@ func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 	return true, nil
 }
 
+// digest returns the layout.Digest of the first n bytes of the value.
+func (r *Reader) digest(ctx context.Context, n int64) ([16]byte, error) {
+	hash := xxh3.New()
+	buf := make([]byte, min(n, moveBytes))
+	for off := int64(0); off < n; off += int64(len(buf)) {
+		buf = buf[:min(n-off, moveBytes)]
+		if _, err := r.ReadAtContext(ctx, buf, off); err != nil {
+			return [16]byte{}, err
+		}
+		_, _ = hash.Write(buf)
+	}
+	return hash.Sum128().Bytes(), nil
+}
+
 // sharedAt returns a number of bytes at off for which both values refer to the same part of a chunk.
 func (r *Reader) sharedAt(other *Reader, off int64) int64 {
 	if r.manifest() == nil || other.manifest() == nil || r.ns.space() != other.ns.space() {
@@ -242,6 +276,9 @@ func (r *Reader) WriteRange(w io.Writer, off, n int64) (int64, error) {
 		return 0, fmt.Errorf("%w: negative length %d", conn.ErrInvalid, n)
 	}
 	end := off + min(n, r.info.Size-off)
+	if r.contents != nil {
+		return io.Copy(w, io.NewSectionReader(r, off, end-off))
+	}
 	if r.stream == nil {
 		return bytes.NewReader(r.object.Data[off:end]).WriteTo(w)
 	}

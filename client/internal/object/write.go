@@ -29,8 +29,6 @@ type WriteOptions struct {
 	Attributes layout.Attributes
 	// Reservation, if set, is that of the key. It requires IfAbsent.
 	Reservation *lock.Reservation
-	// Seen means that the condition describes what the caller has found, so the key is not looked up.
-	Seen bool
 
 	expires time.Time // inherited from an existing value; replaces TTL
 }
@@ -91,20 +89,19 @@ func (o *WriteOptions) precondition() *kvdv1.Precondition {
 
 // CheckPut fails early for a put that a node would reject because of its key or namespace.
 func (ns *Namespace) CheckPut(key []byte) error {
-	return cmp.Or(ns.checkDelete(key), ns.layers.Cluster.Namespace().CheckNewName(key))
+	return cmp.Or(ns.checkDelete(key), ns.Info().CheckNewName(key))
 }
 
 func (ns *Namespace) checkDelete(key []byte) error {
-	cluster := ns.layers.Cluster
 	switch {
 	case ns.Writable():
-		return cluster.Namespace().CheckKey(key)
+		return ns.Info().CheckKey(key)
 	case ns.origin.fixed != nil:
 		return fmt.Errorf("%w: revision %s is read-only; write to the namespace without naming a revision",
 			conn.ErrInvalid, ns.origin.fixed.ID)
 	}
 	return fmt.Errorf("%w: this is a read-only cache of %s; to write, open the URL of a directory with --writable, "+
-		"or with writable=True in Python", conn.ErrInvalid, cluster.Namespace().Origin)
+		"or with writable=True in Python", conn.ErrInvalid, ns.Info().Origin)
 }
 
 // Writable reports whether the namespace accepts writes.
@@ -112,7 +109,7 @@ func (ns *Namespace) Writable() bool { return ns.origin == nil || ns.WritesBack(
 
 // inlineLimit returns the size in bytes of the largest value that is not split into chunks.
 func (ns *Namespace) inlineLimit() int {
-	return cmp.Or(ns.layers.Cluster.Namespace().MaxValue, layout.ChunkSize)
+	return cmp.Or(ns.Info().MaxValue, layout.ChunkSize)
 }
 
 // A put replaces the record of one key.
@@ -132,7 +129,7 @@ func (ns *Namespace) Put(ctx context.Context, key, value []byte, opts WriteOptio
 }
 
 func (ns *Namespace) putValue(ctx context.Context, p put, value []byte) (uint64, error) {
-	if len(value) > ns.inlineLimit() {
+	if ns.direct != nil || len(value) > ns.inlineLimit() {
 		w, err := ns.create(ctx, p)
 		if err != nil {
 			return 0, err
@@ -155,7 +152,7 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 		req.Manifest = true
 	}
 	if ns.WritesBack() && p.sourceKey != nil {
-		req.SourceKey = ns.layers.Cluster.Namespace().StoredKey(p.sourceKey)
+		req.SourceKey = ns.Info().StoredKey(p.sourceKey)
 		req.Source = p.source
 	}
 	var err error
@@ -198,10 +195,13 @@ func (ns *Namespace) send(ctx context.Context, p *put, req *kvdv1.PutRequest) (*
 
 // Reserve reserves a key that is absent. It returns write.ErrConflict if the key exists or is reserved.
 func (ns *Namespace) Reserve(ctx context.Context, key []byte) (*lock.Reservation, error) {
+	if ns.direct != nil {
+		return nil, ErrNeedsCluster
+	}
 	if err := ns.CheckPut(key); err != nil {
 		return nil, err
 	}
-	r, err := ns.layers.Locks.Reserve(ctx, bytes.Clone(ns.layers.Cluster.Namespace().StoredKey(key)))
+	r, err := ns.layers.Locks.Reserve(ctx, bytes.Clone(ns.Info().StoredKey(key)))
 	if errors.Is(err, lock.ErrLocked) {
 		return nil, fmt.Errorf("%w: the key is being created", write.ErrConflict)
 	}
@@ -221,8 +221,8 @@ func (ns *Namespace) Reserve(ctx context.Context, key []byte) (*lock.Reservation
 
 func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRequest {
 	return &kvdv1.PutRequest{
-		NamespaceId:    ns.layers.Cluster.Namespace().ID,
-		Key:            ns.layers.Cluster.Namespace().StoredKey(key),
+		NamespaceId:    ns.Info().ID,
+		Key:            ns.Info().StoredKey(key),
 		Value:          value,
 		Precondition:   o.precondition(),
 		TtlMs:          uint64((o.TTL + time.Millisecond - 1) / time.Millisecond),
@@ -230,7 +230,7 @@ func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRe
 		ModifiedUnixMs: unixMillis(o.ModTime),
 		ExpiresUnixMs:  unixMillis(o.expires),
 		Log:            o.Log != nil && *o.Log,
-		Timeline:       ns.layers.Cluster.Namespace().Timeline,
+		Timeline:       ns.Info().Timeline,
 	}
 }
 
@@ -259,10 +259,13 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
+	if ns.direct != nil {
+		return ns.direct.delete(ctx, key, opts)
+	}
 	req := &kvdv1.DeleteRequest{
-		NamespaceId: ns.layers.Cluster.Namespace().ID,
-		Key:         ns.layers.Cluster.Namespace().StoredKey(key),
-		Timeline:    ns.layers.Cluster.Namespace().Timeline,
+		NamespaceId: ns.Info().ID,
+		Key:         ns.Info().StoredKey(key),
+		Timeline:    ns.Info().Timeline,
 	}
 	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, &opts)
 	if err != nil {
@@ -298,7 +301,7 @@ func (ns *Namespace) outcome(op string, resp *kvdv1.WriteResponse, o *WriteOptio
 	return 0, fmt.Errorf("%s: %w", op, err)
 }
 
-func (ns *Namespace) immutable() bool { return ns.layers.Cluster.Namespace().Immutable }
+func (ns *Namespace) immutable() bool { return ns.Info().Immutable }
 
 // PutMany stores the entries as write.Sender.WriteMany does.
 func (ns *Namespace) PutMany(ctx context.Context, entries []write.Entry, opts WriteOptions) []write.Result {
@@ -307,16 +310,23 @@ func (ns *Namespace) PutMany(ctx context.Context, entries []write.Entry, opts Wr
 		return ns.putValue(ctx, put{key: e.Key, WriteOptions: opts, bulk: true}, e.Value)
 	}
 	// Only putValue reports invalid options, and writes under a lock or to a namespace with an origin.
-	if opts.check() == nil && ns.origin == nil && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil {
+	if opts.check() == nil && ns.Info().Origin == "" && !ns.layers.Locks.HoldsAny() && opts.Reservation == nil {
 		batch.Request = func(e write.Entry) *kvdv1.PutRequest { return ns.putRequest(e.Key, e.Value, &opts) }
 		batch.Outcome = func(resp *kvdv1.WriteResponse) (uint64, error) { return ns.outcome("put", resp, &opts) }
 	}
-	return ns.layers.Writes.WriteMany(ctx, batch)
+	return ns.writeMany(ctx, batch)
 }
 
 // DeleteMany is like PutMany, but deletes the entries' keys.
 func (ns *Namespace) DeleteMany(ctx context.Context, entries []write.Entry, opts WriteOptions) []write.Result {
 	batch := &write.Batch{Entries: entries}
 	batch.Write = func(e write.Entry) (uint64, error) { return ns.Delete(ctx, e.Key, opts) }
-	return ns.layers.Writes.WriteMany(ctx, batch)
+	return ns.writeMany(ctx, batch)
+}
+
+func (ns *Namespace) writeMany(ctx context.Context, b *write.Batch) []write.Result {
+	if ns.direct != nil {
+		return writeManyDirect(b)
+	}
+	return ns.layers.Writes.WriteMany(ctx, b)
 }

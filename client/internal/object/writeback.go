@@ -16,28 +16,31 @@ import (
 )
 
 // WritesBack reports whether the namespace is writable and has an origin.
-func (ns *Namespace) WritesBack() bool {
+func (ns *Namespace) WritesBack() bool { return ns.direct != nil || ns.hasQueue() }
+
+// hasQueue reports whether the namespace has an upload queue.
+func (ns *Namespace) hasQueue() bool {
 	_, ok := ns.finder.(*writableFinder)
 	return ok
 }
 
 // Backlog describes all dirty writes and deletes.
 func (ns *Namespace) Backlog(ctx context.Context) (conn.Backlog, error) {
-	if !ns.WritesBack() {
+	if !ns.hasQueue() {
 		return conn.Backlog{}, nil
 	}
-	b, err := ns.backlog(ctx, "get backlog", &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID})
+	b, err := ns.backlog(ctx, "get backlog", &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID})
 	return conn.BacklogOf(b), err
 }
 
 // Flush waits until the origin has the earlier changes under prefix, or one of them needs an operator.
 func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(conn.Backlog)) error {
-	namespace := ns.layers.Cluster.Namespace()
+	namespace := ns.Info()
 	if namespace.Timeline != nil && !namespace.WritesBack {
 		return fmt.Errorf("flush: %w: namespace %s is not the writable one that the client first opened, and writes "+
 			"may have been lost; restart the job from its last complete checkpoint", conn.ErrFenced, namespace.Name)
 	}
-	if !ns.WritesBack() {
+	if !ns.hasQueue() {
 		return nil
 	}
 	req := &kvdv1.BacklogRequest{NamespaceId: namespace.ID, Prefix: prefix, Flush: true, Timeline: namespace.Timeline}
@@ -104,7 +107,7 @@ func (ns *Namespace) ListInWriteOrder(ctx context.Context, q Query) ([]Item, err
 
 // Resolve unblocks a key whose change cannot be uploaded.
 func (ns *Namespace) Resolve(ctx context.Context, key []byte, r kvdv1.ResolveRequest_Resolution) error {
-	req := &kvdv1.ResolveRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Key: key, Resolution: r}
+	req := &kvdv1.ResolveRequest{NamespaceId: ns.Info().ID, Key: key, Resolution: r}
 	var resp *kvdv1.ResolveResponse
 	err := ns.callQueue(ctx, "resolve", func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
 		resp, err = queue.Resolve(ctx, req)
@@ -157,7 +160,7 @@ func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
 	if r.from == 0 {
 		return nil
 	}
-	earlier := &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Through: r.from - 1}
+	earlier := &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID, Through: r.from - 1}
 	var left conn.Backlog
 	err := ns.flush(ctx, earlier, func(b conn.Backlog) { left = b })
 	if err != nil && (left.Changes > 0 || !errors.Is(err, conn.ErrPossibleLoss)) {
@@ -175,7 +178,7 @@ func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
 }
 
 func (ns *Namespace) rollback(ctx context.Context, r Rollback) (plan *kvdv1.RollbackPlan, err error) {
-	req := &kvdv1.RollbackRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, From: r.from, Through: r.through}
+	req := &kvdv1.RollbackRequest{NamespaceId: ns.Info().ID, From: r.from, Through: r.through}
 	err = ns.callQueue(ctx, "roll back", func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
 		plan, err = queue.Rollback(ctx, req)
 		return err
@@ -185,11 +188,11 @@ func (ns *Namespace) rollback(ctx context.Context, r Rollback) (plan *kvdv1.Roll
 
 // Prune makes reads under a prefix see the origin's changes that a refresh has found.
 func (ns *Namespace) Prune(ctx context.Context, prefix []byte) error {
-	if !ns.layers.Cluster.Namespace().WritesBack {
+	if !ns.Info().WritesBack {
 		return nil
 	}
 	return ns.callQueue(ctx, "refresh", func(ctx context.Context, queue kvdv1.WriteBackClient) error {
-		_, err := queue.Prune(ctx, &kvdv1.PruneRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Prefix: prefix})
+		_, err := queue.Prune(ctx, &kvdv1.PruneRequest{NamespaceId: ns.Info().ID, Prefix: prefix})
 		return err
 	})
 }
@@ -198,6 +201,9 @@ func (ns *Namespace) Prune(ctx context.Context, prefix []byte) error {
 func (ns *Namespace) callQueue(
 	ctx context.Context, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,
 ) error {
+	if ns.direct != nil {
+		return fmt.Errorf("%s: %w", op, ErrNeedsCluster)
+	}
 	cluster := ns.layers.Cluster
 	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(cluster.Namespace().ID))
 	var originErr error // another node would not do better
@@ -218,11 +224,7 @@ func (ns *Namespace) withUnwrittenVersion(
 	ctx context.Context, key []byte, opts *WriteOptions,
 ) (*kvdv1.Precondition, error) {
 	p := opts.precondition()
-	if !ns.WritesBack() {
-		return p, nil
-	}
-	if opts.Seen {
-		p.UnwrittenVersion = opts.IfVersion
+	if !ns.hasQueue() {
 		return p, nil
 	}
 	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // moveBytes is the size of the reads with which a Writer copies bytes that it cannot share. It
@@ -36,6 +37,7 @@ type Writer struct {
 
 	inline []byte         // buffers the value until it is large enough to need chunks
 	upload *upload.Upload // nil until the value is large enough to need chunks
+	direct *origin.Stream // takes the place of inline and upload in a direct namespace
 	info   Info
 	err    error // set once the Writer is finished
 }
@@ -50,6 +52,13 @@ func (ns *Namespace) create(ctx context.Context, p put) (*Writer, error) {
 		return nil, fmt.Errorf("put: %w", err)
 	}
 	p.key = bytes.Clone(p.key)
+	if ns.direct != nil {
+		stream, err := ns.direct.create(ctx, &p)
+		if err != nil {
+			return nil, err
+		}
+		return &Writer{ns: ns, ctx: ctx, put: p, direct: stream}, nil
+	}
 	p.bulk = true
 	p.lockLosses = new(ns.layers.Locks.State().Losses)
 	return &Writer{ns: ns, ctx: ctx, put: p}, nil
@@ -59,6 +68,10 @@ func (ns *Namespace) create(ctx context.Context, p put) (*Writer, error) {
 func (w *Writer) Write(p []byte) (n int, err error) {
 	if w.err != nil {
 		return 0, w.err
+	}
+	if w.direct != nil {
+		n, err = w.direct.Write(p)
+		return n, w.abortOn(fromOrigin(err))
 	}
 	if w.upload == nil && len(w.inline)+len(p) <= w.ns.inlineLimit() {
 		if len(p) > cap(w.inline)-len(w.inline) { // append alone would allocate five times the final size
@@ -83,8 +96,11 @@ func (w *Writer) CopyRange(r *Reader, off, n int64) error {
 		return w.abortOn(fmt.Errorf("%w: cannot copy %d bytes at offset %d of a value of %d bytes",
 			conn.ErrInvalid, n, off, r.Size()))
 	}
+	if w.direct != nil && r.contents != nil {
+		return w.abortOn(fromOrigin(w.direct.CopyRange(r.contents, off, n)))
+	}
 	m := r.manifest()
-	if m == nil || n == 0 || r.ns.space() != w.ns.space() {
+	if m == nil || n == 0 || w.direct != nil || r.ns.space() != w.ns.space() {
 		return w.moveRange(r, off, n)
 	}
 	if err := w.prepare(n); err != nil {
@@ -112,6 +128,16 @@ func (w *Writer) Rewind() (*Reader, error) {
 		return nil, w.abortOn(fmt.Errorf("%w: cannot rewind a part; write it again", conn.ErrInvalid))
 	}
 	o := Object{Key: w.put.key}
+	if w.direct != nil {
+		info := Info{Size: w.Size()}
+		held, err := w.direct.Rewind()
+		if err != nil {
+			return nil, w.abortOn(fromOrigin(err))
+		}
+		r := w.ns.newReader(w.ctx, o, info)
+		r.contents = held
+		return r, nil
+	}
 	o.Data = w.inline
 	w.inline = nil
 	if w.upload != nil && w.upload.Size() > 0 {
@@ -132,6 +158,9 @@ func (w *Writer) SetModTime(t time.Time) {
 
 // Size returns the length in bytes of the value so far.
 func (w *Writer) Size() int64 {
+	if w.direct != nil {
+		return w.direct.Size()
+	}
 	if w.upload != nil {
 		return w.upload.Size()
 	}
@@ -183,13 +212,16 @@ func (w *Writer) Close() error {
 		w.upload.Close()
 	}
 	w.info = info
-	w.info.Dirty = w.ns.WritesBack()
+	w.info.Dirty = w.ns.hasQueue()
 	w.inline = nil
 	w.err = fs.ErrClosed
 	return nil
 }
 
 func (w *Writer) commit() (info Info, err error) {
+	if w.direct != nil {
+		return w.ns.direct.commit(&w.put, w.direct)
+	}
 	if w.upload == nil {
 		digest := layout.Digest(w.inline)
 		info = Info{Size: int64(len(w.inline)), Digest: digest, ETag: layout.ETag(digest)}
@@ -222,6 +254,9 @@ func (w *Writer) abortOn(err error) error {
 		w.inline = nil
 		if w.upload != nil {
 			w.upload.Abort()
+		}
+		if w.direct != nil {
+			w.direct.Abort()
 		}
 	}
 	return err

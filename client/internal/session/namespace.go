@@ -34,6 +34,11 @@ type Namespace struct {
 	shardState []Shard       // indexed by shard ID; element 0 is unused
 }
 
+// DirectNamespace describes a writable URL without a cluster, whose keys have at most maxName bytes.
+func DirectNamespace(url string, maxName int) *Namespace {
+	return &Namespace{Name: url, Origin: url, WritesBack: true, maxName: maxName}
+}
+
 // FollowsOrigin reports whether reads ask the origin what it has now, instead of using the current revision.
 // They never do for an origin that cannot change, so its cached objects are readable while it is down.
 func (ns *Namespace) FollowsOrigin() bool {

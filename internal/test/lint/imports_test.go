@@ -40,7 +40,7 @@ var layers = map[string][]string{
 		"listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }
 
-// utilities may be imported by any package, so they import only each other.
+// utilities may be imported by any package, so they import only each other, unless allowed lists them.
 var utilities = []string{
 	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/protoalias",
 	"internal/backoff", "internal/connlimit", "internal/hostcheck", "internal/pki", "internal/syncutil", "internal/tuning",
@@ -68,9 +68,10 @@ var allowed = map[string][]string{
 	"storage/piece":     {"storage/layout"},
 	"storage/origin":    {"storage/layout", "storage/origin"},
 
-	"raft":              {"api/..."},
-	"server":            {"api/...", "raft", "rdma/...", "storage/...", "server/internal/...", "internal/memory"},
-	"client":            {"api/...", "rdma/...", "storage/index", "storage/layout", "client/internal/..."},
+	"raft":   {"api/..."},
+	"server": {"api/...", "raft", "rdma/...", "storage/...", "server/internal/...", "internal/memory"},
+	"client": {"api/...", "rdma/...", "storage/index", "storage/layout", "storage/origin",
+		"client/internal/..."},
 	"client/admin":      {"api/...", "client/...", "storage/layout"},
 	"client/clientprom": {"client"},
 	"client/diag":       {"api/...", "client", "client/internal/..."},
@@ -78,8 +79,7 @@ var allowed = map[string][]string{
 	"client/internal/sessiontest": {"client/internal/...", "internal/test/...", "rdma"},
 	"client/internal/clienttest":  {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
 
-	"app/agent":             {"client", "app/local", "app/writethrough"},
-	"app/writethrough":      {"client"},
+	"app/agent":             {"client", "app/local"},
 	"app/backup":            {"api/...", "storage/layout"},
 	"app/bench":             {"client/...", "rdma/...", "app/doctor"},
 	"app/report":            {"client/...", "rdma/...", "app/doctor", "app/bench"},
@@ -87,11 +87,12 @@ var allowed = map[string][]string{
 	"app/doctor":            {"client/...", "rdma/..."},
 	"app/health":            {"api/...", "client/..."},
 	"app/mount":             {"client", "app/mount/filesystem", "app/mount/fuseconn"},
-	"app/mount/filesystem":  {"client", "app/mount/fuseconn", "app/writethrough"},
+	"app/mount/filesystem":  {"client", "app/mount/fuseconn"},
 	"app/mount/fuseconn":    nil,
-	"app/local":             {"client", "storage/layout", "storage/origin"},
+	"app/local":             {"client", "storage/layout", "storage/origin/..."},
 	"app/local/node":        {"app/local", "client/...", "internal/memory", "raft", "rdma/...", "server", "storage/..."},
 	"internal/memory":       nil,
+	"internal/tuning":       {"storage/origin"},
 	"internal/ports":        nil,
 	"app/s3gateway":         {"client", "client/admin", "client/clientprom"},
 	"app/web":               {"api/...", "client/...", "app/health"},
@@ -164,8 +165,8 @@ func checkImport(file, to string) error {
 		}
 		return nil
 	}
-	if to == "storage/origin/cloud" && from != "cmd/kvd" && from != "app/local/node" {
-		return fmt.Errorf("%s: only the server binary may link the cloud SDKs", file)
+	if to == "storage/origin/cloud" && !matches(from, "cmd/kvd", "app/local/...") {
+		return fmt.Errorf("%s: only kvd and the programs that work without a cluster may link the cloud SDKs", file)
 	}
 	if matches(to, utilities...) {
 		return nil

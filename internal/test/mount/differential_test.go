@@ -42,9 +42,7 @@ type differential struct {
 	flush   func() error
 	discard func(key string)
 	refresh func()
-	// writesThrough means that every call waits for its upload.
-	writesThrough bool
-	// separate means that the hosts share nothing but the bucket.
+	// separate means that the hosts share nothing but the bucket, which every call waits for.
 	separate bool
 	// disturbances change what kvd has cached, which must make no difference to programs.
 	disturbances []disturbance
@@ -125,37 +123,18 @@ func TestDifferentialCluster(t *testing.T) {
 }
 
 func TestDifferentialURL(t *testing.T) {
-	for _, mode := range []string{"--writable", "--write-back"} {
-		t.Run(mode[2:], func(t *testing.T) {
-			d := newDifferential(t)
-			d.bucket = newBucket(t)
-			d.seedBucket()
-			d.separate = true
-			homes := []string{tempDir(t), tempDir(t)}
-			d.mount = func(host int) *mounted {
-				useHost(t, homes[host])
-				return d.bucket.mount("", mode)
-			}
-			kvctl := func(args ...string) {
-				out, err := d.hosts[d.current].kvctl(args...)
-				require.NoError(t, err, out)
-			}
-			d.writesThrough = mode == "--writable"
-			d.flush = func() error { return nil }
-			if !d.writesThrough {
-				testutil.Slow(t)
-				d.flush = func() error {
-					if out, err := d.hosts[d.current].kvctl("flush"); err != nil {
-						return fmt.Errorf("%w: %s", err, out)
-					}
-					return nil
-				}
-			}
-			d.discard = func(key string) { kvctl("resolve", key, "--discard") }
-			d.refresh = outlastTTL
-			d.run()
-		})
+	d := newDifferential(t)
+	d.bucket = newBucket(t)
+	d.seedBucket()
+	d.separate = true
+	homes := []string{tempDir(t), tempDir(t)}
+	d.mount = func(host int) *mounted {
+		useHost(t, homes[host])
+		return d.bucket.mount("", "--writable")
 	}
+	d.flush = func() error { return nil }
+	d.refresh = outlastTTL
+	d.run()
 }
 
 // seedBucket adds files that kvd has not written.
@@ -215,7 +194,7 @@ func (d *differential) apply(op operation) {
 	want := outcome(op.run(d.local))
 	d.note("%s -> %.100s", op.name, want)
 	require.Equal(d.t, want, outcome(op.run(d.hosts[d.current].dir)), op.name)
-	if d.writesThrough {
+	if d.separate {
 		d.compareBucket()
 	}
 }

@@ -272,45 +272,16 @@ func TestSaveAndReadBackDuringAnOutage(t *testing.T) {
 	}, b.flushed(ns))
 }
 
-func TestURLMountSavesDuringAnOutage(t *testing.T) {
-	testutil.Slow(t)
-	b := newBucket(t)
-	b.Put("ckpt/step-1/model", []byte("1"))
-	m := b.mount("", "--writable", "--write-back", "--timeout=15s")
-	shell(t, m.dir, "mkdir ckpt/step-2; echo 2 >ckpt/step-2/model")
-	out, err := m.kvctl("flush")
-	require.NoError(t, err, out)
-
-	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	outlastTTL()
-	require.Equal(t, "2\n3\nckpt/step-1 ckpt/step-2 ckpt/step-3\n",
-		shell(t, m.dir, "mkdir ckpt/step-3; echo 3 >ckpt/step-3/model; cat ckpt/step-{2,3}/model; echo ckpt/*"))
-	b.server.SetFaults(s3test.Faults{})
-}
-
 func TestSaveWhileTheBucketHangs(t *testing.T) {
 	testutil.Slow(t)
-	check := func(t *testing.T, m *mounted, server *s3test.Server, flush func()) {
-		shell(t, m.dir, "mkdir r; echo a >r/a; ls . r")
-		flush()
-		server.SetFaults(s3test.Faults{Latency: time.Minute})
-		defer server.SetFaults(s3test.Faults{})
-		require.Equal(t, "a\nc\na\nck\n", shell(t, m.dir, "echo c >r/tmp; mv r/tmp r/ck; sleep 1.5; cat r/a r/ck; ls r"))
-	}
-	t.Run("namespace", func(t *testing.T) {
-		b := newBucketFixture(t, "old")
-		ns := b.namespace()
-		check(t, ns.mount("--timeout=4s"), b.server, func() { b.flushed(ns) })
-	})
-	t.Run("URL", func(t *testing.T) {
-		b := newBucket(t)
-		b.Put("old", nil)
-		m := b.mount("", "--write-back", "--timeout=4s")
-		check(t, m, b.server, func() {
-			out, err := m.kvctl("flush")
-			require.NoError(t, err, out)
-		})
-	})
+	b := newBucketFixture(t, "old")
+	ns := b.namespace()
+	m := ns.mount("--timeout=4s")
+	shell(t, m.dir, "mkdir r; echo a >r/a; ls . r")
+	b.flushed(ns)
+	b.server.SetFaults(s3test.Faults{Latency: time.Minute})
+	defer b.server.SetFaults(s3test.Faults{})
+	require.Equal(t, "a\nc\na\nck\n", shell(t, m.dir, "echo c >r/tmp; mv r/tmp r/ck; sleep 1.5; cat r/a r/ck; ls r"))
 }
 
 func TestSlowListingArrivesInTheBackground(t *testing.T) {

@@ -155,82 +155,6 @@ func TestRemediesOfTagWork(t *testing.T) {
 	followRemedy() // the tag exists
 }
 
-func TestWriteBackExcludesOverlappingWriters(t *testing.T) {
-	testutil.Slow(t)
-	b := newBucket(t)
-	back := b.mount("/a", "--write-back")
-	through := b.mount("/b/ckpt", "--writable")
-	b.mount("/b", "--writable")
-	refused := func(path, mode string) string {
-		return refusedLocal(t, kvdBin, "mount", b.url(path), tempDir(t), "--background", mode)
-	}
-	require.Contains(t, refused("/a/ckpt", "--write-back"), "kvd unmount "+back.dir)
-	require.Contains(t, refusedLocal(t, kvctlBin, "put", b.url("/a/ckpt/file"), "1"), "kvd unmount "+back.dir)
-	require.Contains(t, refused("/b/ckpt/1", "--write-back"), "use --writable")
-	require.Len(t, local.AllUploads(), 1)
-	writeFile(t, through.path("file"), "text")
-
-	runLocal(t, kvdBin, "unmount", back.dir)
-	b.mount("/a/ckpt", "--write-back")
-}
-
-func TestReadersSeeTheWritersOfTheirHost(t *testing.T) {
-	testutil.Slow(t)
-	b := newBucket(t)
-	for _, key := range []string{"p/data", "p/out/model", "p/out/listed", "p/out/removed"} {
-		b.Put(key, []byte("old"))
-	}
-	runLocal(t, kvctlBin, "ls", b.url("")) // so that the reader's keys have a prefix in its namespace
-	reader := b.mount("/p", "--ttl=1h")
-	shell(t, reader.dir, "cat data out/model out/removed; ls -l out; test ! -e out/added; test ! -e new")
-	b.Put("p/data", []byte("changed elsewhere"))
-
-	// This writer has ended before the read.
-	runLocal(t, kvctlBin, "put", b.url("/p/new/dir/file"), "put")
-	require.Equal(t, "put", readFile(t, reader.path("new/dir/file")))
-
-	writer := b.mount("/p/out", "--writable")
-	for _, text := range []string{"first", "second"} {
-		shell(t, writer.dir, "printf "+text+" | tee model listed added; rm -f removed")
-		require.Equal(t, fmt.Sprintln(len(text)), shell(t, reader.dir, "stat -c %s out/listed"))
-		require.Equal(t, text+text, shell(t, reader.dir, "cat out/model out/added; test ! -e out/removed"))
-		require.Equal(t, "added\nlisted\nmodel\n", shell(t, reader.dir, "ls out"))
-		shell(t, writer.dir, "rm added")
-		require.NoFileExists(t, reader.path("out/added"))
-	}
-	require.Equal(t, "old", readFile(t, reader.path("data")), "the rest of the URL keeps its TTL")
-}
-
-func TestReadersRefuseWhatAwaitsUpload(t *testing.T) {
-	testutil.Slow(t)
-	b := newBucket(t)
-	b.Put("p/data", []byte("sample"))
-	b.Put("p/out/model", []byte("old"))
-	reader := b.mount("/p", "--ttl=1h")
-	snapshot := b.mount("/p", "--snapshot")
-	require.Equal(t, "old", readFile(t, reader.path("out/model")))
-	requireRefused := func(reason string) {
-		_, err := os.Stat(reader.path("out/model"))
-		require.ErrorIs(t, err, syscall.EREMOTE)
-		reader.awaitLog(reason)
-		require.Contains(t, refusedLocal(t, kvctlBin, "get", b.url("/p/out/model")), "invalid: "+reason)
-		require.Equal(t, "data\nout\nsample", shell(t, reader.dir, "ls; cat data"))
-		require.Equal(t, "old", readFile(t, snapshot.path("out/model")))
-	}
-
-	writer := b.mount("/p/out", "--write-back")
-	b.server.SetFaults(s3test.Faults{ReadOnly: true})
-	writeFile(t, writer.path("model"), "new")
-	requireRefused("s3://bucket/p/out/ is mounted with --write-back")
-	writer.stop(syscall.SIGKILL)
-	awaitExit(t, writer.server())
-	requireRefused("an earlier mount of s3://bucket/p/out/ ended")
-
-	b.server.SetFaults(s3test.Faults{})
-	runLocal(t, kvdBin, "unmount", writer.again().dir)
-	require.Equal(t, "new", readFile(t, reader.path("out/model")))
-}
-
 func TestStalledBucketSuggestsARevision(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucket(t)
@@ -275,11 +199,9 @@ func TestReadsContinueIfTheLocalCacheIsLost(t *testing.T) {
 
 	writable := b.mount("/runs", "--writable")
 	pid := cachePIDs(t)[0]
-	server := writable.server()
 	require.NoError(t, os.RemoveAll(os.Getenv("KVD_CACHE_DIR")))
 	awaitExit(t, pid)
 	require.Equal(t, "later", readFile(t, m.path("later")))
-	writable.awaitServerAfter(server)
 	writeFile(t, writable.path("model"), "weights")
 	require.Equal(t, "weights", b.objects()["runs/model"])
 }
@@ -411,7 +333,7 @@ func TestNodesShareTheMemoryBudget(t *testing.T) {
 	read("second")
 	read("third")
 	writer := b.mount("/out", "--writable")
-	require.Equal(t, []string{"128", "128", "128"}, limits())
+	require.Equal(t, []string{"171", "171", "171"}, limits())
 	shell(t, writer.dir, "head -c 200M /dev/zero >large")
 
 	pids := append(cachePIDs(t), writer.server())
@@ -424,7 +346,7 @@ func TestMisspelledURLsLeaveNothing(t *testing.T) {
 	for _, url := range []string{b.url("/typo"), "file:///no/such/directory", b.url("/set") + "&regoin=x", "s4://bucket"} {
 		refusedLocal(t, kvdBin, "mount", url, tempDir(t), "--background")
 	}
-	refusedLocal(t, kvdBin, "mount", b.server.BucketURL("typo"), tempDir(t), "--background", "--write-back")
+	refusedLocal(t, kvdBin, "mount", b.server.BucketURL("typo"), tempDir(t), "--background", "--writable")
 	testutil.Eventually(t, "no file is left", func() bool {
 		files, err := exec.Command("find", filepath.Dir(os.Getenv("KVD_CACHE_DIR")), "!", "-type", "d").Output()
 		return err == nil && len(files) == 0
@@ -473,34 +395,6 @@ func TestCachesShareTheDiskBudget(t *testing.T) {
 		_, err := fmt.Sscan(shell(t, localRoot(t), "du -cb */chunks | tail -1"), &total)
 		return err == nil && total > 40*mib && total <= 64*mib
 	})
-}
-
-func TestUnmountWaitsForUploads(t *testing.T) {
-	b := newBucket(t)
-	m := b.mount("/runs", "--write-back")
-	b.server.SetFaults(s3test.Faults{ReadOnly: true})
-	writeFile(t, m.path("model"), "weights")
-	require.Contains(t, refusedLocal(t, kvdBin, "unmount", m.dir), "not unmounted")
-	require.Regexp(t, m.dir+` +s3://bucket/runs/ +1 change \(7 B\) left`, runLocal(t, kvdBin, "status"))
-
-	// Neither a crash nor any cleaning loses the file.
-	m.stop(syscall.SIGKILL)
-	require.Contains(t, refusedLocal(t, kvdBin, "unmount", m.dir), "--write-back")
-	require.Contains(t, runLocal(t, kvdBin, "clean"), "kept the files that await upload")
-	require.NoError(t, os.RemoveAll(os.Getenv("KVD_CACHE_DIR")))
-	m = m.again()
-	require.NoError(t, os.RemoveAll(os.Getenv("KVD_CACHE_DIR")))
-	writeFile(t, m.path("latest"), "model")
-
-	b.server.SetFaults(s3test.Faults{Latency: 50 * time.Millisecond})
-	testutil.Eventually(t, "the uploads succeed", func() bool {
-		_, err := tryLocal(kvdBin, "unmount", m.dir)
-		return err == nil
-	})
-	require.Equal(t, map[string]string{"runs/model": "weights", "runs/latest": "model"}, b.objects())
-	require.False(t, isMounted(t, m.dir))
-	require.Contains(t, runLocal(t, kvdBin, "status"), "Uploads: none")
-	require.Contains(t, refusedLocal(t, kvctlBin, "flush", b.url("")), "KVD_ENDPOINTS")
 }
 
 func TestKvctlWritesWithoutACluster(t *testing.T) {
@@ -580,14 +474,11 @@ func TestUnprivilegedUserWithASharedHome(t *testing.T) {
 
 	m.run("a", mounts("--writable"))
 	m.run("a", mounts("--writable")+unmount)
-	m.run("b", mounts("--write-back")+unmount)
+	m.run("b", mounts("--writable")+unmount)
 	require.Len(t, b.objects(), 4)
 
 	fill(t, m.home)
 	m.run("b", mounts("--writable")+unmount)
-	out, err := m.try("b", mounts("--write-back"))
-	require.Error(t, err)
-	require.Contains(t, out, "set XDG_DATA_HOME")
 
 	require.NoError(t, syscall.Mount("", m.home, "", syscall.MS_REMOUNT|syscall.MS_RDONLY, ""))
 	m.run("b", mounts("--writable")+unmount)

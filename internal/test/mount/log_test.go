@@ -270,5 +270,5 @@ func TestURLMountFailsALogWhoseNameIsRefused(t *testing.T) {
 	log := m.open("log", appendFlags)
 	writeFile(t, origin+"/log/taken", "")
 	_, err := log.WriteString("line")
-	require.ErrorIs(t, errors.Join(err, log.Close()), syscall.ESTALE)
+	require.ErrorIs(t, errors.Join(err, log.Close()), syscall.EPERM)
 }

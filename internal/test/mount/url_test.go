@@ -14,8 +14,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/app/local"
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -245,55 +243,45 @@ func TestURLMountReportsRefusals(t *testing.T) {
 
 // A change must not derive from a cached version that another host has replaced or removed.
 func TestURLMountChangesTheCurrentVersion(t *testing.T) {
-	for _, mode := range []string{"--writable", "--write-back"} {
-		t.Run(mode, func(t *testing.T) {
-			b := newBucket(t)
-			m := b.mount("", mode, "--ttl=1h")
-			flush := func() {
-				out, err := m.kvctl("flush")
-				require.NoError(t, err, out)
+	b := newBucket(t)
+	m := b.mount("", "--writable", "--ttl=1h")
+	want := map[string]string{}
+	// The mount knows a file either because it has written it, or because it has read it.
+	for _, dir := range []string{"written", "read"} {
+		key := func(name string) string { return dir + "/" + name }
+		path := func(name string) string { return m.path(key(name)) }
+		names := []string{"file", "removed", "dir/file", "gone/file", "link.rclonelink", "cut", "log"}
+		if dir == "written" {
+			shell(t, m.dir, "mkdir -p written/dir written/gone; cd written; ln -s old link; "+
+				"for f in file removed dir/file gone/file cut log; do printf old >$f; done")
+		} else {
+			for _, name := range names {
+				b.Put(key(name), []byte("old"))
 			}
-			want := map[string]string{}
-			// The mount knows a file either because it has written it, or because it has read it.
-			for _, dir := range []string{"written", "read"} {
-				key := func(name string) string { return dir + "/" + name }
-				path := func(name string) string { return m.path(key(name)) }
-				names := []string{"file", "removed", "dir/file", "gone/file", "link.rclonelink", "cut", "log"}
-				if dir == "written" {
-					shell(t, m.dir, "mkdir -p written/dir written/gone; cd written; ln -s old link; "+
-						"for f in file removed dir/file gone/file cut log; do printf old >$f; done")
-					flush()
-				} else {
-					for _, name := range names {
-						b.Put(key(name), []byte("old"))
-					}
-				}
-				shell(t, path(""), "cat file removed dir/file gone/file cut log; readlink link")
-				for _, name := range names {
-					b.Put(key(name), []byte("newer"))
-				}
-				b.Put(key("log"), []byte("old,theirs"))
-				b.Delete(key("removed"))
-				b.Delete(key("gone/file"))
-				b.Delete(key("gone/"))
+		}
+		shell(t, path(""), "cat file removed dir/file gone/file cut log; readlink link")
+		for _, name := range names {
+			b.Put(key(name), []byte("newer"))
+		}
+		b.Put(key("log"), []byte("old,theirs"))
+		b.Delete(key("removed"))
+		b.Delete(key("gone/file"))
+		b.Delete(key("gone/"))
 
-				for _, name := range []string{"file", "dir", "link"} {
-					require.NoError(t, syscall.Rename(path(name), path(name+"2")), key(name))
-				}
-				for _, name := range []string{"removed", "gone"} {
-					require.ErrorIs(t, syscall.Rename(path(name), path(name+"2")), syscall.ENOENT, key(name))
-				}
-				require.NoError(t, os.Truncate(path("cut"), 2), key("cut"))
-				shell(t, path(""), "printf ,ours >>log")
-				want[key("file2")] = "newer"
-				want[key("dir2/file")] = "newer"
-				want[key("link2.rclonelink")] = "newer"
-				want[key("cut")] = "ne"
-				want[key("log")] = "old,theirs,ours"
-				flush()
-				require.Equal(t, want, b.objects())
-			}
-		})
+		for _, name := range []string{"file", "dir", "link"} {
+			require.NoError(t, syscall.Rename(path(name), path(name+"2")), key(name))
+		}
+		for _, name := range []string{"removed", "gone"} {
+			require.ErrorIs(t, syscall.Rename(path(name), path(name+"2")), syscall.ENOENT, key(name))
+		}
+		require.NoError(t, os.Truncate(path("cut"), 2), key("cut"))
+		shell(t, path(""), "printf ,ours >>log")
+		want[key("file2")] = "newer"
+		want[key("dir2/file")] = "newer"
+		want[key("link2.rclonelink")] = "newer"
+		want[key("cut")] = "ne"
+		want[key("log")] = "old,theirs,ours"
+		require.Equal(t, want, b.objects())
 	}
 }
 
@@ -350,27 +338,23 @@ func TestURLMountsAreConsistentFromCloseToOpen(t *testing.T) {
 }
 
 func TestURLMountLocksNames(t *testing.T) {
-	for _, mode := range []string{"--writable", "--write-back"} {
-		t.Run(mode, func(t *testing.T) {
-			b := newBucket(t)
-			b.Put("lock", []byte("old"))
-			m := b.mount("", mode)
-			holder := m.locked("lock")
-			b.Put("lock", []byte("replaced"))
-			outlastTTL()
-			rival := m.open("lock", os.O_RDWR)
-			require.Equal(t, "replaced", readRest(t, rival))
-			_, err := holder.WriteString("unfinished")
-			require.NoError(t, err)
+	b := newBucket(t)
+	b.Put("lock", []byte("old"))
+	m := b.mount("", "--writable")
+	holder := m.locked("lock")
+	b.Put("lock", []byte("replaced"))
+	outlastTTL()
+	rival := m.open("lock", os.O_RDWR)
+	require.Equal(t, "replaced", readRest(t, rival))
+	_, err := holder.WriteString("unfinished")
+	require.NoError(t, err)
 
-			b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-			defer b.server.SetFaults(s3test.Faults{})
-			outlastTTL()
-			require.ErrorIs(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB), syscall.EAGAIN)
-			require.NoError(t, flock(holder, syscall.LOCK_UN))
-			require.NoError(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB))
-		})
-	}
+	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	defer b.server.SetFaults(s3test.Faults{})
+	outlastTTL()
+	require.ErrorIs(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB), syscall.EAGAIN)
+	require.NoError(t, flock(holder, syscall.LOCK_UN))
+	require.NoError(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB))
 }
 
 func TestFailedWriteNeverReplacesANewerObject(t *testing.T) {
@@ -385,7 +369,6 @@ func TestFailedWriteNeverReplacesANewerObject(t *testing.T) {
 		go func() { closed <- f.Close() }()
 		return closed
 	}
-	// Uploads are in order, so a later write would have to follow the failed one.
 	requireKept := func(name string) {
 		b.Put(name, []byte("newer"))
 		b.server.SetFaults(s3test.Faults{})
@@ -398,67 +381,11 @@ func TestFailedWriteNeverReplacesANewerObject(t *testing.T) {
 	requireKept("timed-out")
 
 	closed := fail("crashed")
-	writer := local.Uploads{Path: local.Entries(localRoot(t), local.WriterPrefix)[0]}
-	c, err := client.Dial(t.Context(), writer.Config())
-	require.NoError(t, err)
-	testutil.Eventually(t, "the change is queued", func() bool {
-		left, err := c.Backlog(t.Context())
-		return err == nil && left.Changes > 0
-	})
-	require.NoError(t, c.Close())
+	failed := b.server.Counts().Failed
+	testutil.Eventually(t, "the write is being retried", func() bool { return b.server.Counts().Failed > failed })
 	m.crash()
 	require.Error(t, <-closed)
-	require.Contains(t, m.log(), "never acknowledged")
 	requireKept("crashed")
-}
-
-// strand leaves an acknowledged file in a write-back mount that has been killed.
-func (b *bucket) strand(path, name string) {
-	m := b.mount(path, "--write-back")
-	b.server.SetFaults(s3test.Faults{ReadOnly: true})
-	writeFile(b.t, m.path(name), "weights")
-	m.stop(syscall.SIGKILL)
-	b.server.SetFaults(s3test.Faults{})
-}
-
-func TestLeftoverUploadsAreFound(t *testing.T) {
-	b := newBucket(t)
-	b.strand("/runs", "model")
-
-	overlapping := b.mount("")
-	require.Regexp(t, `warning: .*an earlier mount of s3://bucket/runs/ .* --write-back`, overlapping.log())
-	out, err := overlapping.kvctl("flush")
-	require.Error(t, err)
-	require.Contains(t, out, "an earlier mount of s3://bucket/runs/")
-
-	respelled := b.mount("/runs/", "--writable")
-	require.Equal(t, map[string]string{"runs/model": "weights"}, b.objects())
-	require.Zero(t, respelled.stop(syscall.SIGTERM))
-	require.NotContains(t, b.mount("/runs").log(), "warning")
-}
-
-func TestKvctlReachesAURLMount(t *testing.T) {
-	b := newBucket(t)
-	m := b.mount("", "--write-back", "--ttl=1h")
-	f, err := os.OpenFile(m.path("lock"), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
-	require.NoError(t, err)
-	b.server.SetFaults(s3test.Faults{ReadOnly: true})
-	require.NoError(t, f.Close())
-	b.Put("lock", []byte("theirs"))
-	b.server.SetFaults(s3test.Faults{})
-
-	// The mount's log and kvctl name the same command, and it works.
-	command := fmt.Sprintf(`kvctl -n '%s' resolve `, b.url(""))
-	m.awaitLog(command)
-	out, err := m.kvctl("flush")
-	require.Error(t, err)
-	require.Contains(t, out, command+`"lock"`)
-	require.NotContains(t, m.log(), local.WriterNamespace+" resolve")
-	shell(t, workDir, "KVD_TOKEN= KVD_CA= ./"+command+"lock --discard")
-	writeFile(t, m.path("model"), "weights")
-	out, err = m.kvctl("flush")
-	require.NoError(t, err, out)
-	require.Equal(t, map[string]string{"lock": "theirs", "model": "weights"}, b.objects())
 }
 
 func TestURLOfDemandingBucket(t *testing.T) {

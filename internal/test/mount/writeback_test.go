@@ -9,7 +9,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -85,36 +84,4 @@ func TestCheckpointDuringAnOutage(t *testing.T) {
 	bucket.Watch(nil)
 	require.Equal(t,
 		[]string{"tmp/shard", "tmp/.done", "1/shard", "1/.done", "tmp/.done", "tmp/shard"}, slices.Compact(changed))
-}
-
-func TestWriteBackMountFlushesBeforeItExits(t *testing.T) {
-	bucket := &s3test.Memory{}
-	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
-	defer origin.Close()
-	data := tempDir(t)
-	t.Setenv("XDG_DATA_HOME", data)
-	mount := func() *mounted {
-		t.Setenv("KVD_CACHE_DIR", tempDir(t)) // as if the scratch space had been emptied
-		return start(t, tempDir(t), nil, origin.BucketURL("bucket"), "--write-back")
-	}
-
-	m := mount()
-	origin.SetFaults(s3test.Faults{ReadOnly: true})
-	require.NoError(t, os.WriteFile(m.path("model"), []byte("weights"), 0o644))
-	require.Equal(t, 1, m.stop(syscall.SIGTERM))
-	require.Contains(t, m.log(), "not uploaded: 1 change (7 B)")
-	require.Contains(t, m.log(), "kept in "+data)
-
-	m = mount()
-	require.Equal(t, "weights", readFile(t, m.path("model")))
-	require.NoError(t, os.WriteFile(m.path("latest"), []byte("model"), 0o644))
-	origin.SetFaults(s3test.Faults{Latency: 500 * time.Millisecond})
-	require.NoError(t, syscall.Unmount(m.dir, 0))
-	<-m.exited
-	require.Zero(t, m.cmd.ProcessState.ExitCode())
-	for key, want := range map[string]string{"model": "weights", "latest": "model"} {
-		obj, ok := bucket.Get(key)
-		require.True(t, ok, key)
-		require.Equal(t, want, string(obj.Bytes()))
-	}
 }

@@ -1,5 +1,5 @@
 // Package cloud defines stores by URL, and has the drivers for object stores. Their SDKs are large, so
-// only the kvd command imports this package.
+// the Go SDK does not import this package.
 //
 // A driver is a file with a type that implements api, and an entry in schemes. The type makes single
 // requests and converts their errors, usually with statusError and transportError. It may also implement

@@ -3,8 +3,6 @@ package readthrough
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"iter"
 	"sync"
 
@@ -72,12 +70,6 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 	return s.Cache_BrowseServer.Send(resp)
 }
 
-// ExplainSkipped returns a short text that names a listed object that has Err, and says why it is skipped.
-func ExplainSkipped(o origin.Object) string {
-	cause := cmp.Or(errors.Unwrap(o.Err), o.Err) // without the origin and the whole name
-	return fmt.Sprintf("%.200q: %v", o.Key, cause)
-}
-
 // browse lists an origin and sends the results in batches. They are in byte order, on which clients
 // rely to resume a listing and to merge it with the keys that clients have written through the
 // cluster.
@@ -100,7 +92,7 @@ func browse(
 		}
 		if o.Err != nil {
 			resp.Skipped++
-			resp.SkippedExample = cmp.Or(resp.SkippedExample, ExplainSkipped(o))
+			resp.SkippedExample = cmp.Or(resp.SkippedExample, o.ExplainSkipped())
 			continue
 		}
 		item := &kvdv1.ListResponse_Item{

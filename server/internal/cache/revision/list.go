@@ -159,7 +159,7 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 func entryOf(o origin.Object) index.Entry {
 	if o.Err != nil {
 		prefix, path := origin.SplitSkipped(o.Key)
-		return index.SkippedEntry(path, prefix, readthrough.ExplainSkipped(o))
+		return index.SkippedEntry(path, prefix, o.ExplainSkipped())
 	}
 	return index.Entry{Key: o.Key, Size: o.Size, ModTime: readthrough.ModTime(o), Version: o.Version}
 }

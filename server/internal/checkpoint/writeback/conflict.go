@@ -132,7 +132,7 @@ func (o observedObject) isKnown() bool {
 		return true
 	}
 	m := o.scope.Manifest(layout.WriteBackName(o.change.Key), o.current.Version, o.current.Size)
-	return o.current.Version != "" && m.ID.ObjectVersion() == seen
+	return o.current.Version != "" && m.ObjectVersion() == seen
 }
 
 // isOutside reports whether the origin's object was written by a program other than this cluster

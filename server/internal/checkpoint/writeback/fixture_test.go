@@ -168,7 +168,7 @@ func (w *world) seen(name string) uint64 {
 	if !ok {
 		return 0
 	}
-	return layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(name), contents, 0).ID.ObjectVersion()
+	return layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(name), contents, 0).ObjectVersion()
 }
 
 func (w *world) applyPut(op *kvdv1.PutOp, edits []edit) (version uint64) {
@@ -248,7 +248,7 @@ func (w *world) copyInOrigin(from, to string) (version uint64) {
 	source := &kvdv1.CopySource{Version: v.Version, OriginVersion: []byte(w.contents()[from]), Size: largeSize}
 	if !stored {
 		m := layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(from), w.contents()[from], largeSize)
-		source.Version = m.ID.ObjectVersion()
+		source.Version = m.ObjectVersion()
 	}
 	return w.applyPut(&kvdv1.PutOp{NamespaceId: 1, Key: written(to), SourceKey: written(from), Source: source}, nil)
 }

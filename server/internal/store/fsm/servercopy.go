@@ -52,7 +52,7 @@ func (s *Shard) putFromSource(b *engine.Batch, index uint64, now int64, op *kvdv
 	if !stored {
 		source = s.placeholder(op.GetNamespaceId(), op.GetSourceKey(), originStateOf(op.GetSource()))
 		m, _ := manifestOf(source)
-		source.Version = m.ID.ObjectVersion()
+		source.Version = m.ObjectVersion()
 	}
 	onItself := bytes.Equal(op.GetKey(), op.GetSourceKey())
 	switch {

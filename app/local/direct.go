@@ -1,0 +1,132 @@
+package local
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/invalidation"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/tuning"
+	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/origin/cloud"
+)
+
+// A Backend serves a URL without a cluster. It is a [Handle], which documents the methods, or a
+// [Direct].
+type Backend interface {
+	Dial(context.Context, client.Config) (*client.Client, error)
+	Invalidations() *invalidation.Table
+	Lost() context.Context
+	Close()
+}
+
+// A Direct serves one client that writes straight to the origin of a URL. It opens the local cache
+// only when that client first reads a value or a revision.
+type Direct struct {
+	url   string // of a directory
+	opts  Options
+	store origin.Store
+	cache atomic.Pointer[Handle]
+	lost  context.Context
+	lose  context.CancelCauseFunc
+}
+
+// OpenDirect returns a Direct for a URL. It does not contact a bucket.
+func OpenDirect(rawURL string, opts Options) (*Direct, error) {
+	store, err := cloud.NewStore(rawURL)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", client.ErrInvalid, err)
+	}
+	if !opts.Confined {
+		store = store.Unconfined()
+	}
+	if err := createDirectory(store.URL); err != nil {
+		return nil, fmt.Errorf("%w: create %s: %w", client.ErrOrigin, store.URL, err)
+	}
+	d := &Direct{url: store.URL, opts: opts, store: store}
+	if u, _ := objecturl.Parse(rawURL); u.Query != "" { // NewStore has checked the URL
+		d.url += "?" + u.Query
+	}
+	d.lost, d.lose = context.WithCancelCause(context.Background())
+	return d, nil
+}
+
+// createDirectory creates the directory that a file:// URL names, as a cluster would, because a
+// writable prefix of a bucket need not exist either. It creates no parents, whose absence suggests a
+// misspelling.
+func createDirectory(url string) error {
+	dir, isDir := strings.CutPrefix(url, "file://")
+	if !isDir || os.Mkdir(dir, 0o777) != nil {
+		return nil // it exists, or else the first request explains what is wrong
+	}
+	parent, err := os.Open(filepath.Dir(filepath.Clean(dir)))
+	if err != nil {
+		return err
+	}
+	defer func() { _ = parent.Close() }()
+	// Some network file systems cannot sync a directory, and do not need to.
+	if err := parent.Sync(); !errors.Is(err, syscall.EINVAL) && !errors.Is(err, errors.ErrUnsupported) {
+		return err
+	}
+	return nil
+}
+
+// Dial returns the client. cfg.CallTimeout limits the time for which its calls make no progress.
+func (d *Direct) Dial(ctx context.Context, cfg client.Config) (*client.Client, error) {
+	cfg.Writable = false
+	direct := cfg.WithDefaults()
+	direct.Namespace = d.store.URL
+	location := LocationOf(d.url)
+	tuning.Of(&direct).Direct = &tuning.Direct{
+		Store:     d.store,
+		Check:     d.opts.CheckWritable,
+		DialCache: func(ctx context.Context) (any, error) { return d.dialCache(ctx, cfg) },
+		Changed: func(key string) {
+			if err := location.Invalidate(key); err != nil {
+				direct.Logger.Warn("other programs on this host may not see a change until their TTL has passed",
+					"key", key, "err", err)
+			}
+		},
+	}
+	return client.Dial(ctx, direct)
+}
+
+func (d *Direct) dialCache(ctx context.Context, cfg client.Config) (*client.Client, error) {
+	handle, err := Open(ctx, d.url, d.opts)
+	if err != nil {
+		return nil, err
+	}
+	c, err := handle.Dial(ctx, cfg)
+	if err != nil {
+		handle.Close()
+		return nil, err
+	}
+	d.cache.Store(handle)
+	context.AfterFunc(handle.Lost(), func() { d.lose(context.Cause(handle.Lost())) })
+	return c, nil
+}
+
+// Invalidations is like [Handle.Invalidations], but returns nil until the local cache is open.
+func (d *Direct) Invalidations() *invalidation.Table {
+	if handle := d.cache.Load(); handle != nil {
+		return handle.Invalidations()
+	}
+	return nil
+}
+
+// Lost is like [Handle.Lost].
+func (d *Direct) Lost() context.Context { return d.lost }
+
+// Close releases the local cache. Close the client first.
+func (d *Direct) Close() {
+	if handle := d.cache.Load(); handle != nil {
+		handle.Close()
+	}
+}

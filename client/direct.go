@@ -1,0 +1,111 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/internal/tuning"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// A direct Client serves a writable URL on a host that has no cluster. Only kvd's own programs can
+// create one, because they must supply the origin's driver; see tuning.Direct. Of a Client's layers
+// it has only objects. It leaves revisions and jobs to a Client of the local cache, and has neither
+// locks nor multipart uploads that other clients could join.
+
+// directState is the state of a direct Client.
+type directState struct {
+	origin    *origin.Direct
+	dialCache func(context.Context) (any, error)
+
+	dialing *semaphore.Weighted // guards closed, and changes of cache
+	closed  bool
+	cache   atomic.Pointer[Client] // nil until it is needed
+}
+
+func dialDirect(ctx context.Context, cfg Config, params *tuning.Direct) (*Client, error) {
+	o, err := origin.OpenDirect(params.Store, origin.DirectConfig{
+		Timeout: cfg.CallTimeout,
+		Window:  int64(tuning.Of(&cfg).Machine.ClientBytes()),
+		Changed: params.Changed,
+		Logger:  cfg.Logger,
+	})
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
+	d := &directState{origin: o, dialCache: params.DialCache, dialing: semaphore.NewWeighted(1)}
+	c := &Client{cfg: cfg, direct: d}
+	c.objects = object.NewDirect(o, d.cachedObjects, chunk.NewBudget(cfg.ReadAheadBytes))
+	if !params.Check {
+		return c, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, cfg.DialTimeout)
+	defer cancel()
+	if err := c.objects.CheckWritable(ctx); err != nil {
+		_ = c.Close()
+		return nil, fmt.Errorf("write a test object: %w", err)
+	}
+	return c, nil
+}
+
+// connect returns the Client of the local cache, which it dials if necessary.
+func (d *directState) connect(ctx context.Context) (*Client, error) {
+	if cache := d.cache.Load(); cache != nil {
+		return cache, nil
+	}
+	if err := d.dialing.Acquire(ctx, 1); err != nil {
+		return nil, fmt.Errorf("%w: reach the local cache: %w", ErrUnavailable, err)
+	}
+	defer d.dialing.Release(1)
+	if d.closed {
+		return nil, ErrClosed
+	}
+	if d.cache.Load() == nil {
+		cache, err := d.dialCache(ctx)
+		if err != nil {
+			return nil, err
+		}
+		d.cache.Store(cache.(*Client))
+	}
+	return d.cache.Load(), nil
+}
+
+func (d *directState) cachedObjects(ctx context.Context) (*object.Namespace, error) {
+	cache, err := d.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return cache.objects, nil
+}
+
+func (d *directState) close() (err error) {
+	_ = d.dialing.Acquire(context.Background(), 1) // only the context could make it fail
+	defer d.dialing.Release(1)
+	d.closed = true
+	if cache := d.cache.Load(); cache != nil {
+		err = cache.Close()
+	}
+	return errors.Join(err, d.origin.Close())
+}
+
+// connect returns the Client that has c's sessions with nodes, which is c unless that is direct.
+func (c *Client) connect(ctx context.Context) (*Client, error) {
+	if c.direct == nil {
+		return c, nil
+	}
+	return c.direct.connect(ctx)
+}
+
+// connected is like connect, but returns nil instead of dialing.
+func (c *Client) connected() *Client {
+	if c.direct == nil {
+		return c
+	}
+	return c.direct.cache.Load()
+}

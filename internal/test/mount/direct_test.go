@@ -1,0 +1,209 @@
+//go:build e2e
+
+package mount
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+func dialDirect(t *testing.T, url string) *client.Client {
+	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache
+	direct, err := local.OpenDirect(url, local.Options{CheckWritable: true})
+	require.NoError(t, err)
+	t.Cleanup(direct.Close)
+	c, err := direct.Dial(t.Context(), client.Config{CallTimeout: time.Minute})
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+func TestOperationsWithAndWithoutACluster(t *testing.T) {
+	t.Run("cluster", func(t *testing.T) {
+		b := newBucket(t)
+		checkOperations(t, b.namespace().Client, b)
+	})
+	t.Run("bucket", func(t *testing.T) {
+		b := newBucket(t)
+		checkOperations(t, dialDirect(t, b.url("")), b)
+	})
+	t.Run("directory", func(t *testing.T) {
+		newHost(t)
+		dir := tempDir(t)
+		checkOperations(t, dialDirect(t, "file://"+dir), nil)
+		require.Equal(t, "z\n", shell(t, dir, "ls -A"))
+	})
+}
+
+// checkOperations runs a table of operations on an empty origin. b is nil if that is a directory.
+func checkOperations(t *testing.T, c *client.Client, b *bucket) {
+	ctx := t.Context()
+	type option = client.WriteOption
+	errOf := func(_ any, err error) error { return err }
+	put := func(key, v string, o ...option) error { return errOf(c.Put(ctx, []byte(key), []byte(v), o...)) }
+	add := func(key, v string, o ...option) error { return errOf(c.Append(ctx, []byte(key), []byte(v), o...)) }
+	cp := func(src, dst string, o ...option) error { return errOf(c.Copy(ctx, []byte(src), []byte(dst), o...)) }
+	mv := func(src, dst string, o ...option) error { return errOf(c.Rename(ctx, []byte(src), []byte(dst), o...)) }
+	del := func(key string, o ...option) error { return errOf(c.Delete(ctx, []byte(key), o...)) }
+	stat := func(key string) client.Info {
+		info, err := c.Stat(ctx, []byte(key), client.WithAttributes())
+		require.NoError(t, err)
+		return info
+	}
+	large := strings.Repeat("L", 17*mib)
+	abort := func(key string) error {
+		w, err := c.Create(ctx, []byte(key))
+		require.NoError(t, err)
+		defer w.Abort()
+		return errOf(w.Write([]byte(large)))
+	}
+	addAtOnce := func(key string) error {
+		var appends errgroup.Group
+		for range 3 {
+			appends.Go(func() error { return add(key, "x") })
+		}
+		return appends.Wait()
+	}
+	putTwice := func(key []byte) error {
+		r := c.PutMany(ctx, []client.Entry{{Key: key, Value: []byte("1")}, {Key: key, Value: []byte("2")}})
+		return errors.Join(r[0].Err, r[1].Err)
+	}
+	// row checks the result of an operation, and then all keys and values.
+	row := func(got, want error, contents string) {
+		t.Helper()
+		assert.ErrorIs(t, got, want)
+		var found []string
+		for it, err := range c.List(ctx, nil) {
+			require.NoError(t, err)
+			found = append(found, fmt.Sprintf("%s=%.20s", it.Key, strings.Replace(string(it.Value), large, "large", 1)))
+		}
+		assert.Equal(t, contents, strings.Join(found, " "))
+	}
+	const wrong = 1 << 40
+
+	row(errOf(c.Get(ctx, []byte("a"))), client.ErrNotFound, "")
+	row(del("a"), client.ErrNotFound, "")
+	row(del("a", client.IfVersion(wrong)), client.ErrConflict, "")
+	row(put("a", "0", client.IfVersion(wrong)), client.ErrConflict, "")
+	row(put("a", "1", client.IfAbsent()), nil, "a=1")
+	row(put("a", "2", client.IfAbsent()), client.ErrConflict, "a=1")
+	row(put("a", large, client.IfAbsent()), client.ErrConflict, "a=1")
+	row(put("a", "3", client.IfVersion(stat("a").Version)), nil, "a=3")
+	row(put("a", ""), nil, "a=")
+	row(putTwice([]byte("a")), nil, "a=2")
+	row(abort("a"), nil, "a=2")
+	row(put("a", "4", client.TTL(time.Hour)), client.ErrInvalid, "a=2")
+	row(put("a", "4", client.Metadata(map[string]string{"k": "é"})), client.ErrInvalid, "a=2")
+	row(put("x/../y", "4"), client.ErrInvalidKey, "a=2")
+	row(put(strings.Repeat("x", 256), "4"), client.ErrKeyTooLong, "a=2")
+	row(put("d/", "4"), client.ErrInvalid, "a=2")
+	row(put("d/", ""), nil, "a=2 d/=")
+	row(mv("d/", "e/"), nil, "a=2 e/=")
+	row(del("e/"), nil, "a=2")
+	row(add("a", "5"), nil, "a=25")
+	row(add("a", "6", client.IfVersion(wrong)), client.ErrConflict, "a=25")
+	row(addAtOnce("b"), nil, "a=25 b=xxx")
+	row(cp("c", "b"), client.ErrNotFound, "a=25 b=xxx")
+	row(cp("a", "b", client.IfSourceVersion(wrong)), client.ErrConflict, "a=25 b=xxx")
+	row(mv("a", "b", client.IfAbsent()), client.ErrConflict, "a=25 b=xxx")
+	row(mv("a", "a"), client.ErrSameKey, "a=25 b=xxx")
+	row(cp("a", "b"), nil, "a=25 b=25")
+	row(del("b", client.IfVersion(wrong)), client.ErrConflict, "a=25 b=25")
+	row(del("b", client.IfVersion(stat("b").Version)), nil, "a=25")
+	row(put("a", large, client.ContentType("a/b")), nil, "a=large")
+	row(add("a", "7"), nil, "a=large7")
+	row(cp("a", "a", client.Metadata(map[string]string{"k": "v"})), nil, "a=large7")
+	row(cp("a", "a", client.ModTime(time.Unix(1e9, 0))), nil, "a=large7")
+	before := stat("a")
+	row(mv("a", "z"), nil, "z=large7")
+	row(c.Flush(ctx, nil, nil), nil, "z=large7")
+
+	after := stat("z")
+	assert.Equal(t, before.ETag, after.ETag)
+	assert.Equal(t, time.Unix(1e9, 0), after.ModTime)
+	assert.False(t, after.Dirty)
+	if b != nil { // a directory stores no attributes
+		assert.Equal(t, "a/b", after.ContentType)
+		assert.Equal(t, map[string]string{"k": "v"}, after.Metadata)
+		assert.Len(t, b.objects(), 1)
+		requireSame(t, large+"7", b.objects()["z"])
+	}
+}
+
+func TestDirectPutLeavesOneFile(t *testing.T) {
+	newHost(t)
+	dir := tempDir(t)
+	url := "file://" + dir + "/train/labels.txt"
+	version := strings.TrimSpace(runLocal(t, kvctlBin, "put", url, "x"))
+	require.Equal(t, ".\n./train\n./train/labels.txt\n", shell(t, dir, "find ."))
+	require.Empty(t, local.Entries(localRoot(t), local.CachePrefix))
+
+	require.Contains(t, runLocal(t, kvctlBin, "stat", url), version, "the local cache reports another version")
+	runLocal(t, kvctlBin, "put", url, "y", "--if-version", version)
+	require.Equal(t, "y", runLocal(t, kvctlBin, "get", url))
+}
+
+func TestDirectMountNeedsNoDisk(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	scratch := smallVolume(t, mib)
+	t.Setenv("KVD_CACHE_DIR", scratch)
+	m := b.mount("", "--writable", "--spool-dir", scratch)
+	data := random(30 * mib)
+	// save writes data in order, and then a byte at each of the offsets.
+	save := func(access int, offsets ...int64) error {
+		f := m.open("file", access|os.O_CREATE|os.O_TRUNC)
+		_, err := f.WriteString(data)
+		require.NoError(t, err)
+		for _, off := range offsets {
+			if _, err := f.WriteAt([]byte("x"), off); err != nil {
+				require.Error(t, f.Close())
+				return err
+			}
+			data = data[:off] + "x" + data[off+1:]
+		}
+		return f.Close()
+	}
+	check := func(got, want error) {
+		t.Helper()
+		require.ErrorIs(t, got, want)
+		requireSame(t, data, b.objects()["file"])
+	}
+	check(save(os.O_WRONLY), nil)
+	check(save(os.O_WRONLY, 10, 29*mib), nil)
+	require.Zero(t, b.server.Counts().Copies)
+	check(save(os.O_RDWR), nil)
+	check(save(os.O_RDWR, 12*mib), nil)
+	check(save(os.O_WRONLY, 13*mib), syscall.EPERM)
+	m.awaitLog("open it for both reading and writing")
+	for o := range b.List("") {
+		require.Equal(t, "file", o.Key)
+	}
+	require.Empty(t, b.Uploads())
+}
+
+// Neither host has read what it appends to, and the bucket keeps only the latest version.
+func TestDirectMountsShareALargeLog(t *testing.T) {
+	b := newBucket(t)
+	want := random(2 * mib)
+	log := b.mount("", "--writable").open("log", appendFlags)
+	for _, text := range []string{want, "ours"} {
+		_, err := log.WriteString(text)
+		require.NoError(t, errors.Join(err, log.Sync()))
+		b.Put("log", []byte(b.objects()["log"]+"theirs"))
+	}
+	requireSame(t, want+"theirsourstheirs", b.objects()["log"])
+}

@@ -1,0 +1,178 @@
+package cloud
+
+import (
+	"bytes"
+	"context"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func openDirect(t *testing.T, url string, timeout time.Duration) *origin.Direct {
+	store, err := NewStore(url)
+	require.NoError(t, err)
+	d, err := origin.OpenDirect(store, origin.DirectConfig{
+		Timeout: timeout,
+		Window:  1,
+		Changed: func(string) {},
+		Logger:  slog.New(slog.DiscardHandler),
+	})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, d.Close()) })
+	return d
+}
+
+func startDirect(t *testing.T, timeout time.Duration) (*origin.Direct, *s3test.Server, *s3test.Memory) {
+	bucket := &s3test.Memory{}
+	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
+	t.Cleanup(server.Close)
+	return openDirect(t, server.BucketURL("bucket"), timeout), server, bucket
+}
+
+func putDirect(ctx context.Context, d *origin.Direct, w origin.Write, data []byte) error {
+	s := d.Create(ctx, w, false)
+	defer s.Abort()
+	if _, err := s.Write(data); err != nil {
+		return err
+	}
+	_, err := s.Commit()
+	return err
+}
+
+func threeParts() []byte {
+	data := make([]byte, 2*origin.PartSize(0)+100)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	return data
+}
+
+// requireOnly checks that a bucket has nothing but the object "key".
+func requireOnly(t *testing.T, bucket *s3test.Memory, want []byte) {
+	t.Helper()
+	obj, ok := bucket.Get("key")
+	require.True(t, ok && bytes.Equal(want, obj.Bytes()), "the object differs")
+	testutil.Eventually(t, "nothing else is left", func() bool {
+		objects := 0
+		for range bucket.List("") {
+			objects++
+		}
+		return objects == 1 && len(bucket.Uploads()) == 0
+	})
+}
+
+func onlyIfAbsent(current origin.Object, _ string) error {
+	if current.Version != "" {
+		return origin.ErrConflict
+	}
+	return nil
+}
+
+func TestDirectRecognizesItsWrite(t *testing.T) {
+	d, server, bucket := startDirect(t, time.Minute)
+	server.SetFaults(s3test.Faults{Failure: s3test.LostResponse})
+	require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: "key", Approve: onlyIfAbsent}, []byte("1")))
+	require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: "other"}, nil))
+	found, err := d.Delete(t.Context(), origin.Write{Key: "other"})
+	require.NoError(t, err)
+	require.True(t, found)
+	requireOnly(t, bucket, []byte("1"))
+}
+
+func TestDirectReportsNoConflictIfItMayHaveWritten(t *testing.T) {
+	d, server, bucket := startDirect(t, time.Minute)
+	server.SetFaults(s3test.Faults{Failure: s3test.Late})
+	overtaken := func(current origin.Object, id string) error {
+		bucket.Put("key", []byte("theirs"))
+		return onlyIfAbsent(current, id)
+	}
+	err := putDirect(t.Context(), d, origin.Write{Key: "key", Approve: overtaken}, []byte("ours"))
+	require.ErrorIs(t, err, origin.ErrUncertain)
+	require.NotErrorIs(t, err, origin.ErrConflict)
+}
+
+func TestLateDirectWriteKeepsANewerObject(t *testing.T) {
+	d, server, bucket := startDirect(t, time.Second)
+	server.SetFaults(s3test.Faults{Failure: s3test.Late})
+	require.ErrorIs(t, putDirect(t.Context(), d, origin.Write{Key: "key"}, []byte("late")), origin.ErrUncertain)
+	bucket.Put("key", []byte("newer"))
+	server.SetFaults(s3test.Faults{})
+	requireOnly(t, bucket, []byte("newer"))
+}
+
+func TestFailedDirectWriteLeavesTheOldObject(t *testing.T) {
+	d, server, bucket := startDirect(t, time.Minute)
+	bucket.Put("key", []byte("old"))
+	data := threeParts()
+	require.ErrorIs(t, putDirect(t.Context(), d, origin.Write{Key: "key", Approve: onlyIfAbsent}, data),
+		origin.ErrConflict)
+	server.SetFaults(s3test.Faults{Full: true})
+	require.ErrorIs(t, putDirect(t.Context(), d, origin.Write{Key: "key"}, data), origin.ErrFull)
+	requireOnly(t, bucket, []byte("old"))
+}
+
+func TestDirectRewind(t *testing.T) {
+	data := threeParts()
+	size := int64(len(data))
+	// edit streams data, and then changes the byte at off.
+	edit := func(d *origin.Direct, rewindable bool, off int64) error {
+		s := d.Create(t.Context(), origin.Write{Key: "key"}, rewindable)
+		defer s.Abort()
+		_, err := s.Write(data)
+		require.NoError(t, err)
+		held, err := s.Rewind()
+		require.NoError(t, err)
+		if err := s.CopyRange(held, 0, off); err != nil {
+			return err
+		}
+		data[off]++
+		_, err = s.Write(data[off : off+1])
+		require.NoError(t, err)
+		require.NoError(t, s.CopyRange(held, off+1, size-off-1))
+		_, err = s.Commit()
+		return err
+	}
+	sent := origin.PartSize(0) + 1
+	d, _, bucket := startDirect(t, time.Minute)
+	for _, off := range []int64{5, size - 5} {
+		require.NoError(t, edit(d, false, off))
+		requireOnly(t, bucket, data)
+	}
+	require.ErrorIs(t, edit(d, false, sent), origin.ErrSent)
+	requireOnly(t, bucket, data)
+	require.NoError(t, edit(d, true, sent))
+	requireOnly(t, bucket, data)
+
+	dir := t.TempDir()
+	require.NoError(t, edit(openDirect(t, "file://"+dir, time.Minute), false, sent))
+	stored, err := os.ReadFile(filepath.Join(dir, "key"))
+	require.NoError(t, err)
+	require.True(t, bytes.Equal(data, stored))
+	testutil.Eventually(t, "only the file is left", func() bool {
+		entries, _ := os.ReadDir(dir)
+		return len(entries) == 1
+	})
+}
+
+func TestDirectCopiesItsTemporaryObject(t *testing.T) {
+	data := threeParts()
+	for _, noCopy := range []bool{false, true} {
+		d, server, bucket := startDirect(t, time.Minute)
+		server.SetFaults(s3test.Faults{NoCopy: noCopy})
+		s := d.Create(t.Context(), origin.Write{Key: "key"}, true)
+		_, err := s.Write(data)
+		require.NoError(t, err)
+		_, err = s.Commit()
+		require.NoError(t, err)
+		s.Abort()
+		requireOnly(t, bucket, data)
+		require.Equal(t, noCopy, server.Counts().Gets > 0)
+	}
+}

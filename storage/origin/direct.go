@@ -1,0 +1,416 @@
+package origin
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"iter"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Direct writes
+//
+// Without a cluster, a client changes the origin itself. Nothing records a change for later, so a
+// call returns only when the origin has it, has refused it, or has made no progress for a timeout.
+//
+// Each change becomes visible through one request, which is conditional on the version that it
+// replaces even if the caller has set no condition. A request that the network delivers late thus
+// cannot undo a later write. If its response is lost, the client inspects the key, and finds
+//
+//   - the write's own ID, so the write has succeeded;
+//   - the version to be replaced, so the request can be repeated, and only one of the two can take
+//     effect; or
+//   - another version, which may have replaced the write's. A write without a condition is repeated.
+//     One with a condition fails with ErrUncertain instead of a conflict, because its caller would
+//     otherwise start over and, for example, append the same bytes twice.
+
+const (
+	// maxSpeculativeSize is the size in bytes up to which sending an object in vain takes less time
+	// than asking whether its key exists.
+	maxSpeculativeSize = 256 << 10
+	// maxRelayedSize is the size in bytes up to which downloading and uploading an object takes less
+	// time than the five requests of a server-side copy.
+	maxRelayedSize = 1 << 20
+	// cleanupWait is how long a failed write, and then Close, wait for the removal of its remains.
+	// The origin may be the reason for the failure, so the removal goes on in the background for up
+	// to cleanupTimeout.
+	cleanupWait    = time.Second
+	cleanupTimeout = 10 * time.Minute
+)
+
+// DirectConfig configures a [Direct]. All fields are required.
+type DirectConfig struct {
+	// Timeout is how long a call may go without progress.
+	Timeout time.Duration
+	// Window limits the bytes that a Stream has in flight. All Streams share twice as much, beyond
+	// one part each.
+	Window int64
+	// Changed is called after each attempt to change a key, whatever its outcome.
+	Changed func(key string)
+	Logger  *slog.Logger
+}
+
+// Direct reads and writes an origin for a client that has no cluster. It is safe for concurrent use.
+//
+// Its methods assign the ID of a [Write] and ignore Replaces. Without Approve, a Write replaces
+// whatever the key has. After an error other than [ErrUncertain], the key is unchanged.
+type Direct struct {
+	cfg    DirectConfig
+	origin *Origin
+	memory *Memory
+
+	enforcesAbsence atomic.Bool // the store is known to refuse the creation of a key that exists
+	createdLast     atomic.Bool // the latest speculative put has found its key absent
+
+	waitWarning, conditionWarning rate.Sometimes
+	cleanups                      sync.WaitGroup
+}
+
+// OpenDirect returns a Direct for all of a store. It performs no I/O.
+func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
+	memory := NewMemory(2 * cfg.Window)
+	o, err := OpenWritable([]Store{store}, store.URL, memory)
+	if err != nil {
+		return nil, err
+	}
+	if dir, ok := o.driver.(*dirDriver); ok {
+		dir.direct = true
+	}
+	// The window limits the uploads. A wait for the throttle would count as a lack of progress.
+	o.writeThrottle.limit = maxConcurrency
+	d := &Direct{cfg: cfg, origin: o, memory: memory}
+	d.waitWarning.Interval = time.Minute
+	return d, nil
+}
+
+// URL returns the canonical URL of the origin.
+func (d *Direct) URL() string { return d.origin.url }
+
+// MaxNameSize returns the length in bytes of the longest key that can be written.
+func (d *Direct) MaxNameSize() int { return d.origin.location.MaxNameSize() }
+
+func (d *Direct) inBucket() bool { return d.origin.location.Bucket != "" }
+
+// Close releases the origin's connections. End all Streams first.
+func (d *Direct) Close() error {
+	waitAtMost(cleanupWait, d.cleanups.Wait)
+	return d.origin.Close()
+}
+
+// CheckWritable creates and deletes a temporary object. It also learns whether the store enforces
+// conditions, which then saves each exclusive creation a request.
+func (d *Direct) CheckWritable(ctx context.Context) error {
+	probe := Write{Key: newTempKey()}
+	if _, err := d.put(ctx, probe); err != nil {
+		return err
+	}
+	err := d.step(ctx, func(ctx context.Context) error {
+		_, err := d.sendPut(ctx, Write{Key: probe.Key, ID: NewDirectWriteID()})
+		return err
+	})
+	d.enforcesAbsence.Store(errors.Is(err, errRaced))
+	_, err = d.Delete(ctx, probe)
+	return err
+}
+
+func newTempKey() string { return layout.TempPrefix + rand.Text() }
+
+// Stat is like [Origin.Stat].
+func (d *Direct) Stat(ctx context.Context, key string) (obj Object, err error) {
+	err = d.step(ctx, func(ctx context.Context) (err error) {
+		obj, err = d.origin.Stat(ctx, key)
+		return err
+	})
+	return obj, err
+}
+
+// WriteTime returns the [DirectWriteTime] of the object at key, or the zero time if it has none.
+func (d *Direct) WriteTime(ctx context.Context, key string) (t time.Time, err error) {
+	err = d.step(ctx, func(ctx context.Context) error {
+		_, writeID, err := d.origin.Inspect(ctx, key)
+		t, _ = DirectWriteTime(writeID)
+		return err
+	})
+	return t, err
+}
+
+// List is like [Origin.List] or, for a shallow query, [Origin.ListDir].
+func (d *Direct) List(ctx context.Context, q Query) iter.Seq2[Object, error] {
+	return func(yield func(Object, error) bool) {
+		err := d.step(ctx, func(ctx context.Context) error {
+			timer := progressTimerOf(ctx)
+			for obj, err := range d.origin.entries(ctx, q.Prefix, d.origin.sortedPages(ctx, q)) {
+				timer.stop() // the caller may take any time
+				if err != nil || !yield(obj, nil) {
+					return err
+				}
+				timer.restart()
+			}
+			return nil
+		})
+		if err != nil {
+			yield(Object{}, err)
+		}
+	}
+}
+
+// Delete deletes w.Key, and reports whether it existed. It calls w.Approve only if it does.
+func (d *Direct) Delete(ctx context.Context, w Write) (found bool, err error) {
+	w = d.prepare(w)
+	approve := w.Approve
+	w.Approve = func(current Object, writeID string) error {
+		found = true
+		return approve(current, writeID)
+	}
+	err = d.commit(ctx, w.Key, func(ctx context.Context) error { return d.origin.Delete(ctx, w) })
+	return found, err
+}
+
+// Copy writes the contents of source to w.Key, and returns the new version. It returns [ErrChanged]
+// if source.Version is no longer current.
+func (d *Direct) Copy(ctx context.Context, w Write, source Object) (version string, err error) {
+	w.Source = source.Key
+	if source.Size > maxRelayedSize {
+		u, err := d.createUpload(ctx, w)
+		if err != nil {
+			return "", err
+		}
+		defer u.abort()
+		parts, err := u.copyParts(ctx, source)
+		if err == nil {
+			return u.complete(ctx, parts)
+		}
+		// A store that cannot copy may give any reason, even that the source has changed.
+		if errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
+			return "", err
+		}
+	}
+	s := d.Create(ctx, w, false)
+	defer s.Abort()
+	if err := s.CopyRange(d.Open(source), 0, source.Size); err != nil {
+		return "", err
+	}
+	return s.Commit()
+}
+
+// prepare returns a caller's Write as the Origin needs it.
+func (d *Direct) prepare(w Write) Write {
+	w.ID = NewDirectWriteID()
+	w.Replaces = ""
+	if w.Approve == nil {
+		w.Approve = func(Object, string) error { return nil }
+	}
+	w.ClassDropped = func(class string) {
+		d.cfg.Logger.Warn("the bucket does not have the storage class, so the object gets its default",
+			"key", w.Key, "class", class)
+	}
+	w.ConditionDropped = func() {
+		d.conditionWarning.Do(func() {
+			d.cfg.Logger.Warn("the bucket rejects conditional writes, so kvd may overwrite a change that another " +
+				"program makes to an object at the same moment")
+		})
+	}
+	return w
+}
+
+// put writes an object with one request, and returns its version.
+func (d *Direct) put(ctx context.Context, w Write, segments ...[]byte) (version string, err error) {
+	isSmall := len(segments) == 0 || (len(segments) == 1 && len(segments[0]) <= maxSpeculativeSize)
+	mayAssumeAbsent := w.Approve == nil || (d.enforcesAbsence.Load() && w.Approve(Object{}, "") == nil)
+	speculate := d.inBucket() && isSmall && mayAssumeAbsent
+	w = d.prepare(w)
+	err = d.commit(ctx, w.Key, func(ctx context.Context) (err error) {
+		if speculate {
+			speculate = false
+			version, err = d.putSpeculatively(ctx, w, segments)
+			if !errors.Is(err, errRaced) {
+				return d.origin.wrap("write", w.Key, err)
+			}
+		}
+		obj, err := d.origin.put(ctx, w, segments...)
+		version = obj.Version
+		return d.origin.wrap("write", w.Key, err)
+	})
+	return version, err
+}
+
+// putSpeculatively sends a put on the condition that its key is absent, so that a new key takes one
+// round trip. Unless the previous key was new too, it inspects the key meanwhile, so that replacing
+// one takes only two. It returns errRaced if the caller must start over.
+func (d *Direct) putSpeculatively(ctx context.Context, w Write, segments [][]byte) (string, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	inspect := sync.OnceValues(func() (string, error) {
+		current, writeID, err := d.origin.inspect(ctx, w.Key)
+		if err != nil || w.made(current, writeID) {
+			return "", errRaced
+		}
+		return current.Version, w.Approve(current, writeID)
+	})
+	if !d.createdLast.Load() {
+		go func() { _, _ = inspect() }()
+	}
+	version, err := d.sendPut(ctx, w, segments...)
+	d.createdLast.Store(err == nil)
+	if !errors.Is(err, errRaced) {
+		return version, err
+	}
+	replacement := w
+	replacement.Replaces, err = inspect()
+	if err != nil {
+		return "", err
+	}
+	return d.sendPut(ctx, replacement, segments...)
+}
+
+// sendPut makes one attempt to replace w.Replaces. It returns errRaced if the key has another version.
+func (d *Direct) sendPut(ctx context.Context, w Write, segments ...[]byte) (string, error) {
+	return d.origin.send(ctx, change{Write: w, timeout: writeTimeout, send: d.origin.putRequest(segments)})
+}
+
+// commit calls publish, which must recognize its earlier attempts, until the outcome of a change is
+// known or the timeout has passed.
+func (d *Direct) commit(ctx context.Context, key string, publish func(context.Context) error) error {
+	if !isHidden(key) {
+		defer d.cfg.Changed(key)
+	}
+	uncertain := false
+	err := d.step(ctx, func(ctx context.Context) error {
+		attempt := func() error {
+			err := publish(ctx)
+			if errors.Is(err, ErrUncertain) {
+				uncertain = true
+				return repeatable{err}
+			}
+			return err
+		}
+		return repeat(ctx, attempt, d.origin.monitor.inOutage)
+	})
+	if err != nil && uncertain {
+		return fmt.Errorf("%w: %v", ErrUncertain, err) // the cause may claim that the key is unchanged
+	}
+	return err
+}
+
+// repeatable hides from repeat that the outcome of a write is unknown.
+type repeatable struct{ error }
+
+func (repeatable) Unwrap() error { return ErrUnavailable }
+
+// step calls f with a context whose requests are retried through an outage, and which ends when they
+// have made no progress for the timeout.
+func (d *Direct) step(ctx context.Context, f func(context.Context) error) error {
+	watched, timer := withProgressTimer(ctx, d.cfg.Timeout)
+	defer timer.close()
+	var failure atomic.Pointer[error]
+	err := f(WithRetryPolicy(watched, func(_ time.Duration, err error) bool {
+		if watched.Err() == nil {
+			failure.Store(&err)
+			d.waitWarning.Do(func() { d.cfg.Logger.Warn("waiting for "+d.URL(), "err", err) })
+		}
+		return true
+	}))
+	if timedOut := errors.Is(err, context.Canceled) && ctx.Err() == nil; !timedOut {
+		return err
+	}
+	cause := *cmp.Or(failure.Load(), &errStalled)
+	return fmt.Errorf("%s: no progress for %v (%w): %w", d.URL(), d.cfg.Timeout, context.DeadlineExceeded, cause)
+}
+
+// cleanUp removes something that a write has left. It waits for that only briefly.
+func (d *Direct) cleanUp(remove func(context.Context) error) {
+	done := make(chan struct{})
+	d.cleanups.Go(func() {
+		defer close(done)
+		ctx, cancel := context.WithTimeout(d.origin.monitor.ctx, cleanupTimeout)
+		defer cancel()
+		ctx = WithRetryPolicy(ctx, func(time.Duration, error) bool { return true })
+		attempt := func() error {
+			err := remove(ctx)
+			if errors.Is(err, ErrUncertain) {
+				return repeatable{err}
+			}
+			return err
+		}
+		if err := repeat(ctx, attempt, d.origin.monitor.inOutage); err != nil {
+			d.cfg.Logger.Warn("failed to remove an unfinished upload; delete it, or let a lifecycle rule do so", "err", err)
+		}
+	})
+	waitAtMost(cleanupWait, func() { <-done })
+}
+
+func waitAtMost(limit time.Duration, wait func()) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		wait()
+	}()
+	select {
+	case <-done:
+	case <-time.After(limit):
+	}
+}
+
+// A directUpload is an upload of a Direct. The caller must abort it, which does nothing once it is
+// complete.
+type directUpload struct {
+	direct *Direct
+	write  Write
+	upload Upload
+	ended  bool
+}
+
+func (d *Direct) createUpload(ctx context.Context, w Write) (*directUpload, error) {
+	u := &directUpload{direct: d, write: d.prepare(w)}
+	err := d.step(ctx, func(ctx context.Context) (err error) {
+		u.upload, err = d.origin.createUpload(ctx, u.write)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return u, nil
+}
+
+// putPart is safe for concurrent use.
+func (u *directUpload) putPart(ctx context.Context, p Part, segments [][]byte) (tag string, err error) {
+	err = u.direct.step(ctx, func(ctx context.Context) (err error) {
+		p, err = u.direct.origin.PutPart(ctx, u.upload, p, segments...)
+		return err
+	})
+	return p.Tag, err
+}
+
+func (u *directUpload) copyParts(ctx context.Context, source Object) (parts []Part, err error) {
+	err = u.direct.step(ctx, func(ctx context.Context) (err error) {
+		parts, err = u.direct.origin.CopyParts(ctx, u.upload, source)
+		return err
+	})
+	return parts, err
+}
+
+func (u *directUpload) complete(ctx context.Context, parts []Part) (version string, err error) {
+	err = u.direct.commit(ctx, u.write.Key, func(ctx context.Context) error {
+		obj, err := u.direct.origin.Complete(ctx, u.write, u.upload, parts)
+		version = obj.Version
+		return err
+	})
+	u.ended = err == nil
+	return version, err
+}
+
+func (u *directUpload) abort() {
+	if !u.ended {
+		u.ended = true
+		u.direct.cleanUp(func(ctx context.Context) error { return u.direct.origin.Abort(ctx, u.upload) })
+	}
+}

@@ -1,0 +1,78 @@
+package origin
+
+import (
+	"context"
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+func TestStreamPartsFitTheLargestObject(t *testing.T) {
+	var total int64
+	for number := 1; number <= maxParts; number++ {
+		require.LessOrEqual(t, streamPartSize(number), int64(layout.MaxPartSize))
+		total += streamPartSize(number)
+	}
+	require.GreaterOrEqual(t, total, int64(layout.MaxWriteBackSize))
+}
+
+// A slowSink is an empty store that takes one byte of a put after each pause, and then returns err.
+type slowSink struct {
+	Driver
+	pause time.Duration
+	err   error
+}
+
+func (slowSink) Close() error { return nil }
+
+func (slowSink) Inspect(context.Context, string) (Object, string, error) {
+	return Object{}, "", ErrNotFound
+}
+
+func (s slowSink) Put(ctx context.Context, _ Write, data *Payload) (string, error) {
+	for off := range data.Size() {
+		syncutil.Sleep(ctx, s.pause)
+		if _, err := data.ReadAt(make([]byte, 1), off); err != nil {
+			return "", err
+		}
+	}
+	return "1", s.err
+}
+
+func TestDirectTimeoutCountsFromProgress(t *testing.T) {
+	const timeout = 5 * time.Second
+	for _, c := range []struct {
+		name string
+		sink slowSink
+		took time.Duration
+		want error
+	}{
+		{"slow", slowSink{pause: 4 * time.Second}, 40 * time.Second, nil},
+		{"hung", slowSink{pause: time.Hour}, timeout, ErrUncertain},
+		{"takes the bytes and fails", slowSink{err: Answered(ErrUnavailable)}, timeout, context.DeadlineExceeded},
+	} {
+		testutil.Bubble(t, func(t *testing.T) {
+			var changed []string
+			store := Store{URL: "s3://b/", Open: func(string) (Driver, error) { return c.sink, nil }}
+			d, err := OpenDirect(store, DirectConfig{
+				Timeout: timeout,
+				Window:  1,
+				Changed: func(key string) { changed = append(changed, key) },
+				Logger:  slog.New(slog.DiscardHandler),
+			})
+			require.NoError(t, err)
+			defer d.Close()
+			began := time.Now()
+			_, err = d.put(t.Context(), Write{Key: "key"}, make([]byte, 10))
+			require.ErrorIs(t, err, c.want, c.name)
+			require.Equal(t, c.took, time.Since(began), c.name)
+			require.Equal(t, []string{"key"}, changed, c.name)
+		})
+	}
+}
