@@ -182,7 +182,7 @@ func (op operation) run(ctx context.Context, onProgress func()) (timing, error) 
 	case attemptCtx.Err() != nil:
 		err = errStalled
 	}
-	took := timing{latency: time.Since(start), sentBytes: w.sentBytes}
+	took := timing{latency: time.Since(start), transferred: w.transferred}
 	if !w.firstByte.IsZero() {
 		took.latency = w.firstByte.Sub(start)
 	}
@@ -198,9 +198,9 @@ type watchdog struct {
 	request    *progressTimer // spans all attempts; may be nil
 	advances   atomic.Int64
 
-	sentBytes int64 // the size of the attempt's Payload
-	firstByte time.Time
-	bytes     int // received since the last progress
+	transferred int64 // see timing
+	firstByte   time.Time
+	bytes       int // received since the last progress
 }
 
 type watchdogKey struct{}
@@ -233,6 +233,7 @@ func (w *watchdog) received(n int) {
 	if w.firstByte.IsZero() {
 		w.firstByte = time.Now()
 	}
+	w.transferred += int64(n)
 	w.bytes += n
 	if w.bytes >= progressBytes {
 		w.bytes = 0

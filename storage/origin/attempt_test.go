@@ -263,3 +263,37 @@ func TestThrottle(t *testing.T) {
 		})
 	})
 }
+
+// slowParts is a driver whose parts take four times as long as its other requests.
+type slowParts struct{ scripted }
+
+func (*slowParts) CreateUpload(context.Context, Write) (string, error) {
+	time.Sleep(30 * time.Millisecond)
+	return "id", nil
+}
+
+func (*slowParts) PutPart(context.Context, Upload, Part, *Payload) (string, error) {
+	time.Sleep(120 * time.Millisecond)
+	return "tag", nil
+}
+
+func TestTransferTimeIsNotTakenForQueueing(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		o := open(t, Store{URL: "s3://b/", Open: func(string) (Driver, error) { return &slowParts{}, nil }}, "")
+		upload, err := o.CreateUpload(t.Context(), Write{Key: "k"})
+		require.NoError(t, err)
+		data := make([]byte, PartSize(0))
+		const parts = 3 * maxConcurrency
+		errs := make(chan error, parts)
+		for i := range parts {
+			go func() {
+				_, err := o.PutPart(t.Context(), upload, Part{Number: i + 1}, data)
+				errs <- err
+			}()
+		}
+		for range parts {
+			require.NoError(t, <-errs)
+		}
+		require.Equal(t, maxConcurrency, o.writeThrottle.limits().Concurrency)
+	})
+}

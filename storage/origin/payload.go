@@ -22,7 +22,7 @@ type Payload struct {
 func newPayload(ctx context.Context, segments ...[]byte) *Payload {
 	w := watchdogOf(ctx)
 	p := &Payload{ctx: ctx, segments: segments, progress: w.progress}
-	w.sentBytes = p.Size()
+	w.transferred = p.Size()
 	return p
 }
 

@@ -38,8 +38,8 @@ type throttle struct {
 	limit    int
 	cut      time.Time // when limit was last halved
 
-	// baselines has an entry for each power of two of the bytes that a request sends. A part takes
-	// much longer than the request that began its upload, even if nothing queues.
+	// baselines has an entry for each power of two of the bytes that a request transfers. Even if nothing
+	// queues, a part takes much longer than the request that began its upload, and a read than a lookup.
 	baselines [64]baseline
 
 	pacer pacer
@@ -48,8 +48,8 @@ type throttle struct {
 
 // A timing describes an attempt that has ended.
 type timing struct {
-	latency   time.Duration // to the first byte of data or, if there was none, to the end
-	sentBytes int64
+	latency     time.Duration // to the first byte of data or, if there was none, to the end
+	transferred int64         // bytes of an object, in either direction
 }
 
 // A baseline is the lowest recent latency of similar requests.
@@ -131,7 +131,7 @@ func (t *throttle) release(sent ticket, err error, took timing) {
 			t.cut = now
 		}
 	case err == nil:
-		sizeClass := bits.Len64(uint64(took.sentBytes))
+		sizeClass := bits.Len64(uint64(took.transferred))
 		holds := t.baselines[sizeClass].observe(took.latency, now)
 		limiting := 2*t.inFlight >= t.limit && t.nextLocked() != nil
 		if t.limit < initialConcurrency || (holds && limiting) {
