@@ -92,6 +92,7 @@ func (n *Node) newCluster(sim simulation) *cluster.Cluster {
 			Rack:             cfg.Rack,
 			Host:             cfg.Host,
 			HostID:           cfg.HostID,
+			Capacity:         cfg.capacity(),
 			HasWriteDir:      cfg.hasWriteDir(),
 			NoZone:           cfg.NoZone,
 			NoRack:           cfg.NoRack,

@@ -10,6 +10,9 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // maxDriveBytes caps the cache capacity of one drive, to keep sums of capacities from overflowing.
@@ -37,31 +40,52 @@ func (c *Config) maxDriveCapacity(volume int64) int64 {
 // can be planned for that cache's index. A volume that does not answer within a second counts as
 // very large.
 func (c *Config) DiskCacheCapacity() (total uint64) {
-	dirs := c.DiskCacheDirs
-	if len(dirs) == 0 {
-		dirs = []string{c.DataDir}
-	}
-	sizes := make(chan int64, len(dirs))
-	for _, dir := range dirs {
-		go func() { sizes <- volumeSize(dir) }()
-	}
-	deadline := time.Now().Add(time.Second)
-	for range dirs {
-		select {
-		case size := <-sizes:
-			total += uint64(c.driveCapacity(size))
-		case <-time.After(time.Until(deadline)):
-			total += uint64(c.driveCapacity(maxDriveBytes))
-		}
+	for _, size := range c.volumeSizes(c.DiskCacheDirs, maxDriveBytes) {
+		total += uint64(c.driveCapacity(size))
 	}
 	return total
 }
 
+// capacity returns what the node tells the cluster about its size.
+func (c *Config) capacity() *kvdv1.NodeCapacity {
+	capacity := &kvdv1.NodeCapacity{
+		ReadRequests: uint32(c.Memory.ReadRequests()),
+		UploadParts:  uint32(c.Memory.UploadParts(origin.PartSize(0))),
+	}
+	for _, size := range c.volumeSizes(c.WriteDirs, 0) {
+		capacity.WriteBytes += uint64(size)
+	}
+	return capacity
+}
+
+// volumeSizes returns the sizes of the volumes of dirs, or of DataDir if there are none, in any order.
+// A volume that does not answer within a second has the size ifHung.
+func (c *Config) volumeSizes(dirs []string, ifHung int64) (sizes []int64) {
+	if len(dirs) == 0 {
+		dirs = []string{c.DataDir}
+	}
+	fsys := cmp.Or(c.FS, vfs.Default)
+	answers := make(chan int64, len(dirs))
+	for _, dir := range dirs {
+		go func() { answers <- volumeSize(fsys, dir) }()
+	}
+	deadline := time.Now().Add(time.Second)
+	for range dirs {
+		select {
+		case size := <-answers:
+			sizes = append(sizes, size)
+		case <-time.After(time.Until(deadline)):
+			sizes = append(sizes, ifHung)
+		}
+	}
+	return sizes
+}
+
 // volumeSize returns the size of the volume on which a directory is or will be, or zero on error.
-func volumeSize(dir string) int64 {
-	usage, err := vfs.Default.GetDiskUsage(dir)
+func volumeSize(fsys vfs.FS, dir string) int64 {
+	usage, err := fsys.GetDiskUsage(dir)
 	if parent := filepath.Dir(dir); errors.Is(err, fs.ErrNotExist) && parent != dir {
-		return volumeSize(parent)
+		return volumeSize(fsys, parent)
 	}
 	return int64(min(usage.TotalBytes, maxDriveBytes))
 }

@@ -104,8 +104,9 @@ type NodeRecord struct {
 	// See SessionOpened.host_id. With it, a client finds the node on its host without asking each one.
 	HostId string `protobuf:"bytes,23,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"`
 	// The node of the same role that the registry has paired this one with, or zero. See meta.Partners.
-	PairedWith    uint64 `protobuf:"varint,30,opt,name=paired_with,json=pairedWith,proto3" json:"paired_with,omitempty"`
-	HasWriteDir   bool   `protobuf:"varint,31,opt,name=has_write_dir,json=hasWriteDir,proto3" json:"has_write_dir,omitempty"` // The node stores pieces apart from its data directory.
+	PairedWith    uint64        `protobuf:"varint,30,opt,name=paired_with,json=pairedWith,proto3" json:"paired_with,omitempty"`
+	HasWriteDir   bool          `protobuf:"varint,31,opt,name=has_write_dir,json=hasWriteDir,proto3" json:"has_write_dir,omitempty"` // The node stores pieces apart from its data directory.
+	Capacity      *NodeCapacity `protobuf:"bytes,32,opt,name=capacity,proto3" json:"capacity,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -273,6 +274,74 @@ func (x *NodeRecord) GetHasWriteDir() bool {
 	return false
 }
 
+func (x *NodeRecord) GetCapacity() *NodeCapacity {
+	if x != nil {
+		return x.Capacity
+	}
+	return nil
+}
+
+// NodeCapacity says how much work other nodes may give a node. Zero means unknown.
+type NodeCapacity struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	WriteBytes    uint64                 `protobuf:"varint,1,opt,name=write_bytes,json=writeBytes,proto3" json:"write_bytes,omitempty"`       // The total size of the volumes on which the node stores pieces.
+	ReadRequests  uint32                 `protobuf:"varint,2,opt,name=read_requests,json=readRequests,proto3" json:"read_requests,omitempty"` // The runs of chunks that it can read from one origin at a time.
+	UploadParts   uint32                 `protobuf:"varint,3,opt,name=upload_parts,json=uploadParts,proto3" json:"upload_parts,omitempty"`    // The parts of the smallest size that it can send to one origin at a time.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeCapacity) Reset() {
+	*x = NodeCapacity{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeCapacity) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeCapacity) ProtoMessage() {}
+
+func (x *NodeCapacity) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeCapacity.ProtoReflect.Descriptor instead.
+func (*NodeCapacity) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *NodeCapacity) GetWriteBytes() uint64 {
+	if x != nil {
+		return x.WriteBytes
+	}
+	return 0
+}
+
+func (x *NodeCapacity) GetReadRequests() uint32 {
+	if x != nil {
+		return x.ReadRequests
+	}
+	return 0
+}
+
+func (x *NodeCapacity) GetUploadParts() uint32 {
+	if x != nil {
+		return x.UploadParts
+	}
+	return 0
+}
+
 type MembersRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -281,7 +350,7 @@ type MembersRequest struct {
 
 func (x *MembersRequest) Reset() {
 	*x = MembersRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[1]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -293,7 +362,7 @@ func (x *MembersRequest) String() string {
 func (*MembersRequest) ProtoMessage() {}
 
 func (x *MembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[1]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -306,7 +375,7 @@ func (x *MembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MembersRequest.ProtoReflect.Descriptor instead.
 func (*MembersRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{2}
 }
 
 type MembersResponse struct {
@@ -319,7 +388,7 @@ type MembersResponse struct {
 
 func (x *MembersResponse) Reset() {
 	*x = MembersResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[2]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -331,7 +400,7 @@ func (x *MembersResponse) String() string {
 func (*MembersResponse) ProtoMessage() {}
 
 func (x *MembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[2]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -344,7 +413,7 @@ func (x *MembersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MembersResponse.ProtoReflect.Descriptor instead.
 func (*MembersResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *MembersResponse) GetMembers() []*MemberStatus {
@@ -382,7 +451,7 @@ type MemberStatus struct {
 
 func (x *MemberStatus) Reset() {
 	*x = MemberStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[3]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -394,7 +463,7 @@ func (x *MemberStatus) String() string {
 func (*MemberStatus) ProtoMessage() {}
 
 func (x *MemberStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[3]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -407,7 +476,7 @@ func (x *MemberStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberStatus.ProtoReflect.Descriptor instead.
 func (*MemberStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *MemberStatus) GetNode() *NodeRecord {
@@ -484,7 +553,7 @@ type DrainRequest struct {
 
 func (x *DrainRequest) Reset() {
 	*x = DrainRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[4]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -496,7 +565,7 @@ func (x *DrainRequest) String() string {
 func (*DrainRequest) ProtoMessage() {}
 
 func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[4]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -509,7 +578,7 @@ func (x *DrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
 func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DrainRequest) GetNodeId() uint64 {
@@ -541,7 +610,7 @@ type DrainResponse struct {
 
 func (x *DrainResponse) Reset() {
 	*x = DrainResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[5]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -553,7 +622,7 @@ func (x *DrainResponse) String() string {
 func (*DrainResponse) ProtoMessage() {}
 
 func (x *DrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[5]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -566,7 +635,7 @@ func (x *DrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainResponse.ProtoReflect.Descriptor instead.
 func (*DrainResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{6}
 }
 
 type DecommissionRequest struct {
@@ -578,7 +647,7 @@ type DecommissionRequest struct {
 
 func (x *DecommissionRequest) Reset() {
 	*x = DecommissionRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[6]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -590,7 +659,7 @@ func (x *DecommissionRequest) String() string {
 func (*DecommissionRequest) ProtoMessage() {}
 
 func (x *DecommissionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[6]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -603,7 +672,7 @@ func (x *DecommissionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionRequest.ProtoReflect.Descriptor instead.
 func (*DecommissionRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DecommissionRequest) GetNodeId() uint64 {
@@ -621,7 +690,7 @@ type DecommissionResponse struct {
 
 func (x *DecommissionResponse) Reset() {
 	*x = DecommissionResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[7]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -633,7 +702,7 @@ func (x *DecommissionResponse) String() string {
 func (*DecommissionResponse) ProtoMessage() {}
 
 func (x *DecommissionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[7]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -646,7 +715,7 @@ func (x *DecommissionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionResponse.ProtoReflect.Descriptor instead.
 func (*DecommissionResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{8}
 }
 
 type RebalanceRequest struct {
@@ -658,7 +727,7 @@ type RebalanceRequest struct {
 
 func (x *RebalanceRequest) Reset() {
 	*x = RebalanceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[8]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -670,7 +739,7 @@ func (x *RebalanceRequest) String() string {
 func (*RebalanceRequest) ProtoMessage() {}
 
 func (x *RebalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[8]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -683,7 +752,7 @@ func (x *RebalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceRequest.ProtoReflect.Descriptor instead.
 func (*RebalanceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RebalanceRequest) GetDryRun() bool {
@@ -704,7 +773,7 @@ type RebalanceResponse struct {
 
 func (x *RebalanceResponse) Reset() {
 	*x = RebalanceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[9]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -716,7 +785,7 @@ func (x *RebalanceResponse) String() string {
 func (*RebalanceResponse) ProtoMessage() {}
 
 func (x *RebalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[9]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -729,7 +798,7 @@ func (x *RebalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceResponse.ProtoReflect.Descriptor instead.
 func (*RebalanceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RebalanceResponse) GetMoves() []*PlannedMove {
@@ -766,7 +835,7 @@ type PlannedMove struct {
 
 func (x *PlannedMove) Reset() {
 	*x = PlannedMove{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[10]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -778,7 +847,7 @@ func (x *PlannedMove) String() string {
 func (*PlannedMove) ProtoMessage() {}
 
 func (x *PlannedMove) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[10]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -791,7 +860,7 @@ func (x *PlannedMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedMove.ProtoReflect.Descriptor instead.
 func (*PlannedMove) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PlannedMove) GetShard() uint32 {
@@ -837,7 +906,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[11]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -849,7 +918,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[11]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -862,7 +931,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 type StatusResponse struct {
@@ -921,7 +990,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -933,7 +1002,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -946,7 +1015,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -1200,7 +1269,7 @@ type PairCounts struct {
 
 func (x *PairCounts) Reset() {
 	*x = PairCounts{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1281,7 @@ func (x *PairCounts) String() string {
 func (*PairCounts) ProtoMessage() {}
 
 func (x *PairCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1294,7 @@ func (x *PairCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairCounts.ProtoReflect.Descriptor instead.
 func (*PairCounts) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PairCounts) GetTotal() uint32 {
@@ -1262,7 +1331,7 @@ type OriginFault struct {
 
 func (x *OriginFault) Reset() {
 	*x = OriginFault{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1274,7 +1343,7 @@ func (x *OriginFault) String() string {
 func (*OriginFault) ProtoMessage() {}
 
 func (x *OriginFault) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1287,7 +1356,7 @@ func (x *OriginFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginFault.ProtoReflect.Descriptor instead.
 func (*OriginFault) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *OriginFault) GetNamespace() string {
@@ -1333,7 +1402,7 @@ type CacheDrive struct {
 
 func (x *CacheDrive) Reset() {
 	*x = CacheDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1345,7 +1414,7 @@ func (x *CacheDrive) String() string {
 func (*CacheDrive) ProtoMessage() {}
 
 func (x *CacheDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1358,7 +1427,7 @@ func (x *CacheDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheDrive.ProtoReflect.Descriptor instead.
 func (*CacheDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CacheDrive) GetDir() string {
@@ -1410,7 +1479,7 @@ type WriteDrive struct {
 
 func (x *WriteDrive) Reset() {
 	*x = WriteDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1422,7 +1491,7 @@ func (x *WriteDrive) String() string {
 func (*WriteDrive) ProtoMessage() {}
 
 func (x *WriteDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1435,7 +1504,7 @@ func (x *WriteDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive.ProtoReflect.Descriptor instead.
 func (*WriteDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WriteDrive) GetDir() string {
@@ -1488,7 +1557,7 @@ type ArenaStatus struct {
 
 func (x *ArenaStatus) Reset() {
 	*x = ArenaStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1500,7 +1569,7 @@ func (x *ArenaStatus) String() string {
 func (*ArenaStatus) ProtoMessage() {}
 
 func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1513,7 +1582,7 @@ func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArenaStatus.ProtoReflect.Descriptor instead.
 func (*ArenaStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ArenaStatus) GetLimitBytes() uint64 {
@@ -1587,7 +1656,7 @@ type CreateNamespaceRequest struct {
 
 func (x *CreateNamespaceRequest) Reset() {
 	*x = CreateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1599,7 +1668,7 @@ func (x *CreateNamespaceRequest) String() string {
 func (*CreateNamespaceRequest) ProtoMessage() {}
 
 func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1612,7 +1681,7 @@ func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CreateNamespaceRequest) GetName() string {
@@ -1722,7 +1791,7 @@ type CreateNamespaceResponse struct {
 
 func (x *CreateNamespaceResponse) Reset() {
 	*x = CreateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1734,7 +1803,7 @@ func (x *CreateNamespaceResponse) String() string {
 func (*CreateNamespaceResponse) ProtoMessage() {}
 
 func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1747,7 +1816,7 @@ func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1775,7 +1844,7 @@ type UpdateNamespaceRequest struct {
 
 func (x *UpdateNamespaceRequest) Reset() {
 	*x = UpdateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1787,7 +1856,7 @@ func (x *UpdateNamespaceRequest) String() string {
 func (*UpdateNamespaceRequest) ProtoMessage() {}
 
 func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1800,7 +1869,7 @@ func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
@@ -1875,7 +1944,7 @@ type UpdateNamespaceResponse struct {
 
 func (x *UpdateNamespaceResponse) Reset() {
 	*x = UpdateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +1956,7 @@ func (x *UpdateNamespaceResponse) String() string {
 func (*UpdateNamespaceResponse) ProtoMessage() {}
 
 func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +1969,7 @@ func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1921,7 +1990,7 @@ type DropNamespaceRequest struct {
 
 func (x *DropNamespaceRequest) Reset() {
 	*x = DropNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +2002,7 @@ func (x *DropNamespaceRequest) String() string {
 func (*DropNamespaceRequest) ProtoMessage() {}
 
 func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2015,7 @@ func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
@@ -1971,7 +2040,7 @@ type DropNamespaceResponse struct {
 
 func (x *DropNamespaceResponse) Reset() {
 	*x = DropNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1983,7 +2052,7 @@ func (x *DropNamespaceResponse) String() string {
 func (*DropNamespaceResponse) ProtoMessage() {}
 
 func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1996,7 +2065,7 @@ func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 type UsageRequest struct {
@@ -2007,7 +2076,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2019,7 +2088,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2032,7 +2101,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 type UsageResponse struct {
@@ -2044,7 +2113,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +2125,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +2138,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -2103,7 +2172,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2115,7 +2184,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2128,7 +2197,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -2230,7 +2299,7 @@ type ListingStatus struct {
 
 func (x *ListingStatus) Reset() {
 	*x = ListingStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2242,7 +2311,7 @@ func (x *ListingStatus) String() string {
 func (*ListingStatus) ProtoMessage() {}
 
 func (x *ListingStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2255,7 +2324,7 @@ func (x *ListingStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListingStatus.ProtoReflect.Descriptor instead.
 func (*ListingStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListingStatus) GetNamespace() string {
@@ -2301,7 +2370,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2313,7 +2382,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2326,7 +2395,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 type ListNamespacesResponse struct {
@@ -2338,7 +2407,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2350,7 +2419,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2363,7 +2432,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2383,7 +2452,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2395,7 +2464,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2408,7 +2477,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2433,7 +2502,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2514,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2527,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2476,7 +2545,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2488,7 +2557,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2501,7 +2570,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2546,7 +2615,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2558,7 +2627,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2571,7 +2640,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -2622,7 +2691,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2634,7 +2703,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2647,7 +2716,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -2694,7 +2763,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2706,7 +2775,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2719,7 +2788,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -2740,7 +2809,7 @@ type GrantAccountRequest struct {
 
 func (x *GrantAccountRequest) Reset() {
 	*x = GrantAccountRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2752,7 +2821,7 @@ func (x *GrantAccountRequest) String() string {
 func (*GrantAccountRequest) ProtoMessage() {}
 
 func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2765,7 +2834,7 @@ func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountRequest.ProtoReflect.Descriptor instead.
 func (*GrantAccountRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GrantAccountRequest) GetAccount() string {
@@ -2792,7 +2861,7 @@ type GrantAccountResponse struct {
 
 func (x *GrantAccountResponse) Reset() {
 	*x = GrantAccountResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2804,7 +2873,7 @@ func (x *GrantAccountResponse) String() string {
 func (*GrantAccountResponse) ProtoMessage() {}
 
 func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2817,7 +2886,7 @@ func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountResponse.ProtoReflect.Descriptor instead.
 func (*GrantAccountResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GrantAccountResponse) GetToken() *TokenInfo {
@@ -2842,7 +2911,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2854,7 +2923,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2867,7 +2936,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 type ListTokensResponse struct {
@@ -2879,7 +2948,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2891,7 +2960,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2904,7 +2973,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -2923,7 +2992,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2935,7 +3004,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2948,7 +3017,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -2966,7 +3035,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2978,7 +3047,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2991,7 +3060,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 type RotateKeysRequest struct {
@@ -3003,7 +3072,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3015,7 +3084,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3028,7 +3097,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -3047,7 +3116,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3059,7 +3128,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3072,7 +3141,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -3094,7 +3163,7 @@ type WriteDrive_Leftovers struct {
 
 func (x *WriteDrive_Leftovers) Reset() {
 	*x = WriteDrive_Leftovers{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3106,7 +3175,7 @@ func (x *WriteDrive_Leftovers) String() string {
 func (*WriteDrive_Leftovers) ProtoMessage() {}
 
 func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3119,7 +3188,7 @@ func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive_Leftovers.ProtoReflect.Descriptor instead.
 func (*WriteDrive_Leftovers) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17, 0}
 }
 
 func (x *WriteDrive_Leftovers) GetDir() string {
@@ -3147,7 +3216,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\x1a\x15kvd/v1/operator.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xc2\x04\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\x1a\x15kvd/v1/operator.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xf4\x04\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -3172,7 +3241,13 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\ahost_id\x18\x17 \x01(\tR\x06hostId\x12\x1f\n" +
 	"\vpaired_with\x18\x1e \x01(\x04R\n" +
 	"pairedWith\x12\"\n" +
-	"\rhas_write_dir\x18\x1f \x01(\bR\vhasWriteDir\"\x10\n" +
+	"\rhas_write_dir\x18\x1f \x01(\bR\vhasWriteDir\x120\n" +
+	"\bcapacity\x18  \x01(\v2\x14.kvd.v1.NodeCapacityR\bcapacity\"w\n" +
+	"\fNodeCapacity\x12\x1f\n" +
+	"\vwrite_bytes\x18\x01 \x01(\x04R\n" +
+	"writeBytes\x12#\n" +
+	"\rread_requests\x18\x02 \x01(\rR\freadRequests\x12!\n" +
+	"\fupload_parts\x18\x03 \x01(\rR\vuploadParts\"\x10\n" +
 	"\x0eMembersRequest\"b\n" +
 	"\x0fMembersResponse\x12.\n" +
 	"\amembers\x18\x01 \x03(\v2\x14.kvd.v1.MemberStatusR\amembers\x12\x1f\n" +
@@ -3447,130 +3522,132 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
-	(*MembersRequest)(nil),          // 2: kvd.v1.MembersRequest
-	(*MembersResponse)(nil),         // 3: kvd.v1.MembersResponse
-	(*MemberStatus)(nil),            // 4: kvd.v1.MemberStatus
-	(*DrainRequest)(nil),            // 5: kvd.v1.DrainRequest
-	(*DrainResponse)(nil),           // 6: kvd.v1.DrainResponse
-	(*DecommissionRequest)(nil),     // 7: kvd.v1.DecommissionRequest
-	(*DecommissionResponse)(nil),    // 8: kvd.v1.DecommissionResponse
-	(*RebalanceRequest)(nil),        // 9: kvd.v1.RebalanceRequest
-	(*RebalanceResponse)(nil),       // 10: kvd.v1.RebalanceResponse
-	(*PlannedMove)(nil),             // 11: kvd.v1.PlannedMove
-	(*StatusRequest)(nil),           // 12: kvd.v1.StatusRequest
-	(*StatusResponse)(nil),          // 13: kvd.v1.StatusResponse
-	(*PairCounts)(nil),              // 14: kvd.v1.PairCounts
-	(*OriginFault)(nil),             // 15: kvd.v1.OriginFault
-	(*CacheDrive)(nil),              // 16: kvd.v1.CacheDrive
-	(*WriteDrive)(nil),              // 17: kvd.v1.WriteDrive
-	(*ArenaStatus)(nil),             // 18: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),  // 19: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil), // 20: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),  // 21: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil), // 22: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),    // 23: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),   // 24: kvd.v1.DropNamespaceResponse
-	(*UsageRequest)(nil),            // 25: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),           // 26: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),          // 27: kvd.v1.NamespaceUsage
-	(*ListingStatus)(nil),           // 28: kvd.v1.ListingStatus
-	(*ListNamespacesRequest)(nil),   // 29: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 30: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 31: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 32: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 33: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 34: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 35: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 36: kvd.v1.CreateTokenResponse
-	(*GrantAccountRequest)(nil),     // 37: kvd.v1.GrantAccountRequest
-	(*GrantAccountResponse)(nil),    // 38: kvd.v1.GrantAccountResponse
-	(*ListTokensRequest)(nil),       // 39: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 40: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 41: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 42: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 43: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 44: kvd.v1.RotateKeysResponse
-	nil,                             // 45: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*WriteDrive_Leftovers)(nil),    // 46: kvd.v1.WriteDrive.Leftovers
-	(Role)(0),                       // 47: kvd.v1.Role
-	(*Member)(nil),                  // 48: kvd.v1.Member
-	(*ShardReplica)(nil),            // 49: kvd.v1.ShardReplica
-	(*StateStatus)(nil),             // 50: kvd.v1.StateStatus
-	(*Timeline)(nil),                // 51: kvd.v1.Timeline
-	(*NamespaceInfo)(nil),           // 52: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 53: kvd.v1.Backlog
+	(*NodeCapacity)(nil),            // 2: kvd.v1.NodeCapacity
+	(*MembersRequest)(nil),          // 3: kvd.v1.MembersRequest
+	(*MembersResponse)(nil),         // 4: kvd.v1.MembersResponse
+	(*MemberStatus)(nil),            // 5: kvd.v1.MemberStatus
+	(*DrainRequest)(nil),            // 6: kvd.v1.DrainRequest
+	(*DrainResponse)(nil),           // 7: kvd.v1.DrainResponse
+	(*DecommissionRequest)(nil),     // 8: kvd.v1.DecommissionRequest
+	(*DecommissionResponse)(nil),    // 9: kvd.v1.DecommissionResponse
+	(*RebalanceRequest)(nil),        // 10: kvd.v1.RebalanceRequest
+	(*RebalanceResponse)(nil),       // 11: kvd.v1.RebalanceResponse
+	(*PlannedMove)(nil),             // 12: kvd.v1.PlannedMove
+	(*StatusRequest)(nil),           // 13: kvd.v1.StatusRequest
+	(*StatusResponse)(nil),          // 14: kvd.v1.StatusResponse
+	(*PairCounts)(nil),              // 15: kvd.v1.PairCounts
+	(*OriginFault)(nil),             // 16: kvd.v1.OriginFault
+	(*CacheDrive)(nil),              // 17: kvd.v1.CacheDrive
+	(*WriteDrive)(nil),              // 18: kvd.v1.WriteDrive
+	(*ArenaStatus)(nil),             // 19: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),  // 20: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil), // 21: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),  // 22: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil), // 23: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),    // 24: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),   // 25: kvd.v1.DropNamespaceResponse
+	(*UsageRequest)(nil),            // 26: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),           // 27: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),          // 28: kvd.v1.NamespaceUsage
+	(*ListingStatus)(nil),           // 29: kvd.v1.ListingStatus
+	(*ListNamespacesRequest)(nil),   // 30: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 31: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 32: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 33: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 34: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 35: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 36: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 37: kvd.v1.CreateTokenResponse
+	(*GrantAccountRequest)(nil),     // 38: kvd.v1.GrantAccountRequest
+	(*GrantAccountResponse)(nil),    // 39: kvd.v1.GrantAccountResponse
+	(*ListTokensRequest)(nil),       // 40: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 41: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 42: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 43: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 44: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 45: kvd.v1.RotateKeysResponse
+	nil,                             // 46: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*WriteDrive_Leftovers)(nil),    // 47: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                       // 48: kvd.v1.Role
+	(*Member)(nil),                  // 49: kvd.v1.Member
+	(*ShardReplica)(nil),            // 50: kvd.v1.ShardReplica
+	(*StateStatus)(nil),             // 51: kvd.v1.StateStatus
+	(*Timeline)(nil),                // 52: kvd.v1.Timeline
+	(*NamespaceInfo)(nil),           // 53: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 54: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	47, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
-	4,  // 2: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
-	1,  // 3: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
-	11, // 4: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	48, // 5: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	49, // 6: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
-	18, // 7: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	45, // 8: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
-	16, // 9: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	17, // 10: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
-	15, // 11: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	47, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	50, // 13: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
-	51, // 14: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
-	14, // 15: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
-	46, // 16: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	52, // 17: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	52, // 18: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	27, // 19: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	28, // 20: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	53, // 21: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	52, // 22: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	33, // 23: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	33, // 24: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	34, // 25: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 26: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	34, // 27: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	34, // 28: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 29: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	19, // 30: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	29, // 31: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	21, // 32: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	23, // 33: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	25, // 34: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	31, // 35: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	35, // 36: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	37, // 37: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	39, // 38: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	41, // 39: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	43, // 40: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 41: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 42: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 43: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 44: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 45: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	20, // 46: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	30, // 47: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	22, // 48: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	24, // 49: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	26, // 50: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	32, // 51: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	36, // 52: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	38, // 53: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	40, // 54: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	42, // 55: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	44, // 56: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 57: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 58: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 59: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 60: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	45, // [45:61] is the sub-list for method output_type
-	29, // [29:45] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	48, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	2,  // 2: kvd.v1.NodeRecord.capacity:type_name -> kvd.v1.NodeCapacity
+	5,  // 3: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
+	1,  // 4: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
+	12, // 5: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
+	49, // 6: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	50, // 7: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	19, // 8: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	46, // 9: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	17, // 10: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
+	18, // 11: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
+	16, // 12: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	48, // 13: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	51, // 14: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	52, // 15: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
+	15, // 16: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
+	47, // 17: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	53, // 18: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	53, // 19: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	28, // 20: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	29, // 21: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	54, // 22: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	53, // 23: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	34, // 24: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	34, // 25: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	35, // 26: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	34, // 27: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	35, // 28: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	35, // 29: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	13, // 30: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	20, // 31: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	30, // 32: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	22, // 33: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	24, // 34: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	26, // 35: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	32, // 36: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	36, // 37: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	38, // 38: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	40, // 39: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	42, // 40: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	44, // 41: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	3,  // 42: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	6,  // 43: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	8,  // 44: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	10, // 45: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	14, // 46: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	21, // 47: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	31, // 48: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	23, // 49: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	25, // 50: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	27, // 51: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	33, // 52: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	37, // 53: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	39, // 54: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	41, // 55: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	43, // 56: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	45, // 57: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	4,  // 58: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	7,  // 59: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	9,  // 60: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	11, // 61: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	46, // [46:62] is the sub-list for method output_type
+	30, // [30:46] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3583,15 +3660,15 @@ func file_kvd_v1_cluster_proto_init() {
 	file_kvd_v1_operator_proto_init()
 	file_kvd_v1_state_proto_init()
 	file_kvd_v1_writeback_proto_init()
-	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
-	file_kvd_v1_cluster_proto_msgTypes[20].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[4].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   46,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -118,6 +118,7 @@ func Open(cfg Config) *Cache {
 		NodeID:         members.NodeID(),
 		Cluster:        members.Spec(),
 		Stores:         cfg.Stores,
+		ReadRequests:   cfg.Memory.ReadRequests(),
 		OriginBytes:    cfg.Memory.OriginReads,
 		Namespaces:     cfg.Cluster.Meta,
 		Catalogs:       c.Catalogs,
@@ -144,6 +145,8 @@ func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.P
 	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces)
 	c.Revisions = revision.New(revision.Config{
 		NodeID:         cfg.Cluster.Members.NodeID(),
+		JobRequests:    cfg.Memory.JobRequests(),
+		Capacity:       cfg.Cluster.Members.Capacity,
 		ScratchDir:     cfg.DataDir,
 		FollowsOrigins: cfg.FollowsOrigins,
 		Namespaces:     cfg.Cluster.Namespaces,

@@ -244,6 +244,7 @@ func (s *Store) openShards() {
 		Arena:      s.Arena,
 		Replicas:   s.Replicas,
 		Remover:    s.Shards,
+		Members:    c.Members,
 		Meta:       c,
 		Dialer:     c.Peers,
 		Life:       s.cfg.Life,

@@ -123,9 +123,9 @@ func (s *Service) maintain(
 	return resp, nil
 }
 
-// maxPrefetches limits the prefetch requests of a namespace that a node serves at a time. Each holds
-// buffers of up to layout.MaxFetchBytes.
-const maxPrefetches = 64
+// minPrefetches is the number of a namespace's prefetch requests that a node serves at a time, unless
+// Config.ReadRequests is higher. Each holds buffers of up to layout.MaxFetchBytes.
+const minPrefetches = 64
 
 // prefetch loads chunks for a client. Admission control does not count a request that waits for an
 // origin, so prefetches take turns within their namespace instead.

@@ -57,6 +57,8 @@ type Config struct {
 	Owned func() func(placement layout.KeyHash) bool
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
+	// ReadRequests is the number of runs of chunks that the node can read from one origin at a time.
+	ReadRequests int
 	// OverflowBytes limits the chunks that are kept on the heap for this host's clients when the
 	// memory cache is full.
 	OverflowBytes uint64
@@ -138,7 +140,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,
 		recentMisses:      &s.recentMisses,
-		prefetches:        semaphore.NewWeighted(maxPrefetches),
+		prefetches:        semaphore.NewWeighted(int64(max(s.cfg.ReadRequests, minPrefetches))),
 		tagged:            taggedRevisions{catalogs: s.cfg.Catalogs},
 	}
 	s.applyQuota(ns)

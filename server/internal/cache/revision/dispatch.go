@@ -3,9 +3,11 @@ package revision
 import (
 	"context"
 	"iter"
+	"math"
 	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
@@ -14,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// requestsPerNode is how many requests a job has in flight for each node of the cluster.
-const requestsPerNode = 4
+// minBatches is how many batches a job may have in flight for a node, however small that is.
+const minBatches = 4
 
 // An object tracks the progress of one of the origin's objects while a job has the nodes load, locate
 // or evict its chunks.
@@ -45,10 +47,12 @@ func requests(batch []*chunk) []*chunks.Chunk {
 // A dispatcher groups the chunks of a job into batches, and asks the nodes to load them into the
 // cache, to report whether they are cached, or to drop them. It is safe for concurrent use.
 type dispatcher struct {
-	reader    *chunks.Reader
-	cache     Cache
-	namespace uint32
-	revision  string
+	reader      *chunks.Reader
+	cache       Cache
+	namespace   uint32
+	revision    string
+	capacity    func(node uint64) *kvdv1.NodeCapacity
+	maxInFlight int // batches, on all nodes
 
 	fetches atomic.Int64 // chunks read from the origin
 }
@@ -56,10 +60,49 @@ type dispatcher struct {
 // newDispatcher returns a dispatcher for an attempt at a job, whose progress must already name the
 // revision that the job works on.
 func (s *Service) newDispatcher(r *run) *dispatcher {
-	return &dispatcher{reader: s.cfg.Chunks, cache: s.cfg.Cache, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
+	return &dispatcher{
+		reader:      s.cfg.Chunks,
+		cache:       s.cfg.Cache,
+		namespace:   r.ns.GetId(),
+		revision:    r.snapshot().Revision,
+		capacity:    s.cfg.Capacity,
+		maxInFlight: s.cfg.JobRequests,
+	}
 }
 
-func (d *dispatcher) parallelism() int { return requestsPerNode * max(len(d.reader.Nodes()), 1) }
+// batchLimits limit the batches of one pass over a job's objects.
+type batchLimits struct {
+	inFlight int   // on all nodes
+	bytes    int64 // in each batch
+}
+
+func (d *dispatcher) minInFlight() int { return minBatches * max(len(d.reader.Nodes()), 1) }
+
+// warmLimits returns the limits for loading chunks at a rate in bytes per second, or at full speed if
+// that is zero.
+func (d *dispatcher) warmLimits(rate int64) batchLimits {
+	// A job pauses for its rate only between batches, so all that it has in flight is one burst.
+	burst := int64(math.MaxInt64)
+	if rate > 0 {
+		burst = rate / 4
+	}
+	fullBatches := min(burst/layout.MaxFetchBytes, int64(d.maxInFlight))
+	inFlight := max(int(fullBatches), d.minInFlight())
+	return batchLimits{inFlight: inFlight, bytes: min(burst/int64(inFlight), layout.MaxFetchBytes)}
+}
+
+// A nodeQueue holds the batch that is being filled for a node, and limits those in flight to the
+// node's window. That counts chunks, because each small object takes a request to the origin.
+type nodeQueue struct {
+	open     batch
+	window   int64
+	inFlight *semaphore.Weighted
+}
+
+func (d *dispatcher) newQueue(node uint64) *nodeQueue {
+	window := layout.RunChunks * int64(max(d.capacity(node).GetReadRequests(), minBatches))
+	return &nodeQueue{window: window, inFlight: semaphore.NewWeighted(window)}
+}
 
 // chunksOf yields every chunk of every object in a view of a listing, in key order.
 func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
@@ -100,9 +143,13 @@ type batch struct {
 // of a gRPC message.
 const maxKeyBytes = 256 << 10
 
+// fits reports whether the batch has room for c and the rest of its run. A run that is divided between
+// two batches would take two requests to the origin.
 func (b *batch) fits(c *chunk, maxBytes int64) bool {
+	toEndOfRun := (layout.RunChunks - c.Index%layout.RunChunks) * layout.ChunkSize
+	needed := min(toEndOfRun, c.Object.Size-c.Index*layout.ChunkSize)
 	return len(b.chunks) == 0 ||
-		(len(b.chunks) < layout.MaxCacheBatch && c.size <= maxBytes-b.bytes && b.keyBytes < maxKeyBytes)
+		(len(b.chunks) < layout.MaxCacheBatch && needed <= maxBytes-b.bytes && b.keyBytes < maxKeyBytes)
 }
 
 func (b *batch) add(c *chunk) {
@@ -112,18 +159,24 @@ func (b *batch) add(c *chunk) {
 }
 
 // sendToOwners sends a request for every chunk of the listed objects to the node assigned to cache
-// it, in key order and in batches of at most maxBytes. It passes the finished batches to done,
+// it, in key order and in batches within the limits. It passes the finished batches to done,
 // concurrently, and stops if that fails.
 func (d *dispatcher) sendToOwners(
-	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, maxBytes int64,
+	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, limits batchLimits,
 	done func(context.Context, []*chunk) error,
 ) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(d.parallelism())
-	flush := func(b *batch) {
-		chunks := b.chunks
-		*b = batch{}
+	group.SetLimit(limits.inFlight)
+	flush := func(q *nodeQueue) {
+		chunks := q.open.chunks
+		q.open = batch{}
+		weight := min(int64(len(chunks)), q.window/minBatches)
+		if err := q.inFlight.Acquire(ctx, weight); err != nil {
+			group.Go(func() error { return err })
+			return
+		}
 		group.Go(func() error {
+			defer q.inFlight.Release(weight)
 			if err := d.send(ctx, mode, chunks); err != nil {
 				return err
 			}
@@ -131,23 +184,24 @@ func (d *dispatcher) sendToOwners(
 		})
 	}
 	nodes := d.reader.Nodes()
-	open := map[uint64]*batch{}
+	queues := map[uint64]*nodeQueue{}
 	for c, err := range chunksOf(ctx, view) {
 		if err != nil {
 			group.Go(func() error { return err })
 			break
 		}
 		node := d.reader.Owner(nodes, d.namespace, c.Object.Key, c.Index)
-		if open[node] == nil {
-			open[node] = &batch{}
+		if queues[node] == nil {
+			queues[node] = d.newQueue(node)
 		}
-		if !open[node].fits(c, maxBytes) {
-			flush(open[node])
+		q := queues[node]
+		if !q.open.fits(c, limits.bytes) {
+			flush(q)
 		}
-		open[node].add(c)
+		q.open.add(c)
 	}
-	for _, b := range open {
-		flush(b)
+	for _, q := range queues {
+		flush(q)
 	}
 	return group.Wait()
 }

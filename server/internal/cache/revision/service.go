@@ -67,6 +67,10 @@ type Config struct {
 	NodeID uint64
 	// ScratchDir holds the unnamed files in which listings are sorted.
 	ScratchDir string
+	// JobRequests limits the requests that a job has in flight on all nodes.
+	JobRequests int
+	// Capacity returns what a node has published about its size, or nil.
+	Capacity func(node uint64) *kvdv1.NodeCapacity
 	// FollowsOrigins means that reads see what the origin has now instead of a stored listing of
 	// it.
 	FollowsOrigins bool

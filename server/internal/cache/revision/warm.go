@@ -12,7 +12,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/storage/index"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // maxConsecutiveFailures is the number of chunks in a row that may fail before a warm-up, a job
@@ -46,18 +45,13 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	d := s.newDispatcher(r)
 	w := &warmer{run: r}
 	if r.job.Kind == kvdv1.Job_KIND_WARM {
-		maxBytes := int64(layout.MaxFetchBytes)
-		// The job pauses for its rate limit only between batches, so large batches would cause
-		// bursts. The batches in flight are therefore limited to a total of a quarter of a second's
-		// worth of data.
-		if rate := r.job.BytesPerSecond; rate > 0 {
-			maxBytes = min(maxBytes, rate/int64(4*d.parallelism()))
-		}
-		if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_WARM, maxBytes, w.fetched); err != nil {
+		limits := d.warmLimits(r.job.BytesPerSecond)
+		if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_WARM, limits, w.fetched); err != nil {
 			return err
 		}
 	}
-	if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, math.MaxInt64, w.located); err != nil {
+	limits := batchLimits{inFlight: d.minInFlight(), bytes: math.MaxInt64}
+	if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, limits, w.located); err != nil {
 		return err
 	}
 	r.updateProgress(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })

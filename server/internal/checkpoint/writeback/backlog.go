@@ -106,7 +106,8 @@ func (s *Service) backlog(
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
-	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: through, LimitBytes: meta.DirtyLimit(ns)}
+	limits := s.cfg.Members.WriteLimits(ns)
+	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: through, LimitBytes: limits.Dirty}
 	// Every host of a job may be waiting here, so only the oldest change is read. That record, and
 	// not the count in memory, decides whether any change is left.
 	err = queue.Scan(0, func(oldest *kvdv1.Change) bool {
@@ -145,7 +146,8 @@ func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, inde
 // wholeBacklog describes all of a namespace's writes and deletes that await upload. It reads only
 // the first entry of the upload queue.
 func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kvdv1.Backlog, error) {
-	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: r.AppliedIndex(), LimitBytes: meta.DirtyLimit(ns)}
+	limits := s.cfg.Members.WriteLimits(ns)
+	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: r.AppliedIndex(), LimitBytes: limits.Dirty}
 	size, err := r.QueueSize(ns.GetId())
 	if err != nil {
 		return nil, err

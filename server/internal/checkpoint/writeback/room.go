@@ -127,7 +127,7 @@ func newClaimTable() *claimTable {
 func (s *Service) ClaimRoom(
 	ns *kvdv1.NamespaceInfo, queue *replica.Replica, c kv.Claim,
 ) (bytes int64, release func(), err error) {
-	bytes, err = s.claims.claim(ns, queue, c, s.BlockedReason(ns.GetId()))
+	bytes, err = s.claims.claim(ns, s.cfg.Members.WriteLimits(ns), queue, c, s.BlockedReason(ns.GetId()))
 	if err != nil {
 		return 0, nil, err
 	}
@@ -137,14 +137,14 @@ func (s *Service) ClaimRoom(
 // claim returns the number of bytes that a write is granted, or a status error. blockedReason is
 // empty while the namespace's uploads to its origin are succeeding.
 func (t *claimTable) claim(
-	ns *kvdv1.NamespaceInfo, queue *replica.Replica, c kv.Claim, blockedReason string,
+	ns *kvdv1.NamespaceInfo, limits meta.WriteLimits, queue *replica.Replica, c kv.Claim, blockedReason string,
 ) (int64, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	usage := queue.Usage(ns.GetId())
 	r := room{
-		dirtyLimit: meta.DirtyLimit(ns),
-		hardLimit:  meta.HardLimit(ns),
+		dirtyLimit: limits.Dirty,
+		hardLimit:  limits.Hard,
 		dirty:      usage.DirtyBytes,
 		open:       usage.OpenBytes,
 		pending:    t.pending[ns.GetId()],
@@ -153,7 +153,7 @@ func (t *claimTable) claim(
 	answer, bytes := r.decide(c)
 	switch answer {
 	case refused:
-		return 0, errHardLimit(ns, r.open+c.Bytes)
+		return 0, errHardLimit(ns, r.open+c.Bytes, r.hardLimit)
 	case mustWait:
 		t.waited[ns.GetId()] = time.Now()
 		return 0, errNoRoom(ns, r, c, blockedReason)
@@ -177,8 +177,7 @@ func (t *claimTable) writersWaiting(namespace uint32) bool {
 
 func formatBytes(n int64) string { return humanize.IBytes(uint64(n)) }
 
-func errHardLimit(ns *kvdv1.NamespaceInfo, needed int64) error {
-	limit := meta.HardLimit(ns)
+func errHardLimit(ns *kvdv1.NamespaceInfo, needed, limit int64) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
 		"the unfinished writes and multipart uploads of namespace %s need at least %s, but may take only %s; "+
 			"write less at a time, or run %s",

@@ -102,7 +102,8 @@ func TestWaitingWriteIsToldTheCause(t *testing.T) {
 		{mib, 8 * mib, mib, 0, "dirty limit is 1.0 MiB; kvctl -n runs flush.*--dirty-limit"},
 	} {
 		ns := &kvdv1.NamespaceInfo{Name: "runs", DirtyLimitBytes: test.dirtyLimit, StorageQuotaBytes: test.quota}
-		r := room{dirtyLimit: meta.DirtyLimit(ns), hardLimit: meta.HardLimit(ns), dirty: test.dirty, open: test.open}
+		limits := meta.WriteLimitsOf(ns, nil)
+		r := room{dirtyLimit: limits.Dirty, hardLimit: limits.Hard, dirty: test.dirty, open: test.open}
 		c := kv.Claim{Bytes: 1}
 		answer, _ := r.decide(c)
 		require.Equal(t, mustWait, answer, "%+v", test)

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/health"
@@ -25,11 +26,17 @@ import (
 // (isStraggler), the part moves to another holder, and finally to the leader. Holders could send
 // whole objects and save two requests, but a file's first byte would then have to wait for all
 // earlier changes.
+//
+// A node's window is the number of parts that it is given at a time. It doubles with each round of
+// parts, up to the capacity that the node has published, and shrinks while parts are slow. With a
+// fixed window that fills a large node's link, parts would time out in that node's queue whenever
+// the origin throttles.
 
 const (
-	// partsPerNode is the number of parts of a namespace's multipart uploads that one node sends to
-	// the origin at a time, if its memory allows.
-	partsPerNode = 16
+	// minWindow is the window with which a node starts. It sends that many parts if its memory allows.
+	minWindow = 16
+	// slowPart is the duration from which a part shrinks its node's window.
+	slowPart = maxYield + time.Second
 
 	// A node is too slow (a straggler), and its part of a multipart upload is reassigned, if an
 	// idle node that also stores the part sent its own latest part slowFactor times faster. The
@@ -61,12 +68,14 @@ type partJob struct {
 type senders struct {
 	self      uint64
 	nodes     func() []uint64 // returns the IDs of this node and the nodes connected to it
-	health    *health.Table   // the node's health table, which reads also update
+	capacity  func(node uint64) *kvdv1.NodeCapacity
+	health    *health.Table // the node's health table, which reads also update
 	namespace uint32
 
-	mu     sync.Mutex
-	busy   map[uint64]int
-	latest map[uint64]sentPart
+	mu      sync.Mutex
+	busy    map[uint64]int
+	windows map[uint64]int // see windowLocked
+	latest  map[uint64]sentPart
 	// waiting has the parts of multipart uploads that wait because all nodes that could send them
 	// are busy. It is sorted by the Raft log index of the write that each part belongs to.
 	waiting []*waiter
@@ -77,21 +86,25 @@ type sentPart struct {
 	took time.Duration
 }
 
-// A waiter is a part of a multipart upload that waits until a node that may send it has fewer than
-// partsPerNode parts in flight.
+// A waiter is a part of a multipart upload that waits until a node that may send it has room in
+// its window.
 type waiter struct {
 	job        partJob
 	candidates []uint64
 	granted    chan uint64
 }
 
-func newSenders(namespace uint32, self uint64, nodes func() []uint64, health *health.Table) *senders {
+func newSenders(
+	namespace uint32, self uint64, nodes func() []uint64, capacity func(uint64) *kvdv1.NodeCapacity, health *health.Table,
+) *senders {
 	return &senders{
 		namespace: namespace,
 		self:      self,
 		nodes:     nodes,
+		capacity:  capacity,
 		health:    health,
 		busy:      map[uint64]int{},
+		windows:   map[uint64]int{},
 		latest:    map[uint64]sentPart{},
 	}
 }
@@ -142,16 +155,33 @@ func (s *senders) try(ctx context.Context, job partJob, node uint64, send func(c
 		}
 	}()
 	err := send(ctx, node)
+	s.record(node, sentPart{size: job.size, took: time.Since(began)}, err)
 	if err != nil && errors.Is(context.Cause(ctx), errStraggler) {
 		return errStraggler
 	}
-	if err == nil {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.latest[node] = sentPart{size: job.size, took: time.Since(began)}
-	}
 	return err
 }
+
+// record adapts a node's window to the outcome of a part.
+func (s *senders) record(node uint64, part sentPart, err error) {
+	capacity := int(s.capacity(node).GetUploadParts())
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err == nil {
+		s.latest[node] = part
+	}
+	switch window := s.windowLocked(node); {
+	case err != nil || part.took >= slowPart:
+		s.windows[node] = window - 1
+	case 2*s.busy[node] >= window: // a window that is mostly unused has not been tested
+		s.windows[node] = min(window+1, capacity)
+	}
+}
+
+func (s *senders) windowLocked(node uint64) int { return max(s.windows[node], minWindow) }
+
+// roomLocked returns how many more parts fit in a node's window. It is negative if that has shrunk.
+func (s *senders) roomLocked(node uint64) int { return s.windowLocked(node) - s.busy[node] }
 
 // isStraggler reports whether another node that stores a part (a holder) would upload it sooner
 // than the node that has been sending it for elapsed. Holders are compared with each other, because
@@ -202,7 +232,7 @@ func (s *senders) candidates(job partJob) []uint64 {
 	return []uint64{s.self}
 }
 
-// acquire waits until one of a part's candidate nodes is sending fewer than partsPerNode parts,
+// acquire waits until one of a part's candidate nodes has room in its window,
 // counts the part against that node, and returns the node's ID. It returns zero if no candidate is
 // left.
 func (s *senders) acquire(ctx context.Context, job partJob) (node uint64, err error) {
@@ -238,8 +268,8 @@ func (s *senders) grantLocked(w *waiter) bool {
 		w.granted <- 0
 		return true
 	}
-	node := slices.MinFunc(w.candidates, func(a, b uint64) int { return s.busy[a] - s.busy[b] })
-	if s.busy[node] >= partsPerNode {
+	node := slices.MaxFunc(w.candidates, func(a, b uint64) int { return s.roomLocked(a) - s.roomLocked(b) })
+	if s.roomLocked(node) <= 0 {
 		return false
 	}
 	s.busy[node]++
@@ -248,7 +278,7 @@ func (s *senders) grantLocked(w *waiter) bool {
 }
 
 // release records that a node chosen by acquire has stopped sending its part of a multipart upload.
-// It assigns the free slot to the oldest waiting part that the node may send.
+// It fills the node's window with the oldest waiting parts that the node may send.
 func (s *senders) release(node uint64) {
 	if node == 0 {
 		return
@@ -256,7 +286,14 @@ func (s *senders) release(node uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.busy[node]--
-	s.waiting = slices.DeleteFunc(s.waiting, func(w *waiter) bool {
-		return s.busy[node] < partsPerNode && slices.Contains(w.candidates, node) && s.grantLocked(w)
-	})
+	for i := 0; s.roomLocked(node) > 0; {
+		skipped := slices.IndexFunc(s.waiting[i:], func(w *waiter) bool {
+			return slices.Contains(w.candidates, node) && s.grantLocked(w)
+		})
+		if skipped < 0 {
+			return
+		}
+		i += skipped
+		s.waiting = slices.Delete(s.waiting, i, i+1)
+	}
 }

@@ -21,7 +21,7 @@ import (
 )
 
 func TestSenders(t *testing.T) {
-	const parts = 10 * partsPerNode
+	const parts = 10 * minWindow
 	errBroken := errors.New("broken")
 	for name, test := range map[string]struct {
 		took    map[uint64]time.Duration // by node; a second if it is absent
@@ -47,7 +47,7 @@ func TestSenders(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {
 				var health health.Table
-				s := newSenders(1, 1, func() []uint64 { return []uint64{1, 2, 3, 4} }, &health)
+				s := newSenders(1, 1, func() []uint64 { return []uint64{1, 2, 3, 4} }, withParts(minWindow), &health)
 				var mu sync.Mutex
 				var senders []uint64
 				send := func(ctx context.Context, node uint64) error {
@@ -80,10 +80,46 @@ func TestSenders(t *testing.T) {
 	}
 }
 
+func withParts(parts uint32) func(uint64) *kvdv1.NodeCapacity {
+	return func(uint64) *kvdv1.NodeCapacity { return &kvdv1.NodeCapacity{UploadParts: parts} }
+}
+
+func TestWindowFollowsTheNodeAndTheOrigin(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		const capacity = 384
+		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(capacity), &health.Table{})
+		// upload returns the most parts in flight, with an origin that serves so many each second.
+		upload := func(perSecond int) (most int) {
+			serving := make(chan struct{}, perSecond)
+			send := func(context.Context, uint64) error {
+				s.mu.Lock()
+				most = max(most, s.busy[1])
+				s.mu.Unlock()
+				serving <- struct{}{}
+				time.Sleep(time.Second)
+				<-serving
+				return nil
+			}
+			var wg sync.WaitGroup
+			for range 3 * capacity {
+				wg.Go(func() { assert.NoError(t, s.do(t.Context(), partJob{size: 1}, send)) })
+			}
+			wg.Wait()
+			return most
+		}
+		require.Equal(t, capacity, upload(1000))
+		const throttled = 4
+		upload(throttled)
+		longestWait := time.Duration(upload(throttled)) * time.Second / throttled
+		require.Less(t, longestWait, partTimeout)
+		require.Equal(t, capacity, upload(1000))
+	})
+}
+
 func TestOlderChangesAreSentFirst(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, &health.Table{})
-		for range partsPerNode {
+		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(minWindow), &health.Table{})
+		for range minWindow {
 			_, err := s.acquire(t.Context(), partJob{})
 			require.NoError(t, err)
 		}

@@ -83,6 +83,10 @@ type Members interface {
 	Alone() bool
 	// LivePeers returns the IDs of the other nodes that are running.
 	LivePeers() []uint64
+	// Capacity returns what a node has published about its size, or nil.
+	Capacity(node uint64) *kvdv1.NodeCapacity
+	// WriteLimits returns a namespace's limits, whose defaults follow the nodes' drives.
+	WriteLimits(*kvdv1.NamespaceInfo) meta.WriteLimits
 }
 
 // A Reader reads large written values from the nodes that store them. holder.Reader implements it.
@@ -332,7 +336,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		replica: r,
 		term:    term,
 		stat:    o.Stat,
-		senders: newSenders(ns.GetId(), s.cfg.NodeID, s.liveNodes, s.cfg.Health),
+		senders: newSenders(ns.GetId(), s.cfg.NodeID, s.liveNodes, s.cfg.Members.Capacity, s.cfg.Health),
 	}
 	l.ctx, l.stop = context.WithCancel(ctx)
 	l.uploader = newUploader(uploaderConfig{
@@ -426,12 +430,14 @@ func (s *Service) makeRoom(ctx context.Context) {
 	writable := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return !ns.GetWritable() })
 	for _, ns := range writable {
 		available := s.cfg.Drives.Available()
-		hasReplica := s.localReplica(ns) != nil
+		local := s.localReplica(ns)
 		// most is an upper bound on the space that the namespace's uploaded values take on this
 		// node.
-		most := uint64(meta.DirtyLimit(ns))
-		if !hasReplica {
+		most := uint64(s.cfg.Members.WriteLimits(ns).Dirty)
+		if local == nil {
 			most = min(most, s.cfg.Drives.Bytes())
+		} else if available > 0 { // a replica on a full disk may lag
+			most = min(most, uint64(local.Usage(ns.GetId()).CleanBytes))
 		}
 		if available >= most {
 			continue
@@ -440,7 +446,7 @@ func (s *Service) makeRoom(ctx context.Context) {
 			NamespaceId: ns.GetId(),
 			KeepBytes:   int64(available),
 			NodeId:      s.cfg.NodeID,
-			HasReplica:  hasReplica,
+			HasReplica:  local != nil,
 		}
 		route := router.Route{Shard: s.shardOf(ns)}
 		_, err := router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_Evict_FullMethodName, req, s.Evict)

@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
-	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/index"
@@ -74,7 +73,7 @@ func (l *leader) reclaimSpace(ctx context.Context) {
 			return
 		}
 		usage := l.replica.Usage(ns.GetId())
-		err := l.evict(ctx, meta.DirtyLimit(ns)-usage.DirtyBytes-usage.OpenBytes)
+		err := l.evict(ctx, l.cfg.Members.WriteLimits(ns).Dirty-usage.DirtyBytes-usage.OpenBytes)
 		if err == nil && time.Since(pruned) >= pruneInterval {
 			pruned = time.Now()
 			last, err = l.pruneIfChanged(ctx, last)

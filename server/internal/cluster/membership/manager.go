@@ -56,6 +56,8 @@ type Config struct {
 	DuplicateTimeout    time.Duration
 	Lookup              func(ctx context.Context, host string) ([]string, error)
 
+	// Capacity is published in the node's record.
+	Capacity *kvdv1.NodeCapacity
 	// CacheID is the ID that a cache node asks for when it joins. It determines which chunks of
 	// cached objects the node owns; see meta.CacheShare.
 	CacheID uint64
@@ -222,6 +224,7 @@ func (m *Manager) record() *kvdv1.NodeRecord {
 		CacheBytes:  cmp.Or(m.cacheBytes.Load(), registered.GetCacheBytes()),
 		Role:        m.cfg.Role,
 		CacheId:     m.cfg.CacheID,
+		Capacity:    m.cfg.Capacity,
 		HasWriteDir: m.cfg.HasWriteDir,
 	}
 	if !m.cfg.NoZone {

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
@@ -302,7 +303,7 @@ func (r *Registrar) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (*
 	})
 }
 
-// Run keeps this node's address, version, cache capacity and failure domains current in the
+// Run keeps this node's address, version, capacities and failure domains current in the
 // registry until ctx ends.
 func (r *Registrar) Run(ctx context.Context) {
 	log := logutil.RateLimited(r.members.log)
@@ -338,7 +339,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	have := m.Node(m.NodeID())
 	current := have.GetAddress() == want.GetAddress() && have.GetVersion() == want.GetVersion() &&
 		have.GetCacheBytes() == want.GetCacheBytes() && have.GetHostId() == want.GetHostId() &&
-		have.GetHasWriteDir() == want.GetHasWriteDir() && sameFailureDomains(have, want)
+		have.GetHasWriteDir() == want.GetHasWriteDir() && sameFailureDomains(have, want) &&
+		proto.Equal(have.GetCapacity(), want.GetCapacity())
 	if current || have == nil || removed(have) || m.cfg.Life.Conflicted() {
 		return nil
 	}

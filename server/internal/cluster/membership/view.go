@@ -46,6 +46,15 @@ func (m *Manager) Node(id uint64) *kvdv1.NodeRecord {
 	return meta.FindNode(nodes, id)
 }
 
+// Capacity returns what a node has published about its size, or nil.
+func (m *Manager) Capacity(id uint64) *kvdv1.NodeCapacity { return m.Node(id).GetCapacity() }
+
+// WriteLimits returns the limits of a writable namespace with the current members.
+func (m *Manager) WriteLimits(ns *kvdv1.NamespaceInfo) meta.WriteLimits {
+	nodes, _ := m.Nodes()
+	return meta.WriteLimitsOf(ns, nodes)
+}
+
 // Subscribe registers f to be called whenever the result of Nodes changes. f must not block.
 func (m *Manager) Subscribe(f func()) {
 	m.viewMu.Lock()

@@ -29,28 +29,36 @@ const (
 )
 
 const (
-	// defaultDirtyLimit is the default limit on the bytes of a namespace that await upload to the
-	// origin. It is enough for a few checkpoints of a mid-sized model.
-	defaultDirtyLimit = 64 << 30
+	// The default dirty limit is 1/dirtyShare of the nodes' drives, so that the two copies of a
+	// namespace's dirty data take half of them. It is at least minDefaultDirtyLimit: on small drives,
+	// one checkpoint may need all the space, and writes wait when that runs out.
+	dirtyShare           = 4
+	minDefaultDirtyLimit = 64 << 30
 	// maxLimitBytes keeps sums and small multiples of limits from overflowing.
 	maxLimitBytes = 1 << 56
 
-	// HardLimit returns hardLimitFactor times a namespace's limit on bytes that await upload, but
-	// at least minHardLimit bytes.
+	// The hard limit is hardLimitFactor times the dirty limit, but at least minHardLimit bytes.
 	hardLimitFactor = 4
 	minHardLimit    = 1 << 30
 )
 
-// DirtyLimit returns how many bytes of a writable namespace may be waiting for their upload to the
-// origin before new writes have to wait.
-func DirtyLimit(ns *kvdv1.NamespaceInfo) int64 { return withinQuota(ns, configuredDirtyLimit(ns)) }
+// WriteLimits bound the bytes of a writable namespace that its origin does not have yet.
+type WriteLimits struct {
+	// Dirty is how much may await upload before new writes have to wait.
+	Dirty int64
+	// Hard limits the completed writes and those in progress together. Unless the storage quota caps
+	// it, it is higher than Dirty, so that the writes that have begun can finish.
+	Hard int64
+}
 
-// HardLimit returns how many bytes of a writable namespace may be stored in the cluster but not yet
-// uploaded to its bucket, counting both completed writes and writes in progress. Unless the storage
-// quota caps it, it is higher than DirtyLimit, at which new writes start to wait, so that the
-// writes that have already begun can finish.
-func HardLimit(ns *kvdv1.NamespaceInfo) int64 {
-	return withinQuota(ns, max(hardLimitFactor*configuredDirtyLimit(ns), minHardLimit))
+// WriteLimitsOf returns the limits of a writable namespace in a cluster of the given nodes.
+func WriteLimitsOf(ns *kvdv1.NamespaceInfo, nodes []*kvdv1.NodeRecord) WriteLimits {
+	dirty := min(ns.GetDirtyLimitBytes(), maxLimitBytes)
+	if dirty == 0 {
+		dirty = defaultDirtyLimit(nodes)
+	}
+	hard := max(hardLimitFactor*dirty, minHardLimit)
+	return WriteLimits{Dirty: withinQuota(ns, dirty), Hard: withinQuota(ns, hard)}
 }
 
 // RaiseCommand returns the kvctl command that an error message should suggest when a write has
@@ -64,8 +72,16 @@ func RaiseCommand(ns *kvdv1.NamespaceInfo, limit int64) string {
 	return fmt.Sprintf("kvctl namespace set %s --%s SIZE", ns.GetName(), flag)
 }
 
-func configuredDirtyLimit(ns *kvdv1.NamespaceInfo) uint64 {
-	return min(cmp.Or(ns.GetDirtyLimitBytes(), defaultDirtyLimit), maxLimitBytes)
+// defaultDirtyLimit also counts nodes that are down or draining, so that a restart does not lower the
+// limit in the middle of a save.
+func defaultDirtyLimit(nodes []*kvdv1.NodeRecord) uint64 {
+	var limit uint64
+	for _, n := range nodes {
+		if n.GetState() != Removed {
+			limit = min(limit+n.GetCapacity().GetWriteBytes()/dirtyShare, maxLimitBytes)
+		}
+	}
+	return max(limit, minDefaultDirtyLimit)
 }
 
 func withinQuota(ns *kvdv1.NamespaceInfo, bytes uint64) int64 {

@@ -157,6 +157,7 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		changed.Host = c.Update.GetHost()
 		changed.HostId = c.Update.GetHostId()
 		changed.CacheBytes = c.Update.GetCacheBytes()
+		changed.Capacity = c.Update.GetCapacity()
 		changed.HasWriteDir = c.Update.GetHasWriteDir()
 		if changed.Zone != have.GetZone() || changed.Rack != have.GetRack() || changed.Host != have.GetHost() {
 			changed.PairedWith = 0 // so that the pair is examined again

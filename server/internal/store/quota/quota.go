@@ -53,6 +53,11 @@ type MetaGroup interface {
 	MetaLeader() raft.NodeID
 }
 
+// Members knows the limits that follow the cluster's size. membership.Manager implements it.
+type Members interface {
+	WriteLimits(*kvdv1.NamespaceInfo) meta.WriteLimits
+}
+
 // Config configures a Manager. All fields are required.
 type Config struct {
 	NodeID     uint64
@@ -62,6 +67,7 @@ type Config struct {
 	Replicas   Replicas
 	Remover    Remover
 	Meta       MetaGroup
+	Members    Members
 	Dialer     peer.Dialer
 	Life       *lifecycle.State
 	Clock      clock.Clock
@@ -102,9 +108,9 @@ func limit(ns *kvdv1.NamespaceInfo) int64 {
 
 // neededChunkBytes returns the most bytes of chunks that the values of ns may legitimately occupy,
 // or 0 if there is no limit.
-func neededChunkBytes(ns *kvdv1.NamespaceInfo) int64 {
+func (m *Manager) neededChunkBytes(ns *kvdv1.NamespaceInfo) int64 {
 	if ns.GetWritable() {
-		return meta.HardLimit(ns)
+		return m.cfg.Members.WriteLimits(ns).Hard
 	}
 	return limit(ns)
 }
@@ -168,7 +174,7 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 // whose size it understates. CheckChunk therefore also limits the total size of the stored chunks.
 // That limit is well above the quota, to allow for unfinished uploads and uncollected garbage.
 func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
-	quota := neededChunkBytes(ns)
+	quota := m.neededChunkBytes(ns)
 	if err := m.Check(ns, uploadBytes, 0); err != nil || quota == 0 {
 		return err
 	}
