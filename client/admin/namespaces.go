@@ -29,7 +29,8 @@ type NamespaceSpec struct {
 	// [client.Client.WritesBack].
 	Writable bool
 	// DirtyLimit is the size in bytes of the writes that the origin may lack before further ones wait.
-	// Values that the origin has stay replicated in the rest of that space. Zero means 64 GiB.
+	// Values that the origin has stay replicated in the rest of that space. Zero means a quarter of the
+	// nodes' drives, and at least 64 GiB.
 	DirtyLimit uint64
 	// RollbackAfter makes a Writable namespace roll back by itself once a write has counted as lost for
 	// that long. See [client.Client.RollBack]. Zero means never.

@@ -98,7 +98,7 @@ func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 	f.DurationVar(&spec.RefreshEvery, "refresh-every", 0,
 		"how often a cache namespace lists its listed prefixes again (0: never)")
 	f.Var((*cliflags.Bytes)(&spec.DirtyLimit), "dirty-limit",
-		"how much written data the origin may lack before writes wait for it (0: 64 GiB)")
+		"how much written data the origin may lack before writes wait for it (0: follows the nodes' drives)")
 	f.DurationVar(&spec.RollbackAfter, "rollback-after", 0,
 		"roll back, discarding all later changes, once a write has been reported lost for this long (0: never)")
 	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota",

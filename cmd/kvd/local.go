@@ -52,7 +52,8 @@ and it stops a minute after the last. It takes its settings from the program tha
 
   KVD_CACHE_DIR     a directory on a local disk (default: /var/tmp)
   KVD_CACHE_SIZE    the limit on cached bytes on disk (default: a quarter of the volume, at most 100GiB)
-  KVD_CACHE_MEMORY  the limit on memory (default: a quarter of the cgroup's or the host's, from 512MiB to 2GiB)`,
+  KVD_CACHE_MEMORY  the limit on memory (default: a quarter of the cgroup's or the host's, from 512MiB to 2GiB,
+                    or to 128MiB per core if that is more)`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return printStatus(cmd.Context(), cmd.OutOrStdout()) },
 	}
