@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"math"
 	"sort"
@@ -13,7 +14,7 @@ import (
 )
 
 const (
-	format = 3
+	format = 4
 
 	// A block ends with the record that takes it to blockSize.
 	blockSize    = 4 << 10
@@ -30,14 +31,29 @@ const (
 	restartSize  = 2
 	trailerSize  = 2 // the number of restart offsets, and the level
 	checksumSize = 8
-	footerSize   = 16 + checksumSize
+	footerSize   = 24 + checksumSize
+
+	// minEntrySize is the size of an entry whose key adds one byte to the previous one.
+	minEntrySize = 6
+	// maxRecordSize bounds a record: a key, a version and its integers.
+	maxRecordSize = 2*maxFieldSize + 128
 )
 
-// extent is the place of a block in its index.
+// These conversions do not compile unless every block that a Writer can produce fits the format.
+const (
+	_ = uint16(blockSize)                                 // the offset of a restart point
+	_ = uint8(blockSize / minEntrySize / restartInterval) // their number
+	_ = uint(maxBlockSize - 2*maxRecordSize - math.MaxUint8*restartSize - trailerSize)
+)
+
+// extent is the place of a block in its index, and the checksum of the bytes there.
 type extent struct {
-	offset int64
-	length int
+	offset   int64
+	length   int
+	checksum uint64
 }
+
+func (e extent) end() int64 { return e.offset + int64(e.length) }
 
 // child is a record of an inner block.
 type child struct {
@@ -46,18 +62,32 @@ type child struct {
 	summary Summary
 }
 
-// appendChecksum appends the checksum of a block or footer that will be stored at the given offset.
-func appendChecksum(b []byte, offset int64) []byte {
-	return binary.LittleEndian.AppendUint64(b, xxh3.HashSeed(b, uint64(offset)))
+func encodeFooter(root extent) []byte {
+	b := binary.LittleEndian.AppendUint64(nil, uint64(root.offset))
+	b = binary.LittleEndian.AppendUint64(b, root.checksum)
+	b = binary.LittleEndian.AppendUint32(b, uint32(root.length))
+	b = binary.LittleEndian.AppendUint32(b, format)
+	return binary.LittleEndian.AppendUint64(b, xxh3.Hash(b))
 }
 
-// verifyChecksum verifies and removes the checksum that appendChecksum added.
-func verifyChecksum(b []byte, offset int64) ([]byte, error) {
-	end := len(b) - checksumSize
-	if end < 1 || binary.LittleEndian.Uint64(b[end:]) != xxh3.HashSeed(b[:end], uint64(offset)) {
-		return nil, fmt.Errorf("%w: wrong checksum in the block at offset %d", ErrDamaged, offset)
+// decodeFooter verifies the footer that is stored at an offset, and returns the extent of the root.
+func decodeFooter(b []byte, offset int64) (extent, error) {
+	const end = footerSize - checksumSize
+	if binary.LittleEndian.Uint64(b[end:]) != xxh3.Hash(b[:end]) {
+		return extent{}, fmt.Errorf("%w: wrong checksum in the footer", ErrDamaged)
 	}
-	return b[:end], nil
+	if got := binary.LittleEndian.Uint32(b[20:]); got != format {
+		return extent{}, fmt.Errorf("read index: %w: format %d; upgrade kvd", errors.ErrUnsupported, got)
+	}
+	root := extent{
+		offset:   int64(binary.LittleEndian.Uint64(b)),
+		checksum: binary.LittleEndian.Uint64(b[8:]),
+		length:   int(binary.LittleEndian.Uint32(b[16:])),
+	}
+	if !root.precedes(offset) {
+		return extent{}, malformed(offset)
+	}
+	return root, nil
 }
 
 func malformed(offset int64) error {
@@ -118,10 +148,11 @@ func (b *blockBuilder) addChild(c child) {
 	for _, word := range c.summary.Hash {
 		b.buf = binary.LittleEndian.AppendUint64(b.buf, word)
 	}
+	b.buf = binary.LittleEndian.AppendUint64(b.buf, c.checksum)
 	b.summary = b.summary.Add(c.summary)
 }
 
-// finish returns the block without its checksum. The builder must be reset afterward.
+// finish returns the encoded block. The builder must be reset afterward.
 func (b *blockBuilder) finish(level int) []byte {
 	payload := append(b.buf, b.restarts...)
 	return append(payload, byte(len(b.restarts)/restartSize), byte(level)|b.flags)
@@ -316,20 +347,23 @@ type block struct {
 }
 
 // childMemory is the size of an element each of block.children, block.before and block.abbreviated.
-const childMemory = 120
+const childMemory = 128
 
-func decodeBlock(stored []byte, offset int64) (*block, error) {
-	payload, err := verifyChecksum(stored, offset)
-	if err != nil {
-		return nil, err
+// decodeBlock verifies and decodes the block at an extent. It does not retain payload.
+func decodeBlock(payload []byte, at extent) (*block, error) {
+	offset := at.offset
+	if xxh3.Hash(payload) != at.checksum {
+		return nil, fmt.Errorf("%w: wrong checksum in the block at offset %d", ErrDamaged, offset)
 	}
 	trailer := len(payload) - trailerSize
 	if trailer < 0 || int(payload[trailer])*restartSize > trailer {
 		return nil, malformed(offset)
 	}
 	end := trailer - int(payload[trailer])*restartSize
-	b := &block{offset: offset, level: int(payload[trailer+1] &^ markersFlag), memory: len(stored)}
+	b := &block{offset: offset, level: int(payload[trailer+1] &^ markersFlag)}
 	if b.level == 0 {
+		payload = bytes.Clone(payload)
+		b.memory = len(payload)
 		b.records = payload[:end]
 		b.restarts = payload[end:trailer]
 		b.hasMarkers = payload[trailer+1]&markersFlag != 0
@@ -348,14 +382,16 @@ func decodeBlock(stored []byte, offset int64) (*block, error) {
 		c.summary.Objects = d.count()
 		c.summary.Bytes = d.count()
 		c.summary.Hash = [2]uint64{d.word(), d.word()}
+		c.checksum = d.word()
 		b.children = append(b.children, c)
 		b.before = append(b.before, total)
-		b.memory += childMemory + len(c.first)
+		b.memory += len(c.first)
 		total = total.Add(c.summary)
 	}
 	if d.failed || len(b.children) == 0 || b.level > maxLevel {
 		return nil, malformed(offset)
 	}
+	b.memory += childMemory * cap(b.children)
 	b.prefix = b.children[0].first
 	for _, c := range b.children {
 		b.prefix = b.prefix[:sharedLength(b.prefix, c.first)]

@@ -10,16 +10,18 @@
 //
 // # Format
 //
-// An index is a sequence of blocks, children before their parents, followed by a footer. Each ends
-// with the XXH3 hash of its other bytes, seeded with its offset. Integers are varints, except
-// where a size in bytes is given; those are little-endian.
+// An index is a sequence of blocks, children before their parents, followed by a footer. As in ZFS,
+// a block's checksum is stored in the reference to it. It therefore proves not only that the bytes
+// are intact, but that they are the wanted block, from wherever they were read. The footer ends with
+// its own checksum. Checksums are XXH3 hashes. Integers are varints, except where a size in bytes is
+// given; those are little-endian.
 //
-//	block   = {record} {restart:2} restarts:1 level:1 checksum:8
+//	block   = {record} {restart:2} restarts:1 level:1
 //	record  = shared suffix-length suffix (entry | child)
-//	entry   = size time-delta version                           at level 0
-//	child   = offset [0 skipped] length objects bytes hash:16   above level 0
+//	entry   = size time-delta version                                      at level 0
+//	child   = offset [0 skipped] length objects bytes hash:16 checksum:8   above level 0
 //	version = hex-length<<1|has-rest hex [rest-length rest]
-//	footer  = root-offset:8 root-length:4 format:4 checksum:8
+//	footer  = root-offset:8 root-checksum:8 root-length:4 format:4 checksum:8
 //
 // A record stores only the part of its key that differs from the previous key in the block. The key
 // of a child is the first key below it. A version's leading hexadecimal digits are packed two to a

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/bits"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/zeebo/xxh3"
 
@@ -15,12 +16,34 @@ import (
 // ErrDamaged means that an index is truncated, fails a checksum or contradicts itself.
 var ErrDamaged = errors.New("index is damaged")
 
+// ErrInvalidEntry means that an entry exceeds a limit of the format.
+var ErrInvalidEntry = errors.New("a listing cannot hold the object")
+
 // Entry describes one version of an origin object.
 type Entry struct {
 	Key     string
 	Size    int64 // in bytes
 	ModTime int64 // in Unix milliseconds, or zero if unknown
 	Version string
+}
+
+// check returns an error unless the format can hold e.
+func (e Entry) check() error {
+	switch {
+	case !utf8.ValidString(e.Key):
+		return e.invalid("its key is not UTF-8")
+	case len(e.Key) > maxFieldSize:
+		return e.invalid("its key has %d bytes, and the limit is %d", len(e.Key), maxFieldSize)
+	case len(e.Version) > maxFieldSize:
+		return e.invalid("its version has %d bytes, and the limit is %d", len(e.Version), maxFieldSize)
+	case e.Size < 0:
+		return e.invalid("its size is %d", e.Size)
+	}
+	return nil
+}
+
+func (e Entry) invalid(reason string, args ...any) error {
+	return fmt.Errorf("%w %.256q: %s", ErrInvalidEntry, e.Key, fmt.Sprintf(reason, args...))
 }
 
 // IsMarker reports whether e is a directory marker: an object whose key ends in a slash, and that only

@@ -3,9 +3,9 @@ package index
 import (
 	"bytes"
 	"context"
-	"encoding/binary"
 	"fmt"
 	"io"
+	"math"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -195,9 +196,69 @@ func TestSkippedNames(t *testing.T) {
 func TestWriterRejectsInvalidEntries(t *testing.T) {
 	w := NewWriter(io.Discard)
 	require.NoError(t, w.Add(Entry{Key: "b"}))
-	for _, e := range []Entry{{Key: "a"}, {Key: "b"}, {Key: "\xff"}, {Key: "c", Size: -1}} {
-		require.Error(t, w.Add(e), "%q", e.Key)
+	require.Error(t, w.Add(Entry{Key: "a"}))
+	require.Error(t, w.Add(Entry{Key: "b"}))
+	require.NoError(t, w.Add(Entry{Key: "c", Size: math.MaxInt64}))
+	long := strings.Repeat("x", maxFieldSize+1)
+	for name, e := range map[string]Entry{
+		"encoding":   {Key: "\xff"},
+		"key":        {Key: long},
+		"version":    {Key: "d", Version: long},
+		"size":       {Key: "d", Size: -1},
+		"total size": {Key: "d", Size: 1},
+	} {
+		require.ErrorIs(t, w.Add(e), ErrInvalidEntry, name)
 	}
+}
+
+func TestLargestEntries(t *testing.T) {
+	var entries []Entry
+	for i := range 16 {
+		field := strings.Repeat(string(rune('g'+i)), maxFieldSize)
+		modTime := []int64{math.MinInt64, math.MaxInt64}[i%2]
+		entries = append(entries, Entry{Key: field, Version: field, Size: math.MaxInt64 / 16, ModTime: modTime})
+	}
+	checkView(t, viewOf(fileOf(encode(t, entries))), entries)
+}
+
+// tail is a file of which only the bytes from an offset on exist.
+type tail struct {
+	offset int64
+	data   []byte
+}
+
+func (t tail) ReadAt(p []byte, offset int64) (int, error) {
+	return bytes.NewReader(t.data).ReadAt(p, offset-t.offset)
+}
+
+// The test writes only the end of a huge index. A reference that is never followed stands for the rest.
+func TestOffsetsAndPositionsBeyond32Bits(t *testing.T) {
+	const omittedBytes, omittedObjects = 1 << 40, 1 << 35
+	var buf bytes.Buffer
+	w := NewWriter(&buf)
+	w.size = omittedBytes
+	w.levels = append(w.levels, &blockBuilder{})
+	w.levels[1].addChild(child{extent{length: 1}, "a", Summary{Objects: omittedObjects, Bytes: 1 << 60}})
+	entries := samples(20_000)
+	for _, e := range entries {
+		require.NoError(t, w.Add(e))
+	}
+	require.NoError(t, w.Close())
+
+	v := viewOf(Section(io.NewSectionReader(tail{omittedBytes, buf.Bytes()}, 0, w.Size())))
+	checkView(t, v.After(entries[0].Key), entries[1:])
+	array, err := v.Array(t.Context())
+	require.NoError(t, err)
+	require.EqualValues(t, omittedObjects+len(entries), array.Summary.Objects)
+}
+
+func TestBlockOfAnotherIndexIsDetected(t *testing.T) {
+	entries := samples(400)
+	data := encode(t, entries)
+	entries[0].Version = entries[1].Version
+	copy(data, encode(t, entries)[:2*blockSize])
+	_, err := viewOf(fileOf(data)).Find(t.Context(), []string{entries[0].Key})
+	require.ErrorIs(t, err, ErrDamaged)
 }
 
 func TestBytesPerKey(t *testing.T) {
@@ -349,23 +410,19 @@ func TestDamageIsDetected(t *testing.T) {
 	}
 }
 
-// FuzzReader reads an index whose two blocks have arbitrary contents but valid checksums.
+// FuzzReader reads an index whose root, which can be a leaf, has arbitrary contents but a valid checksum.
 func FuzzReader(f *testing.F) {
 	var leaf, root blockBuilder
 	for _, e := range samples(2*restartInterval + 1) {
 		leaf.addEntry(e)
 	}
 	encoded := leaf.finish(0)
-	root.addChild(child{extent{0, len(encoded) + checksumSize}, leaf.first, leaf.summary})
+	root.addChild(child{extent{0, len(encoded), xxh3.Hash(encoded)}, leaf.first, leaf.summary})
 	f.Add(encoded, root.finish(1), leaf.last)
 	f.Add([]byte{}, encoded, "train/")
 	f.Fuzz(func(t *testing.T, leaf, root []byte, key string) {
-		data := appendChecksum(bytes.Clone(leaf), 0)
-		footer := binary.LittleEndian.AppendUint64(nil, uint64(len(data)))
-		footer = binary.LittleEndian.AppendUint32(footer, uint32(len(root)+checksumSize))
-		footer = binary.LittleEndian.AppendUint32(footer, format)
-		data = append(data, appendChecksum(bytes.Clone(root), int64(len(data)))...)
-		data = append(data, appendChecksum(footer, int64(len(data)))...)
+		footer := encodeFooter(extent{int64(len(leaf)), len(root), xxh3.Hash(root)})
+		data := slices.Concat(leaf, root, footer)
 
 		check := func(_ any, err error) {
 			if err != nil {

@@ -1,10 +1,7 @@
 package index
 
 import (
-	"bytes"
 	"context"
-	"encoding/binary"
-	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -17,12 +14,18 @@ const (
 	maxBatch = 1024
 	// maxReadAhead limits the leaves that a scan reads at once.
 	maxReadAhead = 64
+	// minMerged is the number of adjacent blocks from which one read is cheaper than several. Such a
+	// read has no Checksum, so a remote File has to fetch some bytes around it.
+	minMerged = 8
 )
 
 // Read is a request to fill Dst with the bytes at Offset.
 type Read struct {
 	Offset int64
 	Dst    []byte
+	// Checksum, unless it is zero, is the XXH3 hash that the bytes should have. A File need not check
+	// it, but can use it instead of checksums of its own.
+	Checksum uint64
 }
 
 // A File holds the bytes of an index. Its methods may be called concurrently.
@@ -78,20 +81,13 @@ func (r *Reader) loadRoot(ctx context.Context) (*block, error) {
 	if size < footerSize {
 		return nil, fmt.Errorf("%w: it has only %d bytes", ErrDamaged, size)
 	}
-	read := Read{size - footerSize, make([]byte, footerSize)}
+	read := Read{Offset: size - footerSize, Dst: make([]byte, footerSize)}
 	if err := r.file.Read(ctx, []Read{read}); err != nil {
 		return nil, err
 	}
-	footer, err := verifyChecksum(read.Dst, read.Offset)
+	at, err := decodeFooter(read.Dst, read.Offset)
 	if err != nil {
 		return nil, err
-	}
-	if got := binary.LittleEndian.Uint32(footer[12:]); got != format {
-		return nil, fmt.Errorf("read index: %w: format %d; upgrade kvd", errors.ErrUnsupported, got)
-	}
-	at := extent{int64(binary.LittleEndian.Uint64(footer)), int(binary.LittleEndian.Uint32(footer[8:]))}
-	if !at.precedes(read.Offset) {
-		return nil, malformed(read.Offset)
 	}
 	blocks, err := r.fetch(ctx, []extent{at})
 	if err != nil {
@@ -106,31 +102,19 @@ func (e extent) precedes(offset int64) bool {
 	return e.offset >= 0 && e.length > 0 && e.length <= maxBlockSize && e.offset <= offset-int64(e.length)
 }
 
-// fetch reads blocks with one call to the file. It merges the reads of adjacent blocks.
+// fetch reads blocks with one call to the file.
 func (r *Reader) fetch(ctx context.Context, extents []extent) ([]*block, error) {
 	total := 0
 	for _, e := range extents {
 		total += e.length
 	}
 	buf := make([]byte, total)
-	var reads []Read
-	rest := buf
-	for i, e := range extents {
-		if i > 0 && extents[i-1].offset+int64(extents[i-1].length) == e.offset {
-			last := &reads[len(reads)-1]
-			last.Dst = last.Dst[:len(last.Dst)+e.length]
-		} else {
-			reads = append(reads, Read{e.offset, rest[:e.length]})
-		}
-		rest = rest[e.length:]
-	}
-	if err := r.file.Read(ctx, reads); err != nil {
+	if err := r.file.Read(ctx, planReads(extents, buf)); err != nil {
 		return nil, err
 	}
 	blocks := make([]*block, len(extents))
 	for i, e := range extents {
-		// Copy the block, so that caching it does not keep the others in memory.
-		b, err := decodeBlock(bytes.Clone(buf[:e.length]), e.offset)
+		b, err := decodeBlock(buf[:e.length], e)
 		if err != nil {
 			return nil, err
 		}
@@ -138,6 +122,29 @@ func (r *Reader) fetch(ctx context.Context, extents []extent) ([]*block, error) 
 		buf = buf[e.length:]
 	}
 	return blocks, nil
+}
+
+// planReads returns the reads that fill buf with the concatenation of the extents.
+func planReads(extents []extent, buf []byte) (reads []Read) {
+	for len(extents) > 0 {
+		first := extents[0]
+		adjacent := 1
+		for adjacent < len(extents) && extents[adjacent-1].end() == extents[adjacent].offset {
+			adjacent++
+		}
+		read := Read{Offset: first.offset}
+		if adjacent >= minMerged {
+			read.Dst = buf[:extents[adjacent-1].end()-first.offset]
+			extents = extents[adjacent:]
+		} else {
+			read.Dst = buf[:first.length]
+			read.Checksum = first.checksum
+			extents = extents[1:]
+		}
+		reads = append(reads, read)
+		buf = buf[len(read.Dst):]
+	}
+	return reads
 }
 
 // edge names one child of an inner block.

@@ -42,7 +42,7 @@ type Sorter struct {
 // exceed 256 times the limit.
 func NewSorter(scratch Scratch, limit int) *Sorter { return &Sorter{scratch: scratch, limit: limit} }
 
-// Add adds an entry.
+// Add adds an entry. It or Finish returns [ErrInvalidEntry] if the format cannot hold an earlier one.
 func (s *Sorter) Add(e Entry) error {
 	s.pending = append(s.pending, e)
 	s.memory += entryMemory + len(e.Key) + len(e.Version)

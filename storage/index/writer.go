@@ -1,32 +1,39 @@
 package index
 
 import (
-	"encoding/binary"
 	"fmt"
 	"io"
-	"unicode/utf8"
+	"math"
+
+	"github.com/zeebo/xxh3"
 )
 
 // Writer writes an index. It holds one block per level in memory.
 type Writer struct {
-	w       io.Writer
-	size    int64
-	levels  []*blockBuilder // leaves first
-	last    string
-	summary Summary
+	w           io.Writer
+	size        int64
+	levels      []*blockBuilder // leaves first
+	last        string
+	objectBytes int64 // the total size of the entries, which bounds that of every summary
+	summary     Summary
 }
 
 // NewWriter returns a Writer that writes an index to w, one block at a time.
 func NewWriter(w io.Writer) *Writer { return &Writer{w: w, levels: []*blockBuilder{{}}} }
 
-// Add appends an entry. Keys must be UTF-8, not empty and in strictly increasing order.
+// Add appends an entry. Keys must be UTF-8, not empty and in strictly increasing order. It returns
+// [ErrInvalidEntry] for an entry that the format cannot hold.
 func (w *Writer) Add(e Entry) error {
 	if e.Key <= w.last {
 		return fmt.Errorf("add %q to an index: it does not sort after %q", e.Key, w.last)
 	}
-	if !utf8.ValidString(e.Key) || len(e.Key) > maxFieldSize || len(e.Version) > maxFieldSize || e.Size < 0 {
-		return fmt.Errorf("add %.256q to an index: its key, size or version is invalid", e.Key)
+	if err := e.check(); err != nil {
+		return err
 	}
+	if e.Size > math.MaxInt64-w.objectBytes {
+		return e.invalid("with it, the objects total 8 EiB or more")
+	}
+	w.objectBytes += e.Size
 	w.last = e.Key
 	w.levels[0].addEntry(e)
 	for level := 0; w.levels[level].full(); level++ {
@@ -53,10 +60,9 @@ func (w *Writer) flush(level int) error {
 }
 
 func (w *Writer) write(payload []byte) (extent, error) {
-	stored := appendChecksum(payload, w.size)
-	at := extent{w.size, len(stored)}
-	w.size += int64(len(stored))
-	_, err := w.w.Write(stored)
+	at := extent{w.size, len(payload), xxh3.Hash(payload)}
+	w.size = at.end()
+	_, err := w.w.Write(payload)
 	return at, err
 }
 
@@ -76,10 +82,7 @@ func (w *Writer) Close() error {
 	if err != nil {
 		return err
 	}
-	footer := binary.LittleEndian.AppendUint64(nil, uint64(root.offset))
-	footer = binary.LittleEndian.AppendUint32(footer, uint32(root.length))
-	footer = binary.LittleEndian.AppendUint32(footer, format)
-	_, err = w.write(footer)
+	_, err = w.write(encodeFooter(root))
 	return err
 }
 

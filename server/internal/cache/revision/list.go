@@ -36,12 +36,12 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	defer slots.Release(1)
 	scratch, err := os.CreateTemp(s.cfg.ScratchDir, "listing-")
 	if err != nil {
-		return scratchError(err)
+		return sortError(err)
 	}
 	defer scratch.Close()
 	// The file is unlinked at once, so that a crash leaves nothing behind.
 	if err := os.Remove(scratch.Name()); err != nil {
-		return scratchError(err)
+		return sortError(err)
 	}
 	built, err := s.build(ctx, r, scratch)
 	if err != nil {
@@ -91,9 +91,14 @@ func (s *Service) listingSlots(q listingQueue) *semaphore.Weighted {
 	return s.mu.listings[q]
 }
 
-func scratchError(err error) error {
+// sortError converts an error of an index.Sorter or of its scratch file to a status error.
+func sortError(err error) error {
+	if errors.Is(err, index.ErrInvalidEntry) {
+		return rpcerr.Invalid("list the origin: %v; move the object, or list a prefix without it", err)
+	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
-		"sort the listing: %v; check the volume of the node's disk cache", err)
+		"sort the listing: %v; check the volume of the node's data directory, "+
+			"which needs about 120 free bytes per object", err)
 }
 
 // build lists the job's prefix in the origin, and returns the sorted listing index, which it writes
@@ -122,7 +127,7 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		for _, o := range objects {
 			e := entryOf(o)
 			if err := sorter.Add(e); err != nil {
-				return scratchError(err)
+				return sortError(err)
 			}
 			switch {
 			case e.IsSkipped():
@@ -150,7 +155,7 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	}
 	built, err := sorter.Finish(ctx)
 	if err != nil {
-		return nil, scratchError(err)
+		return nil, sortError(err)
 	}
 	return built, nil
 }
