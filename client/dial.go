@@ -64,7 +64,8 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		OriginTTL: params.OriginTTL,
 		Written:   params.Written,
 
-		Invalidations: params.Invalidations,
+		Invalidations:   params.Invalidations,
+		IndexCacheBytes: params.IndexCacheBytes,
 	})
 	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	if err := c.checkNotObject(ctx); err != nil {

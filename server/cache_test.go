@@ -305,7 +305,7 @@ func TestCacheCannotBePoisoned(t *testing.T) {
 			require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{{Key: keys[1], Handle: m.Encode()}}, nil)[0].Err,
 				client.ErrChanged)
 		}
-		require.Zero(t, c.nodes[0].cache.Disk.Stats().Entries, "only what the origin has is cached")
+		require.Zero(t, c.dataOnDisk(0), "only what the origin has is cached")
 		for _, key := range [][]byte{layout.CatalogKey(c.namespaceID()), layout.HeadKey(c.namespaceID())} {
 			_, err := c.sdk.Put(c.ctx, key, nil)
 			require.ErrorIs(t, err, client.ErrInvalid)
@@ -494,7 +494,7 @@ func TestCacheMembershipChanges(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(100)
 		c.warm(client.WarmOptions{})
-		share := func(node int) int { return c.nodes[node].cache.Disk.Stats().Entries }
+		share := c.dataOnDisk
 		require.Equal(t, 100, share(0)+share(1)+share(2), "one copy")
 
 		added := c.grow(c.nodes[0].Address())

@@ -61,7 +61,7 @@ func TestCacheSharesFollowCapacity(t *testing.T) {
 				owned++
 			}
 		}
-		require.Equal(t, c.nodes[0].cache.Disk.Stats().Entries, owned, "and so does the disk tier")
+		require.Equal(t, c.dataOnDisk(0), owned, "and so does the disk tier")
 	}, func(cfg *Config) {
 		cfg.ArenaBytes = 32 << 20
 		cfg.DiskCacheBytes = 100 << 20

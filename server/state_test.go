@@ -544,6 +544,8 @@ func TestIndexesAreReadFromTheState(t *testing.T) {
 		requireIndex(c.nodes[0])
 		_, err = c.nodes[0].cache.Catalogs.OpenIndex(id, indexID+1).Size(c.ctx)
 		require.ErrorIs(t, err, index.ErrDamaged)
+		_, err = c.nodes[0].cache.Catalogs.OpenIndex(id+1, indexID).Size(c.ctx)
+		require.ErrorIs(t, err, index.ErrDamaged, "the index belongs to another namespace")
 		c.stopNode(0)
 		requireIndex(cache)
 		began := time.Now()

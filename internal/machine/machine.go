@@ -71,6 +71,10 @@ func (s Size) ClientBytes() int {
 // answer much sooner than an origin.
 func (s Size) SaveBytes() int { return s.ClientBytes() / 4 }
 
+// IndexCacheBytes returns the memory in which one client may keep listings. The 2 GiB of a host with
+// 1 TiB hold a whole listing of 50 million objects, or the inner blocks of one of a billion.
+func (s Size) IndexCacheBytes() int { return int(min(max(s.Memory/512, 128*mib), 4096*mib)) }
+
 // MountRequests returns the number of background requests, such as read-ahead, that the kernel may
 // send to a mount at a time. It sends two for each file that is being read in order.
 func (s Size) MountRequests() int { return 2 * s.Requests() }

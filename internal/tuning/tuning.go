@@ -25,6 +25,10 @@ type Params struct {
 	// MaxLocations limits the number of keys whose location the client remembers. Each takes about
 	// 64 bytes, allocated on demand. A negative value remembers none.
 	MaxLocations int
+	// IndexCacheBytes limits the blocks of listings that the client keeps, which are allocated on demand.
+	// A whole index takes about 35 bytes per object. Of one that does not fit, the client keeps little
+	// more than the inner blocks, which take about 2.
+	IndexCacheBytes int
 	// OriginTTL replaces the TTL of a node whose clients follow the origin. The local cache's clients each
 	// have their own.
 	OriginTTL time.Duration
@@ -53,6 +57,7 @@ func (p *Params) SetDefaults() {
 	p.HedgeMin = cmp.Or(p.HedgeMin, time.Millisecond)
 	p.MaxLocations = cmp.Or(p.MaxLocations, 1<<22)
 	p.Machine = cmp.Or(p.Machine, machine.Detect())
+	p.IndexCacheBytes = cmp.Or(p.IndexCacheBytes, p.Machine.IndexCacheBytes())
 	if p.Jitter == nil {
 		p.Jitter = func(uint64) float64 { return rand.Float64() }
 	}

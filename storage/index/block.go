@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sort"
 	"strings"
 
@@ -391,7 +392,10 @@ func decodeBlock(payload []byte, at extent) (*block, error) {
 	if d.failed || len(b.children) == 0 || b.level > maxLevel {
 		return nil, malformed(offset)
 	}
-	b.memory += childMemory * cap(b.children)
+	// A large index has gigabytes of inner blocks, so they keep no spare capacity.
+	b.children = slices.Clone(b.children)
+	b.before = slices.Clone(b.before)
+	b.memory += childMemory * len(b.children)
 	b.prefix = b.children[0].first
 	for _, c := range b.children {
 		b.prefix = b.prefix[:sharedLength(b.prefix, c.first)]

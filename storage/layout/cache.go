@@ -53,13 +53,18 @@ func HeadKey(namespace uint32) []byte { return append(CatalogKey(namespace), "he
 // IndexKeyPrefix returns the prefix of the keys of a cache namespace's indexes.
 func IndexKeyPrefix(namespace uint32) []byte { return append(CatalogKey(namespace), indexInfix...) }
 
-// IndexPageSize is the unit in which nodes read and cache an index for clients that cannot reach its
-// replicas.
-const IndexPageSize = 256 << 10
+// IndexVersion is the version of every index. Nodes cache an index like an origin object that has this
+// version and its [IndexKey].
+const IndexVersion = "index"
 
 // IndexKey returns the key of an index.
 func IndexKey(namespace uint32, id uint64) []byte {
 	return strconv.AppendUint(IndexKeyPrefix(namespace), id, 16)
+}
+
+// IsIndexKey reports whether key has the prefix of some namespace's indexes.
+func IsIndexKey(key []byte) bool {
+	return hasCatalogHeader(key) && bytes.HasPrefix(key[catalogHeaderSize:], []byte(indexInfix))
 }
 
 // ParseIndexKey is the inverse of IndexKey.

@@ -908,7 +908,7 @@ func (x *DescribeResponse_Result) GetVerified() bool {
 
 type FetchRequest_Chunk struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
-	Key     []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Key     []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // Of an origin object, or a layout.IndexKey.
 	Version []byte                 `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
 	Size    int64                  `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"` // Of the object.
 	Index   int64                  `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"`

@@ -210,7 +210,7 @@ func (x *Catalog) GetIncomingIndexes() []uint64 {
 type Head struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Revision string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // Empty until a prefix has been listed.
-	Parts    []*IndexPart           `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"`       // The revision's, with only their prefixes and indexes.
+	Parts    []*IndexPart           `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"`       // The revision's, with only prefix, index and index_bytes.
 	// Incremented to invalidate what nodes have cached about keys that no part covers.
 	Invalidations uint64 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"`
 	// Incremented whenever something changes that readers see: the head, revisions, tags or listings.

@@ -744,134 +744,6 @@ func (x *CatalogExchange) GetWanted() map[uint32]uint64 {
 	return nil
 }
 
-type ReadIndexRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Index         uint64                 `protobuf:"fixed64,2,opt,name=index,proto3" json:"index,omitempty"`
-	Offset        int64                  `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
-	Length        int64                  `protobuf:"varint,4,opt,name=length,proto3" json:"length,omitempty"` // The range must lie within one page; see layout.IndexPageSize. It may be empty.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReadIndexRequest) Reset() {
-	*x = ReadIndexRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReadIndexRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReadIndexRequest) ProtoMessage() {}
-
-func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReadIndexRequest.ProtoReflect.Descriptor instead.
-func (*ReadIndexRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{14}
-}
-
-func (x *ReadIndexRequest) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *ReadIndexRequest) GetIndex() uint64 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
-func (x *ReadIndexRequest) GetOffset() int64 {
-	if x != nil {
-		return x.Offset
-	}
-	return 0
-}
-
-func (x *ReadIndexRequest) GetLength() int64 {
-	if x != nil {
-		return x.Length
-	}
-	return 0
-}
-
-type ReadIndexResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
-	Size          int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"` // Of the whole index.
-	Data          []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReadIndexResponse) Reset() {
-	*x = ReadIndexResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReadIndexResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReadIndexResponse) ProtoMessage() {}
-
-func (x *ReadIndexResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReadIndexResponse.ProtoReflect.Descriptor instead.
-func (*ReadIndexResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *ReadIndexResponse) GetDone() bool {
-	if x != nil {
-		return x.Done
-	}
-	return false
-}
-
-func (x *ReadIndexResponse) GetSize() int64 {
-	if x != nil {
-		return x.Size
-	}
-	return 0
-}
-
-func (x *ReadIndexResponse) GetData() []byte {
-	if x != nil {
-		return x.Data
-	}
-	return nil
-}
-
 var File_kvd_v1_revisions_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_revisions_proto_rawDesc = "" +
@@ -925,16 +797,7 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x0f.kvd.v1.CatalogR\x05value:\x028\x01\x1a9\n" +
 	"\vWantedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"{\n" +
-	"\x10ReadIndexRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
-	"\x05index\x18\x02 \x01(\x06R\x05index\x12\x16\n" +
-	"\x06offset\x18\x03 \x01(\x03R\x06offset\x12\x16\n" +
-	"\x06length\x18\x04 \x01(\x03R\x06length\"O\n" +
-	"\x11ReadIndexResponse\x12\x12\n" +
-	"\x04done\x18\x01 \x01(\bR\x04done\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x12\n" +
-	"\x04data\x18\x03 \x01(\fR\x04data2\xbe\x04\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x012\xfa\x03\n" +
 	"\tRevisions\x129\n" +
 	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12I\n" +
 	"\fFindOverlaps\x12\x1b.kvd.v1.FindOverlapsRequest\x1a\x1c.kvd.v1.FindOverlapsResponse\x12@\n" +
@@ -944,8 +807,7 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x05Lease\x12\x14.kvd.v1.LeaseRequest\x1a\x15.kvd.v1.LeaseResponse\x12C\n" +
 	"\n" +
 	"GetCatalog\x12\x19.kvd.v1.GetCatalogRequest\x1a\x1a.kvd.v1.GetCatalogResponse\x12D\n" +
-	"\x10ExchangeCatalogs\x12\x17.kvd.v1.CatalogExchange\x1a\x17.kvd.v1.CatalogExchange\x12B\n" +
-	"\tReadIndex\x12\x18.kvd.v1.ReadIndexRequest\x1a\x19.kvd.v1.ReadIndexResponse0\x01B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x10ExchangeCatalogs\x12\x17.kvd.v1.CatalogExchange\x1a\x17.kvd.v1.CatalogExchangeB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_revisions_proto_rawDescOnce sync.Once
@@ -959,7 +821,7 @@ func file_kvd_v1_revisions_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_revisions_proto_rawDescData
 }
 
-var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_kvd_v1_revisions_proto_goTypes = []any{
 	(*RunJobRequest)(nil),        // 0: kvd.v1.RunJobRequest
 	(*RunJobResponse)(nil),       // 1: kvd.v1.RunJobResponse
@@ -975,21 +837,19 @@ var file_kvd_v1_revisions_proto_goTypes = []any{
 	(*GetCatalogRequest)(nil),    // 11: kvd.v1.GetCatalogRequest
 	(*GetCatalogResponse)(nil),   // 12: kvd.v1.GetCatalogResponse
 	(*CatalogExchange)(nil),      // 13: kvd.v1.CatalogExchange
-	(*ReadIndexRequest)(nil),     // 14: kvd.v1.ReadIndexRequest
-	(*ReadIndexResponse)(nil),    // 15: kvd.v1.ReadIndexResponse
-	nil,                          // 16: kvd.v1.CatalogExchange.CatalogsEntry
-	nil,                          // 17: kvd.v1.CatalogExchange.WantedEntry
-	(*Job)(nil),                  // 18: kvd.v1.Job
-	(*Catalog)(nil),              // 19: kvd.v1.Catalog
+	nil,                          // 14: kvd.v1.CatalogExchange.CatalogsEntry
+	nil,                          // 15: kvd.v1.CatalogExchange.WantedEntry
+	(*Job)(nil),                  // 16: kvd.v1.Job
+	(*Catalog)(nil),              // 17: kvd.v1.Catalog
 }
 var file_kvd_v1_revisions_proto_depIdxs = []int32{
-	18, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
-	18, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
+	16, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
+	16, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
 	6,  // 2: kvd.v1.FindOverlapsResponse.overlaps:type_name -> kvd.v1.Overlap
-	19, // 3: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
-	16, // 4: kvd.v1.CatalogExchange.catalogs:type_name -> kvd.v1.CatalogExchange.CatalogsEntry
-	17, // 5: kvd.v1.CatalogExchange.wanted:type_name -> kvd.v1.CatalogExchange.WantedEntry
-	19, // 6: kvd.v1.CatalogExchange.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	17, // 3: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
+	14, // 4: kvd.v1.CatalogExchange.catalogs:type_name -> kvd.v1.CatalogExchange.CatalogsEntry
+	15, // 5: kvd.v1.CatalogExchange.wanted:type_name -> kvd.v1.CatalogExchange.WantedEntry
+	17, // 6: kvd.v1.CatalogExchange.CatalogsEntry.value:type_name -> kvd.v1.Catalog
 	0,  // 7: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
 	4,  // 8: kvd.v1.Revisions.FindOverlaps:input_type -> kvd.v1.FindOverlapsRequest
 	2,  // 9: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
@@ -998,18 +858,16 @@ var file_kvd_v1_revisions_proto_depIdxs = []int32{
 	9,  // 12: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
 	11, // 13: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
 	13, // 14: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogExchange
-	14, // 15: kvd.v1.Revisions.ReadIndex:input_type -> kvd.v1.ReadIndexRequest
-	1,  // 16: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
-	5,  // 17: kvd.v1.Revisions.FindOverlaps:output_type -> kvd.v1.FindOverlapsResponse
-	3,  // 18: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
-	8,  // 19: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
-	8,  // 20: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
-	10, // 21: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
-	12, // 22: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
-	13, // 23: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogExchange
-	15, // 24: kvd.v1.Revisions.ReadIndex:output_type -> kvd.v1.ReadIndexResponse
-	16, // [16:25] is the sub-list for method output_type
-	7,  // [7:16] is the sub-list for method input_type
+	1,  // 15: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
+	5,  // 16: kvd.v1.Revisions.FindOverlaps:output_type -> kvd.v1.FindOverlapsResponse
+	3,  // 17: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
+	8,  // 18: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
+	8,  // 19: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
+	10, // 20: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
+	12, // 21: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
+	13, // 22: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogExchange
+	15, // [15:23] is the sub-list for method output_type
+	7,  // [7:15] is the sub-list for method input_type
 	7,  // [7:7] is the sub-list for extension type_name
 	7,  // [7:7] is the sub-list for extension extendee
 	0,  // [0:7] is the sub-list for field type_name
@@ -1027,7 +885,7 @@ func file_kvd_v1_revisions_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_revisions_proto_rawDesc), len(file_kvd_v1_revisions_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -27,7 +27,6 @@ const (
 	Revisions_Lease_FullMethodName            = "/kvd.v1.Revisions/Lease"
 	Revisions_GetCatalog_FullMethodName       = "/kvd.v1.Revisions/GetCatalog"
 	Revisions_ExchangeCatalogs_FullMethodName = "/kvd.v1.Revisions/ExchangeCatalogs"
-	Revisions_ReadIndex_FullMethodName        = "/kvd.v1.Revisions/ReadIndex"
 )
 
 // RevisionsClient is the client API for Revisions service.
@@ -55,9 +54,6 @@ type RevisionsClient interface {
 	GetCatalog(ctx context.Context, in *GetCatalogRequest, opts ...grpc.CallOption) (*GetCatalogResponse, error)
 	// ExchangeCatalogs leaves both nodes with the newer edition in their mirrors. Only nodes may call it.
 	ExchangeCatalogs(ctx context.Context, in *CatalogExchange, opts ...grpc.CallOption) (*CatalogExchange, error)
-	// ReadIndex reads a part of an index from a replica or from the cluster's state in the bucket. It
-	// needs no quorum, and sends heartbeats as the methods of Cache do.
-	ReadIndex(ctx context.Context, in *ReadIndexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadIndexResponse], error)
 }
 
 type revisionsClient struct {
@@ -157,25 +153,6 @@ func (c *revisionsClient) ExchangeCatalogs(ctx context.Context, in *CatalogExcha
 	return out, nil
 }
 
-func (c *revisionsClient) ReadIndex(ctx context.Context, in *ReadIndexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadIndexResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Revisions_ServiceDesc.Streams[1], Revisions_ReadIndex_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[ReadIndexRequest, ReadIndexResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Revisions_ReadIndexClient = grpc.ServerStreamingClient[ReadIndexResponse]
-
 // RevisionsServer is the server API for Revisions service.
 // All implementations must embed UnimplementedRevisionsServer
 // for forward compatibility.
@@ -201,9 +178,6 @@ type RevisionsServer interface {
 	GetCatalog(context.Context, *GetCatalogRequest) (*GetCatalogResponse, error)
 	// ExchangeCatalogs leaves both nodes with the newer edition in their mirrors. Only nodes may call it.
 	ExchangeCatalogs(context.Context, *CatalogExchange) (*CatalogExchange, error)
-	// ReadIndex reads a part of an index from a replica or from the cluster's state in the bucket. It
-	// needs no quorum, and sends heartbeats as the methods of Cache do.
-	ReadIndex(*ReadIndexRequest, grpc.ServerStreamingServer[ReadIndexResponse]) error
 	mustEmbedUnimplementedRevisionsServer()
 }
 
@@ -237,9 +211,6 @@ func (UnimplementedRevisionsServer) GetCatalog(context.Context, *GetCatalogReque
 }
 func (UnimplementedRevisionsServer) ExchangeCatalogs(context.Context, *CatalogExchange) (*CatalogExchange, error) {
 	return nil, status.Error(codes.Unimplemented, "method ExchangeCatalogs not implemented")
-}
-func (UnimplementedRevisionsServer) ReadIndex(*ReadIndexRequest, grpc.ServerStreamingServer[ReadIndexResponse]) error {
-	return status.Error(codes.Unimplemented, "method ReadIndex not implemented")
 }
 func (UnimplementedRevisionsServer) mustEmbedUnimplementedRevisionsServer() {}
 func (UnimplementedRevisionsServer) testEmbeddedByValue()                   {}
@@ -399,17 +370,6 @@ func _Revisions_ExchangeCatalogs_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Revisions_ReadIndex_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(ReadIndexRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(RevisionsServer).ReadIndex(m, &grpc.GenericServerStream[ReadIndexRequest, ReadIndexResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Revisions_ReadIndexServer = grpc.ServerStreamingServer[ReadIndexResponse]
-
 // Revisions_ServiceDesc is the grpc.ServiceDesc for Revisions service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -450,11 +410,6 @@ var Revisions_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "RunJob",
 			Handler:       _Revisions_RunJob_Handler,
-			ServerStreams: true,
-		},
-		{
-			StreamName:    "ReadIndex",
-			Handler:       _Revisions_ReadIndex_Handler,
 			ServerStreams: true,
 		},
 	},

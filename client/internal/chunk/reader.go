@@ -33,6 +33,9 @@ type Range struct {
 	Manifest *layout.Manifest
 	Offset   int64
 	Dst      []byte
+	// Checksum, unless it is zero, is the XXH3 hash of the requested bytes. It lets a one-sided READ
+	// fetch only those, instead of the whole blocks that the chunk's own checksums cover.
+	Checksum uint64
 	// ReadAhead lets other requests to the origin go first.
 	ReadAhead bool
 	// Scan means that the range is part of a long sequential read.
@@ -106,6 +109,9 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 				lazy:      rg.Lazy,
 				again:     rg.Again,
 			})
+			if span.Length == len(rg.Dst) {
+				parts[len(parts)-1].checksum = rg.Checksum
+			}
 			dst = dst[span.Length:]
 		}
 		rg.Err = nil
@@ -191,6 +197,7 @@ type part struct {
 	valueKey  []byte
 	manifest  *layout.Manifest
 	dst       []byte // nil if the request moves no data
+	checksum  uint64 // see Range.Checksum; zero if the range has several parts
 	ahead     bool   // see Range.ReadAhead
 	random    bool   // see Range.Random
 	shareable bool   // see Range.shareable

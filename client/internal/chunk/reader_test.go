@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/zeebo/xxh3"
 	"go.uber.org/goleak"
 
 	"github.com/kvd-io/kvd/client/internal/clienttest"
@@ -133,6 +134,35 @@ func TestReadFetchesOnlyOverlappedBlocks(t *testing.T) {
 				require.EqualValues(t, moved, f.reader.Stats().Bytes-before)
 			}
 		}
+	})
+}
+
+func TestReadWithChecksumFetchesOnlyItsBytes(t *testing.T) {
+	const n = 4000
+	read := func(f *fixture, off int) Range {
+		want := f.value[off:][:n]
+		ranges := []Range{{Manifest: &f.manifest, Offset: int64(off), Dst: make([]byte, n), Checksum: xxh3.Hash(want)}}
+		f.reader.Read(f.t.Context(), ranges)
+		require.NoError(f.t, ranges[0].Err)
+		require.Equal(f.t, want, ranges[0].Dst)
+		return ranges[0]
+	}
+	withFixture(t, "across blocks", func(t *testing.T, f *fixture) {
+		require.True(t, read(f, block-100).Resident)
+		require.InDelta(t, n, f.transferred(), 500)
+	})
+	withFixture(t, "across chunks", func(t *testing.T, f *fixture) {
+		require.True(t, read(f, chunkSize-100).Resident)
+	})
+	withFixture(t, "overwritten", func(t *testing.T, f *fixture) {
+		_, memory := f.object(0)
+		f.net.Run = func(_ *clienttest.Node, _ *rdma.Batch, exec func() error, done func(error)) {
+			memory[n/2] ^= 1
+			err := exec()
+			memory[n/2] ^= 1
+			done(err)
+		}
+		require.False(t, read(f, 0).Resident)
 	})
 }
 

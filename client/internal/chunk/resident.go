@@ -31,7 +31,7 @@ type lookup struct {
 	answer *kvdv1.FetchResponse_Result
 
 	head   []byte // the object's header and key
-	sums   []byte // its block checksums; nil if pieces[0] is the whole chunk
+	sums   []byte // its block checksums; nil if pieces[0] is verified without them
 	pieces [3]piece
 
 	// late is set if the part's destination holds bytes that match their checksums, but that arrived
@@ -56,7 +56,7 @@ func (p *part) extent() int {
 	return layout.StoredSize(len(p.key), p.ChunkLen)
 }
 
-// A piece is a run of whole blocks that one READ fetches.
+// A piece is what one READ fetches: a run of whole blocks, or a part that has its own checksum.
 type piece struct {
 	offset int // within the chunk
 	data   []byte
@@ -208,6 +208,11 @@ func (a attempt) addReads(p *part) {
 		p.head = a.Add(p.place, headSize)
 		return
 	}
+	if p.checksum != 0 {
+		p.head = a.Add(p.place, headSize)
+		p.pieces[0] = piece{offset: p.Offset, data: a.Add(advance(p.place, headSize+p.Offset), p.Length)}
+		return
+	}
 	if innerStart, innerEnd := p.innerBlocks(); innerEnd == innerStart && end-start == p.ChunkLen {
 		object := a.Add(p.place, headSize+p.ChunkLen)
 		p.head = object[:headSize]
@@ -264,6 +269,9 @@ func (p *part) verifyObject(seed uint64) bool {
 	if h.State != layout.StateLive || h.ValueLen != p.ChunkLen || string(p.head[layout.HeaderSize:]) != string(p.key) {
 		return false
 	}
+	if p.checksum != 0 {
+		return xxh3.Hash(p.pieces[0].data) == p.checksum
+	}
 	if p.sums == nil {
 		return layout.VerifyObject(p.head, p.pieces[0].data, seed, p.place)
 	}
@@ -314,6 +322,15 @@ func (a attempt) accept(p *part, tier kvdv1.Tier) {
 	p.local = a.Session.Sync && p.answer == nil
 	if !p.again {
 		a.reader.count.oneSided.Add(1)
-		a.Session.NoteRead(p.hash.Tag(p.shard), p.Length)
+		a.Session.NoteRead(p.hash.Tag(p.shard), p.hitBytes())
 	}
+}
+
+// hitBytes returns what a part adds to the namespace's hits. Those describe data, so the read of a
+// listing is reported only to keep its chunk in memory.
+func (p *part) hitBytes() int {
+	if p.cached() && layout.IsIndexKey(p.valueKey) {
+		return 0
+	}
+	return p.Length
 }

@@ -102,19 +102,6 @@ func (c *CacheCall) GetVersioning(req *kvdv1.GetVersioningRequest) (*kvdv1.GetVe
 	return receive(c, stream.Recv)
 }
 
-// ReadIndex returns the node's answer.
-func (c *CacheCall) ReadIndex(req *kvdv1.ReadIndexRequest) (*kvdv1.ReadIndexResponse, error) {
-	stream, err := c.revisions.ReadIndex(c.ctx, req)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := receive(c, stream.Recv)
-	if err == nil && int64(len(resp.GetData())) != req.GetLength() {
-		err = errMalformed
-	}
-	return resp, err
-}
-
 // RunJob passes each state of a job, including the final one, to progress. It returns the last response.
 func (c *CacheCall) RunJob(req *kvdv1.RunJobRequest, progress func(*kvdv1.Job)) (*kvdv1.RunJobResponse, error) {
 	stream, err := c.revisions.RunJob(c.ctx, req)

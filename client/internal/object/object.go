@@ -87,7 +87,8 @@ type Layers struct {
 	OriginTTL time.Duration // if set, replaces the TTL with which the node has its clients follow the origin
 	Written   *written.Set  // may be nil
 
-	Invalidations *invalidation.Table // may be nil
+	Invalidations   *invalidation.Table // may be nil
+	IndexCacheBytes int                 // see tuning.Params
 }
 
 // A Namespace looks up, reads and writes objects. It is safe for concurrent use.
@@ -107,7 +108,8 @@ func NewNamespace(l Layers) *Namespace {
 		ns.finder = &replicatedFinder{cluster: l.Cluster, records: l.Records}
 		return ns
 	}
-	ns.origin = &originFinder{cluster: l.Cluster, chunks: l.Chunks, revisions: revision.NewStore(l.Cluster, l.Records)}
+	revisions := revision.NewStore(l.Cluster, l.Records, l.IndexCacheBytes)
+	ns.origin = &originFinder{cluster: l.Cluster, chunks: l.Chunks, revisions: revisions}
 	ns.origin.localWrites = l.Invalidations
 	ns.origin.written = l.Written
 	if info.FollowsOrigin() {

@@ -1,11 +1,9 @@
 // Package revision reads the catalog and the indexes of a cache namespace, and asks nodes to change
 // the catalog.
 //
-// All of them are ordinary values, so they are read with one-sided READs where possible. Only the
-// catalog and the copy of its head are mutable. A [Snapshot] reads neither of them, unless one of
-// its indexes has gone.
-//
-// If their shards do not answer, any node supplies the catalog (outage.go) and the indexes (index.go).
+// The catalog and the copy of its head are replicated values. If their shard does not answer, any node
+// supplies them (outage.go). A [Snapshot] reads neither of them, unless one of its indexes has gone.
+// Indexes are immutable, and are read from the nodes' caches like data (index.go).
 package revision
 
 import (
@@ -28,9 +26,6 @@ import (
 )
 
 const (
-	// blockCacheBytes holds the whole index of about four million keys. Of a larger index, the cache
-	// keeps little more than the inner blocks, which take about one byte per key.
-	blockCacheBytes = 128 << 20
 	// A Store forgets all its snapshots or open indexes when it has this many.
 	maxSnapshots = 64
 	maxIndexes   = 1024
@@ -48,20 +43,19 @@ type Store struct {
 	newestHead    atomic.Pointer[Head]         // replaced under mu
 	newestCatalog atomic.Pointer[knownCatalog] // likewise
 	outage        atomic.Pointer[outage]       // nil while the catalog's shard answers
-	detourUntil   atomic.Int64                 // from Cluster.Nanos; see detourTime
 
 	mu        sync.Mutex
 	snapshots map[string]*Snapshot
 	indexes   map[uint64]*index.Reader
 }
 
-// NewStore returns the Store of the cluster's namespace.
-func NewStore(cluster *session.Cluster, records *read.Reader) *Store {
+// NewStore returns the Store of the cluster's namespace. It caches up to cacheBytes of its indexes.
+func NewStore(cluster *session.Cluster, records *read.Reader, cacheBytes int) *Store {
 	return &Store{
 		cluster:   cluster,
 		records:   records,
 		chunks:    chunk.NewReader(cluster),
-		blocks:    index.NewCache(blockCacheBytes),
+		blocks:    index.NewCache(cacheBytes),
 		headKey:   layout.HeadKey(cluster.Namespace().ID),
 		snapshots: map[string]*Snapshot{},
 		indexes:   map[uint64]*index.Reader{},
@@ -303,7 +297,7 @@ func (s *Store) snapshot(id string, parts []*kvdv1.IndexPart) *Snapshot {
 	var opened []index.Part
 	for _, p := range parts {
 		if s.indexes[p.GetIndex()] == nil {
-			s.indexes[p.GetIndex()] = index.NewReader(&indexFile{store: s, id: p.GetIndex()}, s.blocks)
+			s.indexes[p.GetIndex()] = index.NewReader(newIndexFile(s.chunks, p), s.blocks)
 		}
 		opened = append(opened, index.Part{Prefix: string(p.GetPrefix()), Reader: s.indexes[p.GetIndex()]})
 	}

@@ -93,7 +93,6 @@ var rules = map[string]rule{
 
 	kvdv1.Revisions_FindOverlaps_FullMethodName:     {audience: clients},
 	kvdv1.Revisions_GetCatalog_FullMethodName:       {audience: clients},
-	kvdv1.Revisions_ReadIndex_FullMethodName:        {audience: clients, unaryLike: true},
 	kvdv1.Revisions_ExchangeCatalogs_FullMethodName: {audience: peers},
 
 	kvdv1.WriteBack_GetBacklog_FullMethodName: {audience: clients},

@@ -19,9 +19,8 @@ type Archive struct {
 	stores []origin.Store
 	name   func() string
 
-	// indexes maps the IDs of listing indexes to their objects in the bucket, according to the
-	// saved snapshot that was read last.
-	indexes atomic.Pointer[map[uint64]*kvdv1.StateBlob]
+	// snapshot is the saved snapshot that was read last, or nil.
+	snapshot atomic.Pointer[kvdv1.StateSnapshot]
 
 	mu       sync.Mutex
 	segments *segmentCache // nil until it is needed
@@ -30,9 +29,7 @@ type Archive struct {
 // NewArchive returns an Archive. The name function returns the URL of the saved cluster
 // state to read, or "" for as long as the cluster has none. The caller must call Close.
 func NewArchive(stores []origin.Store, name func() string) *Archive {
-	a := &Archive{stores: stores, name: name}
-	a.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
-	return a
+	return &Archive{stores: stores, name: name}
 }
 
 // Close releases the Archive's connections.
@@ -47,12 +44,12 @@ func (a *Archive) Close() {
 // OpenIndex returns a listing index from the state in the bucket, or nil if the cluster saves no
 // state. It performs no I/O. If the state lacks the index or has it damaged, the file's errors wrap
 // index.ErrDamaged.
-func (a *Archive) OpenIndex(id uint64) index.File {
+func (a *Archive) OpenIndex(namespace uint32, id uint64) index.File {
 	segments := a.open()
 	if segments == nil {
 		return nil
 	}
-	return archivedIndex{archive: a, segments: segments, id: id}
+	return archivedIndex{archive: a, segments: segments, namespace: namespace, id: id}
 }
 
 // open returns a cache for reading the cluster's saved metadata from the bucket, and creates it on
@@ -72,9 +69,9 @@ func (a *Archive) open() *segmentCache {
 }
 
 // find returns where a listing index is stored in the bucket.
-func (a *Archive) find(ctx context.Context, s *store, id uint64) (*kvdv1.StateBlob, error) {
+func (a *Archive) find(ctx context.Context, s *store, namespace uint32, id uint64) (*kvdv1.StateBlob, error) {
 	for {
-		if blob := (*a.indexes.Load())[id]; blob != nil {
+		if blob := indexBlob(a.snapshot.Load(), namespace, id); blob != nil {
 			return blob, nil
 		}
 		r, err := s.newest(ctx)
@@ -87,29 +84,41 @@ func (a *Archive) find(ctx context.Context, s *store, id uint64) (*kvdv1.StateBl
 		case errors.Is(err, errSuperseded):
 		case err != nil:
 			return nil, err
-		case snapshot.GetIndexes()[id] == nil:
+		case indexBlob(snapshot, namespace, id) == nil:
 			return nil, fmt.Errorf("%w: state %s does not have it", index.ErrDamaged, s.name)
 		default:
-			a.indexes.Store(&snapshot.Indexes)
+			a.snapshot.Store(snapshot)
 		}
 	}
+}
+
+// indexBlob returns the blob of an index, or nil unless the namespace's catalog refers to it. Clients
+// choose the ID, and must not get the listing of another namespace.
+func indexBlob(snapshot *kvdv1.StateSnapshot, namespace uint32, id uint64) *kvdv1.StateBlob {
+	for _, p := range snapshot.GetCatalogs()[namespace].GetParts() {
+		if p.GetIndex() == id {
+			return snapshot.GetIndexes()[id]
+		}
+	}
+	return nil
 }
 
 // archivedIndex is an index.File that reads a listing index (a list of a namespace's objects) from
 // the backup copy that the cluster saved in the bucket.
 type archivedIndex struct {
-	archive  *Archive
-	segments *segmentCache
-	id       uint64
+	archive   *Archive
+	segments  *segmentCache
+	namespace uint32
+	id        uint64
 }
 
 func (x archivedIndex) Size(ctx context.Context) (int64, error) {
-	blob, err := x.archive.find(ctx, x.segments.store, x.id)
+	blob, err := x.archive.find(ctx, x.segments.store, x.namespace, x.id)
 	return blob.GetSize(), x.classify(err)
 }
 
 func (x archivedIndex) Read(ctx context.Context, reads []index.Read) error {
-	blob, err := x.archive.find(ctx, x.segments.store, x.id)
+	blob, err := x.archive.find(ctx, x.segments.store, x.namespace, x.id)
 	for i := 0; i < len(reads) && err == nil; i++ {
 		err = x.segments.readAt(ctx, blob, reads[i].Dst, reads[i].Offset)
 	}
@@ -122,6 +131,6 @@ func (x archivedIndex) classify(err error) error {
 	}
 	// The listing index is damaged or missing in the bucket. The leader may upload it again under
 	// new object names, so clear the cached names to make the next read look them up.
-	x.archive.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
+	x.archive.snapshot.Store(nil)
 	return fmt.Errorf("%w: %v", index.ErrDamaged, err)
 }

@@ -23,15 +23,15 @@ const (
 // An Archive stores listing indexes in a bucket, with the cluster's saved state. state.Archive
 // implements it.
 type Archive interface {
-	// OpenIndex returns the archived listing index with an ID, or nil if the cluster has no
+	// OpenIndex returns one of a namespace's archived listing indexes, or nil if the cluster has no
 	// archive.
-	OpenIndex(id uint64) index.File
+	OpenIndex(namespace uint32, id uint64) index.File
 }
 
 // An archivePreference records that reading an index of an origin's objects from the cluster has
 // recently failed. Later reads then try the index's copy in a bucket first, instead of each waiting
 // for the cluster to time out. All of a node's index files share one archivePreference, because the
-// node opens a new file for each page of a listing that a client requests.
+// node opens a new file for each chunk of an index that it caches.
 type archivePreference struct {
 	// began is when reads switched to the bucket because the replicas failed, or nil if they use
 	// the replicas first.

@@ -188,7 +188,7 @@ func (c Catalog) Publish(r *kvdv1.Revision, parts []*kvdv1.IndexPart, now time.T
 	published.Parts = nil
 	for _, p := range parts {
 		published.Parts = append(published.Parts, c.partNumber(p))
-		c.Head.Parts = append(c.Head.Parts, &kvdv1.IndexPart{Prefix: p.Prefix, Index: p.Index})
+		c.Head.Parts = append(c.Head.Parts, &kvdv1.IndexPart{Prefix: p.Prefix, Index: p.Index, IndexBytes: p.IndexBytes})
 	}
 	c.Revisions = slices.DeleteFunc(c.Revisions, func(other *kvdv1.Revision) bool { return other == published })
 	c.Revisions = append(c.Revisions, published)

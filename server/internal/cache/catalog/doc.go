@@ -12,6 +12,7 @@
 //     prefix happens on demand, and a refresh repeats it.
 //   - An index is the sorted, immutable file of a listing's entries (see package index). It is
 //     stored as an ordinary chunked value, so replication and backups need nothing special.
+//     Clients read it through the caches of all nodes (see indexes.go in package readthrough).
 //   - A part pairs a prefix with an index. A revision is a list of parts, of which the one with the
 //     longest matching prefix answers for a key. Refreshing one directory of a large dataset
 //     therefore writes only that directory's index. A revision's ID is a hash of its entries.

@@ -103,7 +103,7 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
 	recent, _ := lru.New[string, []byte](recentChunks) // the size is positive
 	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id, recent: recent}
-	if archived := s.Archive.OpenIndex(id); archived != nil {
+	if archived := s.Archive.OpenIndex(namespace, id); archived != nil {
 		return archivedFile{replicas: replicas, archive: archived, preference: &s.preferArchive}
 	}
 	return replicas

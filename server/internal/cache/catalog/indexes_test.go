@@ -23,7 +23,7 @@ func (corruptRecords) ReadRecord(context.Context, *kvdv1.GetRequest) (*kvdv1.Get
 
 type noArchive struct{}
 
-func (noArchive) OpenIndex(uint64) index.File { return nil }
+func (noArchive) OpenIndex(uint32, uint64) index.File { return nil }
 
 type onlyVoter struct{}
 
@@ -33,7 +33,7 @@ func (onlyVoter) Voters(uint32) []uint64 { return []uint64{1} }
 func TestCorruptIndexIsDamaged(t *testing.T) {
 	alone := &router.Router{NodeID: 1, Shards: onlyVoter{}}
 	s := &Store{
-		Chunks:  chunks.NewReader(chunks.Config{Replicas: corruptRecords{}, Router: alone}),
+		Chunks:  chunks.NewReader(chunks.Config{NodeID: 1, Replicas: corruptRecords{}, Router: alone}),
 		Archive: noArchive{},
 	}
 	_, err := s.OpenIndex(1, 1).Size(t.Context())

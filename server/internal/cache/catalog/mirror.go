@@ -41,11 +41,10 @@ import (
 //  1. It tries a linearizable read of the head. If that gets no answer in time, the client asks a
 //     few nodes for their mirrors (revision.Service.GetCatalog), and uses the newest edition that
 //     it has seen. It keeps probing for the quorum in the background.
-//  2. If it can reach no replica of an index, it reads pages of the index through a node
-//     (revision.Service.ReadIndex), which caches them.
-//  3. If that node can reach no replica either, it reads the index from the archive, which is the
-//     cluster's saved state in a bucket (archive.go). Clients thus need no credentials for that
-//     bucket.
+//  2. It reads indexes from the nodes' caches, as it always does. A node fills a miss from any one
+//     replica.
+//  3. If that node can reach no replica, it reads the index from the archive, which is the cluster's
+//     saved state in a bucket (archive.go). Clients thus need no credentials for that bucket.
 //
 // Suppose that a refresh commits edition 8 while node C is cut off, and that the catalog's shard
 // then loses its quorum. A client that can reach only C reads edition 7, which is outdated but is a

@@ -7,7 +7,7 @@
 //   - A replicated chunk is read from a replica of its Raft group (replicated.go).
 //
 // The package shares its ranking of nodes and its failover with the client library, so both ask the
-// same node for a chunk. It is otherwise much smaller, because it reads only whole chunks, at
+// same node for a chunk. It is otherwise much smaller, because it READs only whole chunks, at
 // addresses that a response supplies.
 //
 // # Reading a cached or write-back chunk

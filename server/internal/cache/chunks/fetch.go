@@ -108,7 +108,7 @@ func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest
 		t.client = kvdv1.NewCacheClient(conn)
 		t.progress = progress
 		unread := batch
-		if s := r.sessions.get(ctx, node, read.Namespace); s != nil {
+		if s := r.sessionFor(ctx, node, read.Namespace, batch); s != nil {
 			if unread, err = t.request(ctx, unread, s); err != nil || len(unread) == 0 {
 				return err
 			}
@@ -124,6 +124,15 @@ func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest
 			c.Err = err
 		}
 	}
+}
+
+// sessionFor returns the session over which to READ a batch, or nil if the data must come over gRPC.
+// Ranges must, because the checksum that accompanies an address covers the whole chunk.
+func (r *Reader) sessionFor(ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo, batch []*Chunk) *session {
+	if slices.ContainsFunc(batch, func(c *Chunk) bool { return c.Range != nil }) {
+		return nil
+	}
+	return r.sessions.get(ctx, node, ns)
 }
 
 // A transfer reads chunks from one node.

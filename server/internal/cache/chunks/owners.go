@@ -59,14 +59,19 @@ type Chunk struct {
 	// [WriteBackChunk]). It is zero for an origin object.
 	Upload layout.ValueID
 	Index  int64
+	// Range is the part of the chunk to read, or nil for all of it.
+	Range *kvdv1.ByteRange
 	// Tier is where the chunk was found, such as in memory, on disk or in the origin.
 	Tier kvdv1.Tier
 	// Used reports whether the chunk's data has been passed to Read.Use.
 	Used bool
 }
 
-// Size returns the length of the chunk in bytes.
+// Size returns the length in bytes of the chunk, or of its Range.
 func (c *Chunk) Size() int {
+	if c.Range != nil {
+		return int(c.Range.GetLength())
+	}
 	if c.Upload.InPieces() {
 		return int(c.Object.Size)
 	}
@@ -143,7 +148,7 @@ func byNode(chunks []*Chunk, attempt func(node uint64, batch []*Chunk)) {
 	}
 }
 
-// NewRequest returns a request for some whole chunks of a namespace.
+// NewRequest returns a request for some chunks of a namespace.
 func NewRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) *kvdv1.FetchRequest {
 	req := &kvdv1.FetchRequest{NamespaceId: namespace, Mode: mode}
 	for _, c := range chunks {
@@ -152,6 +157,7 @@ func NewRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk)
 			Version: []byte(c.Object.Version),
 			Size:    c.Object.Size,
 			Index:   c.Index,
+			Range:   c.Range,
 		}
 		if c.Upload.InPieces() {
 			wanted.UploadId = c.Upload[:]

@@ -45,6 +45,7 @@
 //   - describe.go explains how clients learn the size and version of an object that no listing
 //     covers, and how those answers are invalidated.
 //   - ranges.go explains why some misses get only their range from the origin.
+//   - indexes.go explains how listings are cached like objects.
 //   - history.go explains how a tagged revision stays readable after the origin has changed.
 //
 // Fetch also serves two kinds of chunks that do not come from an origin, because they need the same
@@ -64,8 +65,7 @@
 //  4. A description is stamped with a count of invalidations that the catalog had reached before
 //     the origin was contacted. Otherwise a slow lookup could undo a refresh.
 //  5. This package never changes a catalog, and a fetch reads one only if the requested version is
-//     no longer current. Thus a missing mount cannot shrink a dataset, and reads do not depend on
-//     Raft.
+//     no longer current. Thus a missing mount cannot shrink a dataset, and reads need no quorum.
 //  6. A slot is never reused during disk or origin I/O, because late I/O would overwrite a chunk
 //     that the node may already have verified. At any other time reuse is safe, because the client
 //     takes the checksum from the response and not from the slot.

@@ -27,6 +27,8 @@ const (
 type chunk struct {
 	key    layout.CacheKey
 	object origin.Object
+	// indexID is set if object stands for the index of a listing; see indexes.go.
+	indexID uint64
 	// upload is set instead of object if the chunk is part of a large value that a client wrote.
 	upload layout.ValueID
 	// revision is the ID of the dataset version that the client has opened, if any.

@@ -63,8 +63,7 @@ import (
 const (
 	maxVersionIDs     = 1 << 14
 	versioningTimeout = 5 * time.Second
-	// maxTaggedViews limits the tagged revisions that a node keeps open for a namespace. It is
-	// small because each open listing index keeps a few of its chunks in memory.
+	// maxTaggedViews limits the tagged revisions that a node keeps open for a namespace.
 	maxTaggedViews   = 16
 	taggedBlockBytes = 2 << 20
 )
@@ -148,7 +147,7 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 		// damaged listing.
 		suffices = func(catalog.Catalog) bool { return false }
 	}
-	c, err := st.tagged.catalogs.Search(ctx, st.namespace, suffices)
+	c, err := st.catalogs.Search(ctx, st.namespace, suffices)
 	if err != nil || !c.Tagged(revision) {
 		return index.Entry{}, false, err
 	}
@@ -156,7 +155,7 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 		st.log.Warn("the origin has changed, and readers of the current revision get the old versions because it has a tag; "+
 			"run kvctl refresh to see the change", "namespace", st.counts.name, "revision", revision)
 	}
-	return find(st.tagged.open(st.namespace, c, revision))
+	return find(st.tagged.open(c, revision, st.openIndex))
 }
 
 // noncurrentAttributes returns the metadata of an object version that has been overwritten or
@@ -187,8 +186,6 @@ func (s *meteredOrigin) statVersion(ctx context.Context, obj origin.Object) (ori
 // taggedRevisions keeps open the listing indexes of the revisions that the node has found to have a
 // tag, so that it need not read the catalog for each object. It is cleared when it is full.
 type taggedRevisions struct {
-	catalogs *catalog.Store
-
 	mu     sync.Mutex
 	views  map[string]index.View // by revision
 	blocks *index.Cache
@@ -202,7 +199,9 @@ func (t *taggedRevisions) get(revision string) (index.View, bool) {
 }
 
 // open returns and remembers a view of the objects that a revision in c lists. It performs no I/O.
-func (t *taggedRevisions) open(namespace uint32, c catalog.Catalog, revision string) index.View {
+func (t *taggedRevisions) open(
+	c catalog.Catalog, revision string, openIndex func(*kvdv1.IndexPart) index.File,
+) index.View {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.views == nil || len(t.views) == maxTaggedViews {
@@ -211,7 +210,7 @@ func (t *taggedRevisions) open(namespace uint32, c catalog.Catalog, revision str
 	}
 	var parts []index.Part
 	for _, p := range c.PartsOf(c.Revision(revision)) {
-		file := t.catalogs.OpenIndex(namespace, p.Index)
+		file := openIndex(p)
 		parts = append(parts, index.Part{Prefix: string(p.Prefix), Reader: index.NewReader(file, t.blocks)})
 	}
 	t.views[revision] = index.NewView(parts...)

@@ -49,7 +49,12 @@ func (d readDestination) newBuffer(size int) *buffer {
 	return newHeapBuffer(size)
 }
 
-func (d readDestination) keep(_ context.Context, c *chunk, data []byte) { d.store.keep(c, data) }
+func (d readDestination) keep(ctx context.Context, c *chunk, data []byte) {
+	d.store.keep(c, data)
+	if c.inIndex() {
+		d.store.storeIndexChunk(ctx, c, data)
+	}
+}
 
 // A warmDestination caches the chunks that a warm-up job or a prefetch loads ahead of their use, and
 // sends them nowhere.
@@ -113,6 +118,10 @@ func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done 
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
 		missing := st.askPreviousOwners(ctx, chunks, finish)
 		for _, neighbors := range splitRuns(missing) {
+			if neighbors[0].inIndex() {
+				st.loadIndexChunks(ctx, neighbors, finish)
+				continue
+			}
 			if st.recentMisses.record(neighbors) {
 				partial <- neighbors
 				continue

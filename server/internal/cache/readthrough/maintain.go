@@ -3,6 +3,7 @@ package readthrough
 import (
 	"context"
 	"fmt"
+	"iter"
 	"slices"
 	"sync"
 
@@ -182,18 +183,29 @@ func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchReq
 // assigned to.
 func (s *Service) isCachedAtOwners(ctx context.Context, namespace uint32, o origin.Object) bool {
 	isMissing := func(c *chunks.Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
-	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
-	for first := int64(0); first < count; first += layout.MaxCacheBatch {
-		batch := make([]*chunks.Chunk, min(count-first, layout.MaxCacheBatch))
-		for i := range batch {
-			batch[i] = &chunks.Chunk{Object: o, Index: first + int64(i)}
-		}
+	for batch := range batchesOf(o) {
 		err := s.MaintainAtOwners(ctx, namespace, "", kvdv1.FetchRequest_MODE_LOCATE, batch)
 		if err != nil || slices.ContainsFunc(batch, isMissing) {
 			return false
 		}
 	}
 	return true
+}
+
+// batchesOf yields the chunks of an object, as many at a time as a request without data can name.
+func batchesOf(o origin.Object) iter.Seq[[]*chunks.Chunk] {
+	return func(yield func([]*chunks.Chunk) bool) {
+		count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
+		for first := int64(0); first < count; first += layout.MaxCacheBatch {
+			batch := make([]*chunks.Chunk, min(count-first, layout.MaxCacheBatch))
+			for i := range batch {
+				batch[i] = &chunks.Chunk{Object: o, Index: first + int64(i)}
+			}
+			if !yield(batch) {
+				return
+			}
+		}
+	}
 }
 
 // DropEverywhere removes a batch of chunks from all nodes, because any node may have cached one. It

@@ -62,6 +62,8 @@ type namespaceMetrics struct {
 	// served counts the same bytes as the readBytes metric. Unlike the metric, it restarts from
 	// zero if the namespace is dropped and created again.
 	served [len(tierLabels)]atomic.Uint64
+	// indexHitBytes is the part of the arena's hits that were reads of listings instead of data.
+	indexHitBytes atomic.Uint64
 }
 
 func (m *metrics) forNamespace(name string) *namespaceMetrics {
@@ -81,7 +83,7 @@ func (m *metrics) forNamespace(name string) *namespaceMetrics {
 }
 
 func (n *namespaceMetrics) countRead(c *chunk) {
-	if c.result.GetDelivery() == kvdv1.FetchResponse_DELIVERY_UNSPECIFIED {
+	if c.result.GetDelivery() == kvdv1.FetchResponse_DELIVERY_UNSPECIFIED || c.inIndex() {
 		return
 	}
 	tier := c.result.GetTier()
@@ -95,7 +97,7 @@ func (n *namespaceMetrics) countRead(c *chunk) {
 
 // FillUsage sets three fields of u for a cache namespace: the size of its disk tier, the bytes
 // served from the origin and the bytes that were not found in memory. The last two count only data
-// sent to clients, so they exclude warm-ups.
+// sent to clients, so they exclude warm-ups. It also takes the reads of listings out of u's hits.
 func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
 	if s.cfg.Disk != nil {
 		u.DiskTierBytes = uint64(s.cfg.Disk.Namespaces()[u.GetNamespaceId()].Bytes)
@@ -103,6 +105,7 @@ func (s *Service) FillUsage(u *kvdv1.NamespaceUsage) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if st := s.mu.stores[u.GetNamespaceId()]; st != nil {
+		u.HitBytes -= min(u.HitBytes, st.counts.indexHitBytes.Load())
 		u.OriginBytes = st.counts.served[kvdv1.Tier_TIER_ORIGIN].Load()
 		u.MissBytes = st.counts.served[kvdv1.Tier_TIER_DISK].Load() + u.OriginBytes
 	}

@@ -141,7 +141,8 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		overflow:          &s.overflow,
 		recentMisses:      &s.recentMisses,
 		prefetches:        semaphore.NewWeighted(int64(max(s.cfg.ReadRequests, minPrefetches))),
-		tagged:            taggedRevisions{catalogs: s.cfg.Catalogs},
+		indexLoads:        semaphore.NewWeighted(maxIndexLoads),
+		catalogs:          s.cfg.Catalogs,
 	}
 	s.applyQuota(ns)
 	s.mu.stores[namespace] = st

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -23,6 +24,7 @@ type store struct {
 	namespace uint32
 	scope     layout.CacheScope
 	origin    *meteredOrigin
+	catalogs  *catalog.Store
 	cluster   *chunks.Reader
 	disk      *diskcache.Cache
 	memory    *arena.Shard
@@ -56,6 +58,8 @@ type store struct {
 
 	// prefetches has a unit for each request with MODE_PREFETCH that may be loading chunks.
 	prefetches *semaphore.Weighted
+	// indexLoads has a unit for each chunk of an index that may be loading.
+	indexLoads *semaphore.Weighted
 
 	// invalidations is the highest value of the catalog's invalidation counter that this node has
 	// seen. Object sizes and versions that were cached under a lower value are out of date.
@@ -74,6 +78,7 @@ func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 		return false // The chunk belongs to a value that a client wrote, not to an origin object.
 	}
 	c.object = origin.Object{Key: string(wanted.GetKey()), Size: wanted.GetSize(), Version: string(wanted.GetVersion())}
+	c.indexID = st.indexID(c.object)
 	c.index = wanted.GetIndex()
 	m := st.scope.Manifest(wanted.GetKey(), c.object.Version, c.object.Size)
 	if c.index < 0 || c.index >= m.Chunks() || c.object.Version == "" {
@@ -162,6 +167,9 @@ func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
 	found, err := st.memory.ReadAt(c.key[:], c.size, dst, off)
 	if err != nil {
 		st.log.Error("a cached chunk is damaged in memory; check this host's RAM", "key", c.object.Key)
+	}
+	if found && c.inIndex() {
+		st.counts.indexHitBytes.Add(uint64(len(dst)))
 	}
 	return found
 }

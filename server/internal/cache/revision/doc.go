@@ -42,7 +42,7 @@
 // Running all jobs on the leader was rejected. It would make heartbeats unnecessary, but every
 // change of leader would restart the jobs, and Raft leaders move for many harmless reasons.
 //
-// This package also serves catalogs and indexes to clients that find no quorum (fallback.go). The
+// This package also serves catalogs to clients that find no quorum (mirror.go). The
 // overview of that protocol is in package catalog, in mirror.go.
 //
 // # Invariants

@@ -44,6 +44,7 @@ type Cache interface {
 		ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
 	) error
 	DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk)
+	DropIndex(ctx context.Context, namespace uint32, p *kvdv1.IndexPart)
 }
 
 // State backs up the namespaces' catalogs of revisions and tags to a bucket, if one is configured,
@@ -103,7 +104,6 @@ type Service struct {
 	}
 	running sync.WaitGroup
 
-	pages       *indexPages
 	mirrorReads mirrorReads
 }
 
@@ -112,8 +112,7 @@ func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	metrics := promauto.With(cfg.Metrics)
 	s := &Service{
-		cfg:   cfg,
-		pages: newIndexPages(),
+		cfg: cfg,
 		warmBytes: metrics.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_cache_warm_bytes", Help: "Progress of the latest warm-up, by state: done or total. One node reports it.",
 		}, []string{"namespace", "state"}),

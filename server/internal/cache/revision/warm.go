@@ -1,6 +1,7 @@
 package revision
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"math"
@@ -201,6 +202,9 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 	if dropErr != nil && !errors.Is(dropErr, index.ErrDamaged) {
 		return dropErr
 	}
+	if err := s.dropIndexes(ctx, r); err != nil {
+		return err
+	}
 	opened := newIndexes(s.cfg.Catalogs, r.ns)
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		listings, parts := c.Without(r.job.Prefix)
@@ -231,4 +235,18 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 		})
 		return nil
 	})
+}
+
+// dropIndexes removes the indexes at or under the job's prefix, of any revision, from the nodes' caches.
+func (s *Service) dropIndexes(ctx context.Context, r *run) error {
+	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
+	if err != nil {
+		return err
+	}
+	for _, p := range c.Parts {
+		if bytes.HasPrefix(p.Prefix, r.job.Prefix) {
+			s.cfg.Cache.DropIndex(ctx, r.ns.GetId(), p)
+		}
+	}
+	return nil
 }
