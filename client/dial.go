@@ -62,7 +62,6 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		Uploads:   c.uploads,
 		Locks:     c.locks,
 		OriginTTL: params.OriginTTL,
-		Written:   params.Written,
 
 		Invalidations:   params.Invalidations,
 		IndexCacheBytes: params.IndexCacheBytes,

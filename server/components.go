@@ -415,8 +415,6 @@ func (n *Node) openCheckpoint() *checkpoint.Components {
 		UploadBytes:      n.cfg.Memory.OriginWrites(),
 		FlushTimeout:     n.cfg.FlushTimeout,
 		RequestLifetime:  n.cfg.OriginRequestLifetime,
-		FollowsOrigins:   n.cfg.followsOrigins(),
-		WriteThrough:     n.cfg.WriteThroughNamespace,
 		FS:               n.cfg.FS,
 		DataDir:          n.cfg.DataDir,
 		Life:             n.life,

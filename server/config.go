@@ -170,15 +170,10 @@ type Config struct {
 	// which the delayed request could otherwise overwrite. The default is one minute.
 	OriginRequestLifetime time.Duration
 	// OriginTTL, if set, makes clients read an origin's current objects instead of those in a
-	// stored listing. A read sees every change to the origin that is older than OriginTTL, unless
-	// the key has a write that is not yet uploaded. It is meant for the nodes that serve a host
-	// that has no cluster. All nodes of a cluster must agree on it.
+	// stored listing. A read sees every change to the origin that is older than OriginTTL. It is
+	// meant for the local cache, and does not cover the keys that clients write to a writable
+	// namespace. All nodes of a cluster must agree on it.
 	OriginTTL time.Duration
-	// WriteThroughNamespace, if set, names a namespace whose client waits until each of its writes
-	// is uploaded to the origin. If the origin refuses a write, that client discards the write and
-	// reports the error itself, so the node does not alert an operator. See
-	// [Node.BeginWriteThrough].
-	WriteThroughNamespace string
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can
 	// be. All nodes must have the same URLs, and the same data under them.

@@ -28,7 +28,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/quota"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // fenceDelay is how long Start waits after an unclean shutdown, because the RDMA queue pairs of a
@@ -274,22 +273,6 @@ func (n *Node) ClusterID() string { return n.cluster.Members.ClusterID() }
 // The node takes no more written data afterwards, so the caller must go on to Leave and Stop.
 func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	return n.checkpoint.WriteBack.Flush(ctx, progress)
-}
-
-// BeginWriteThrough discards the unacknowledged changes that an earlier process has left in
-// [Config.WriteThroughNamespace], and returns their number. It must succeed once, before any client
-// writes there. That namespace uploads nothing to its origin until then.
-func (n *Node) BeginWriteThrough(ctx context.Context) (discarded int, err error) {
-	return n.checkpoint.WriteBack.BeginWriteThrough(ctx)
-}
-
-// MarkKey returns the key of the hidden object that identifies the origin of a writable namespace.
-func (n *Node) MarkKey(ctx context.Context, namespace string) (string, error) {
-	ns, err := n.cluster.Meta.NamespaceByName(ctx, namespace)
-	if err != nil {
-		return "", err
-	}
-	return layout.MarkDir + "/" + n.cache.ReadThrough.MarkID(ns), nil
 }
 
 // ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly

@@ -10,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/invalidation"
 	"github.com/kvd-io/kvd/internal/machine"
-	"github.com/kvd-io/kvd/internal/written"
 )
 
 // Params holds the parameters. A zero field selects its default.
@@ -34,8 +33,6 @@ type Params struct {
 	OriginTTL time.Duration
 	// Invalidations tells such a client which keys have been written on its host.
 	Invalidations *invalidation.Table
-	// Written holds the parts of such a client's URL in which the host's writers shorten that TTL.
-	Written *written.Set
 	// Machine determines the client's windows.
 	Machine machine.Size
 	// Requester is the ID under which the client's process has registered with the local cache.

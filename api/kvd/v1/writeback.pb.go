@@ -120,7 +120,7 @@ func (x Change_Condition) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Change_Condition.Descriptor instead.
 func (Change_Condition) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
 }
 
 type WriteBackOp_Action int32
@@ -138,9 +138,8 @@ const (
 	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
 	WriteBackOp_ACTION_FREEZE        WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
 	// Discard all queued changes and fence the namespace's clients, if no change is older than the index.
-	WriteBackOp_ACTION_ROLLBACK    WriteBackOp_Action = 11
-	WriteBackOp_ACTION_DISCARD_ALL WriteBackOp_Action = 20 // Discard all queued changes, none of which was reported as durable.
-	WriteBackOp_ACTION_SET_PARTS   WriteBackOp_Action = 30 // The origin has these parts of the multipart upload with the given ID.
+	WriteBackOp_ACTION_ROLLBACK  WriteBackOp_Action = 11
+	WriteBackOp_ACTION_SET_PARTS WriteBackOp_Action = 30 // The origin has these parts of the multipart upload with the given ID.
 )
 
 // Enum value maps for WriteBackOp_Action.
@@ -158,7 +157,6 @@ var (
 		9:  "ACTION_FORGET",
 		10: "ACTION_FREEZE",
 		11: "ACTION_ROLLBACK",
-		20: "ACTION_DISCARD_ALL",
 		30: "ACTION_SET_PARTS",
 	}
 	WriteBackOp_Action_value = map[string]int32{
@@ -174,7 +172,6 @@ var (
 		"ACTION_FORGET":        9,
 		"ACTION_FREEZE":        10,
 		"ACTION_ROLLBACK":      11,
-		"ACTION_DISCARD_ALL":   20,
 		"ACTION_SET_PARTS":     30,
 	}
 )
@@ -203,7 +200,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22, 0}
 }
 
 type BacklogRequest struct {
@@ -1131,102 +1128,6 @@ func (*PruneResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
 }
 
-type ReconcileRequest struct {
-	state         protoimpl.MessageState  `protogen:"open.v1"`
-	NamespaceId   uint32                  `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Keys          []*ReconcileRequest_Key `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReconcileRequest) Reset() {
-	*x = ReconcileRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReconcileRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReconcileRequest) ProtoMessage() {}
-
-func (x *ReconcileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReconcileRequest.ProtoReflect.Descriptor instead.
-func (*ReconcileRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *ReconcileRequest) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *ReconcileRequest) GetKeys() []*ReconcileRequest_Key {
-	if x != nil {
-		return x.Keys
-	}
-	return nil
-}
-
-type ReconcileResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Removed       []bool                 `protobuf:"varint,1,rep,packed,name=removed,proto3" json:"removed,omitempty"` // In the order of the keys.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReconcileResponse) Reset() {
-	*x = ReconcileResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReconcileResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReconcileResponse) ProtoMessage() {}
-
-func (x *ReconcileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReconcileResponse.ProtoReflect.Descriptor instead.
-func (*ReconcileResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *ReconcileResponse) GetRemoved() []bool {
-	if x != nil {
-		return x.Removed
-	}
-	return nil
-}
-
 type EvictRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -1239,7 +1140,7 @@ type EvictRequest struct {
 
 func (x *EvictRequest) Reset() {
 	*x = EvictRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1251,7 +1152,7 @@ func (x *EvictRequest) String() string {
 func (*EvictRequest) ProtoMessage() {}
 
 func (x *EvictRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1264,7 +1165,7 @@ func (x *EvictRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictRequest.ProtoReflect.Descriptor instead.
 func (*EvictRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *EvictRequest) GetNamespaceId() uint32 {
@@ -1303,7 +1204,7 @@ type EvictResponse struct {
 
 func (x *EvictResponse) Reset() {
 	*x = EvictResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1315,7 +1216,7 @@ func (x *EvictResponse) String() string {
 func (*EvictResponse) ProtoMessage() {}
 
 func (x *EvictResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1328,7 +1229,7 @@ func (x *EvictResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictResponse.ProtoReflect.Descriptor instead.
 func (*EvictResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
 }
 
 type SendPartRequest struct {
@@ -1345,7 +1246,7 @@ type SendPartRequest struct {
 
 func (x *SendPartRequest) Reset() {
 	*x = SendPartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1357,7 +1258,7 @@ func (x *SendPartRequest) String() string {
 func (*SendPartRequest) ProtoMessage() {}
 
 func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1370,7 +1271,7 @@ func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartRequest.ProtoReflect.Descriptor instead.
 func (*SendPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SendPartRequest) GetNamespaceId() uint32 {
@@ -1424,7 +1325,7 @@ type SendPartResponse struct {
 
 func (x *SendPartResponse) Reset() {
 	*x = SendPartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1436,7 +1337,7 @@ func (x *SendPartResponse) String() string {
 func (*SendPartResponse) ProtoMessage() {}
 
 func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1449,7 +1350,7 @@ func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartResponse.ProtoReflect.Descriptor instead.
 func (*SendPartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SendPartResponse) GetTag() string {
@@ -1469,7 +1370,7 @@ type ProbeOriginRequest struct {
 
 func (x *ProbeOriginRequest) Reset() {
 	*x = ProbeOriginRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1382,7 @@ func (x *ProbeOriginRequest) String() string {
 func (*ProbeOriginRequest) ProtoMessage() {}
 
 func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1395,7 @@ func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
 func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
@@ -1519,7 +1420,7 @@ type ProbeOriginResponse struct {
 
 func (x *ProbeOriginResponse) Reset() {
 	*x = ProbeOriginResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1531,7 +1432,7 @@ func (x *ProbeOriginResponse) String() string {
 func (*ProbeOriginResponse) ProtoMessage() {}
 
 func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1544,7 +1445,7 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
 // Change is a write or delete in an upload queue.
@@ -1588,7 +1489,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1600,7 +1501,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1613,7 +1514,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -1795,7 +1696,7 @@ type KeyChanges struct {
 
 func (x *KeyChanges) Reset() {
 	*x = KeyChanges{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1807,7 +1708,7 @@ func (x *KeyChanges) String() string {
 func (*KeyChanges) ProtoMessage() {}
 
 func (x *KeyChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1820,7 +1721,7 @@ func (x *KeyChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
 func (*KeyChanges) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *KeyChanges) GetFirst() uint64 {
@@ -1848,7 +1749,7 @@ type Replacements struct {
 
 func (x *Replacements) Reset() {
 	*x = Replacements{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1860,7 +1761,7 @@ func (x *Replacements) String() string {
 func (*Replacements) ProtoMessage() {}
 
 func (x *Replacements) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1873,7 +1774,7 @@ func (x *Replacements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
 func (*Replacements) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Replacements) GetObjects() int64 {
@@ -1906,7 +1807,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1918,7 +1819,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1931,7 +1832,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -1990,7 +1891,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2002,7 +1903,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2015,7 +1916,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -2057,7 +1958,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +1970,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2082,7 +1983,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -2109,7 +2010,7 @@ type DirtyPieces_Group struct {
 
 func (x *DirtyPieces_Group) Reset() {
 	*x = DirtyPieces_Group{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2121,7 +2022,7 @@ func (x *DirtyPieces_Group) String() string {
 func (*DirtyPieces_Group) ProtoMessage() {}
 
 func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2163,7 +2064,7 @@ type RollbackPlan_Change struct {
 
 func (x *RollbackPlan_Change) Reset() {
 	*x = RollbackPlan_Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2175,7 +2076,7 @@ func (x *RollbackPlan_Change) String() string {
 func (*RollbackPlan_Change) ProtoMessage() {}
 
 func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2219,66 +2120,6 @@ func (x *RollbackPlan_Change) GetLost() bool {
 	return false
 }
 
-type ReconcileRequest_Key struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                 // Of the write-back key, which was clean before the client asked the origin.
-	OriginVersion []byte                 `protobuf:"bytes,3,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"` // The origin's answer. Empty if it has no such object.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReconcileRequest_Key) Reset() {
-	*x = ReconcileRequest_Key{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReconcileRequest_Key) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReconcileRequest_Key) ProtoMessage() {}
-
-func (x *ReconcileRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReconcileRequest_Key.ProtoReflect.Descriptor instead.
-func (*ReconcileRequest_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12, 0}
-}
-
-func (x *ReconcileRequest_Key) GetKey() []byte {
-	if x != nil {
-		return x.Key
-	}
-	return nil
-}
-
-func (x *ReconcileRequest_Key) GetVersion() uint64 {
-	if x != nil {
-		return x.Version
-	}
-	return 0
-}
-
-func (x *ReconcileRequest_Key) GetOriginVersion() []byte {
-	if x != nil {
-		return x.OriginVersion
-	}
-	return nil
-}
-
 // Chunks names an upload whose chunks a value uses.
 type Change_Chunks struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2290,7 +2131,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2302,7 +2143,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2315,7 +2156,7 @@ func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
 func (*Change_Chunks) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
 }
 
 func (x *Change_Chunks) GetUploadId() []byte {
@@ -2342,7 +2183,7 @@ type WriteBackOp_Part struct {
 
 func (x *WriteBackOp_Part) Reset() {
 	*x = WriteBackOp_Part{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2354,7 +2195,7 @@ func (x *WriteBackOp_Part) String() string {
 func (*WriteBackOp_Part) ProtoMessage() {}
 
 func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2367,7 +2208,7 @@ func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Part.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Part) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22, 0}
 }
 
 func (x *WriteBackOp_Part) GetNumber() uint32 {
@@ -2400,7 +2241,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2412,7 +2253,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2425,7 +2266,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24, 1}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22, 1}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -2580,16 +2421,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\fPruneRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"\x0f\n" +
-	"\rPruneResponse\"\xc1\x01\n" +
-	"\x10ReconcileRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x120\n" +
-	"\x04keys\x18\x02 \x03(\v2\x1c.kvd.v1.ReconcileRequest.KeyR\x04keys\x1aX\n" +
-	"\x03Key\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\x12%\n" +
-	"\x0eorigin_version\x18\x03 \x01(\fR\roriginVersion\"-\n" +
-	"\x11ReconcileResponse\x12\x18\n" +
-	"\aremoved\x18\x01 \x03(\bR\aremoved\"\x8a\x01\n" +
+	"\rPruneResponse\"\x8a\x01\n" +
 	"\fEvictRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
 	"\n" +
@@ -2663,7 +2495,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
 	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\x88\x06\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf0\x05\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
@@ -2679,7 +2511,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06origin\x18\x04 \x01(\v2\x13.kvd.v1.OriginStateR\x06origin\x12\x1b\n" +
 	"\tupload_id\x18\x05 \x01(\tR\buploadId\x12)\n" +
 	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\x12.\n" +
-	"\x05parts\x18\x14 \x03(\v2\x18.kvd.v1.WriteBackOp.PartR\x05parts\"\xad\x02\n" +
+	"\x05parts\x18\x14 \x03(\v2\x18.kvd.v1.WriteBackOp.PartR\x05parts\"\x95\x02\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
@@ -2693,19 +2525,17 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FORGET\x10\t\x12\x11\n" +
 	"\rACTION_FREEZE\x10\n" +
 	"\x12\x13\n" +
-	"\x0fACTION_ROLLBACK\x10\v\x12\x16\n" +
-	"\x12ACTION_DISCARD_ALL\x10\x14\x12\x14\n" +
+	"\x0fACTION_ROLLBACK\x10\v\x12\x14\n" +
 	"\x10ACTION_SET_PARTS\x10\x1e\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xa1\x04\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xdf\x03\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
 	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse\x129\n" +
 	"\bRollback\x12\x17.kvd.v1.RollbackRequest\x1a\x14.kvd.v1.RollbackPlan\x124\n" +
-	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x12@\n" +
-	"\tReconcile\x12\x18.kvd.v1.ReconcileRequest\x1a\x19.kvd.v1.ReconcileResponse\x124\n" +
+	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x124\n" +
 	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x127\n" +
 	"\x06Depart\x12\x15.kvd.v1.DepartRequest\x1a\x16.kvd.v1.DepartResponse\x12=\n" +
 	"\bSendPart\x12\x17.kvd.v1.SendPartRequest\x1a\x18.kvd.v1.SendPartResponse\x12@\n" +
@@ -2724,7 +2554,7 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0), // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),          // 1: kvd.v1.Change.Condition
@@ -2741,70 +2571,64 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*RollbackPlan)(nil),           // 12: kvd.v1.RollbackPlan
 	(*PruneRequest)(nil),           // 13: kvd.v1.PruneRequest
 	(*PruneResponse)(nil),          // 14: kvd.v1.PruneResponse
-	(*ReconcileRequest)(nil),       // 15: kvd.v1.ReconcileRequest
-	(*ReconcileResponse)(nil),      // 16: kvd.v1.ReconcileResponse
-	(*EvictRequest)(nil),           // 17: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),          // 18: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),        // 19: kvd.v1.SendPartRequest
-	(*SendPartResponse)(nil),       // 20: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),     // 21: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),    // 22: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                 // 23: kvd.v1.Change
-	(*KeyChanges)(nil),             // 24: kvd.v1.KeyChanges
-	(*Replacements)(nil),           // 25: kvd.v1.Replacements
-	(*OriginState)(nil),            // 26: kvd.v1.OriginState
-	(*WriteBackOp)(nil),            // 27: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                // 28: kvd.v1.Arrival
-	(*DirtyPieces_Group)(nil),      // 29: kvd.v1.DirtyPieces.Group
-	(*RollbackPlan_Change)(nil),    // 30: kvd.v1.RollbackPlan.Change
-	(*ReconcileRequest_Key)(nil),   // 31: kvd.v1.ReconcileRequest.Key
-	(*Change_Chunks)(nil),          // 32: kvd.v1.Change.Chunks
-	(*WriteBackOp_Part)(nil),       // 33: kvd.v1.WriteBackOp.Part
-	(*WriteBackOp_Step)(nil),       // 34: kvd.v1.WriteBackOp.Step
-	(*Timeline)(nil),               // 35: kvd.v1.Timeline
-	(*ItemError)(nil),              // 36: kvd.v1.ItemError
+	(*EvictRequest)(nil),           // 15: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),          // 16: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),        // 17: kvd.v1.SendPartRequest
+	(*SendPartResponse)(nil),       // 18: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),     // 19: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),    // 20: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                 // 21: kvd.v1.Change
+	(*KeyChanges)(nil),             // 22: kvd.v1.KeyChanges
+	(*Replacements)(nil),           // 23: kvd.v1.Replacements
+	(*OriginState)(nil),            // 24: kvd.v1.OriginState
+	(*WriteBackOp)(nil),            // 25: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                // 26: kvd.v1.Arrival
+	(*DirtyPieces_Group)(nil),      // 27: kvd.v1.DirtyPieces.Group
+	(*RollbackPlan_Change)(nil),    // 28: kvd.v1.RollbackPlan.Change
+	(*Change_Chunks)(nil),          // 29: kvd.v1.Change.Chunks
+	(*WriteBackOp_Part)(nil),       // 30: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),       // 31: kvd.v1.WriteBackOp.Step
+	(*Timeline)(nil),               // 32: kvd.v1.Timeline
+	(*ItemError)(nil),              // 33: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	35, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
-	36, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	25, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	36, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	32, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
+	33, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	23, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	33, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
 	5,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
-	29, // 5: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
+	27, // 5: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
 	4,  // 6: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
 	8,  // 7: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
 	0,  // 8: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	30, // 9: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
-	31, // 10: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
-	1,  // 11: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	32, // 12: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	34, // 13: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 14: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	26, // 15: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	33, // 16: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
-	3,  // 17: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	9,  // 18: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	11, // 19: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
-	13, // 20: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	15, // 21: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
-	17, // 22: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	6,  // 23: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
-	19, // 24: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	21, // 25: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 26: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	10, // 27: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	12, // 28: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	14, // 29: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	16, // 30: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
-	18, // 31: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	7,  // 32: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
-	20, // 33: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	22, // 34: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	26, // [26:35] is the sub-list for method output_type
-	17, // [17:26] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	28, // 9: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
+	1,  // 10: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	29, // 11: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	31, // 12: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 13: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	24, // 14: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	30, // 15: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	3,  // 16: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	9,  // 17: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	11, // 18: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	13, // 19: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	15, // 20: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	6,  // 21: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
+	17, // 22: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	19, // 23: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 24: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	10, // 25: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	12, // 26: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	14, // 27: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	16, // 28: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	7,  // 29: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
+	18, // 30: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	20, // 31: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	24, // [24:32] is the sub-list for method output_type
+	16, // [16:24] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -2820,7 +2644,7 @@ func file_kvd_v1_writeback_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   32,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

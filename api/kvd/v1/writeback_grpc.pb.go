@@ -23,7 +23,6 @@ const (
 	WriteBack_Resolve_FullMethodName    = "/kvd.v1.WriteBack/Resolve"
 	WriteBack_Rollback_FullMethodName   = "/kvd.v1.WriteBack/Rollback"
 	WriteBack_Prune_FullMethodName      = "/kvd.v1.WriteBack/Prune"
-	WriteBack_Reconcile_FullMethodName  = "/kvd.v1.WriteBack/Reconcile"
 	WriteBack_Evict_FullMethodName      = "/kvd.v1.WriteBack/Evict"
 	WriteBack_Depart_FullMethodName     = "/kvd.v1.WriteBack/Depart"
 	WriteBack_SendPart_FullMethodName   = "/kvd.v1.WriteBack/SendPart"
@@ -47,9 +46,6 @@ type WriteBackClient interface {
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*RollbackPlan, error)
 	// Prune removes the write-back keys that the current revision has made obsolete.
 	Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error)
-	// Reconcile removes the clean write-back keys that the origin contradicts. Only nodes that follow their
-	// origins accept it.
-	Reconcile(ctx context.Context, in *ReconcileRequest, opts ...grpc.CallOption) (*ReconcileResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(ctx context.Context, in *EvictRequest, opts ...grpc.CallOption) (*EvictResponse, error)
 	// Depart says that a node is about to stop, and returns what still depends on it. Any node takes note,
@@ -103,16 +99,6 @@ func (c *writeBackClient) Prune(ctx context.Context, in *PruneRequest, opts ...g
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PruneResponse)
 	err := c.cc.Invoke(ctx, WriteBack_Prune_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *writeBackClient) Reconcile(ctx context.Context, in *ReconcileRequest, opts ...grpc.CallOption) (*ReconcileResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReconcileResponse)
-	err := c.cc.Invoke(ctx, WriteBack_Reconcile_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -176,9 +162,6 @@ type WriteBackServer interface {
 	Rollback(context.Context, *RollbackRequest) (*RollbackPlan, error)
 	// Prune removes the write-back keys that the current revision has made obsolete.
 	Prune(context.Context, *PruneRequest) (*PruneResponse, error)
-	// Reconcile removes the clean write-back keys that the origin contradicts. Only nodes that follow their
-	// origins accept it.
-	Reconcile(context.Context, *ReconcileRequest) (*ReconcileResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(context.Context, *EvictRequest) (*EvictResponse, error)
 	// Depart says that a node is about to stop, and returns what still depends on it. Any node takes note,
@@ -209,9 +192,6 @@ func (UnimplementedWriteBackServer) Rollback(context.Context, *RollbackRequest) 
 }
 func (UnimplementedWriteBackServer) Prune(context.Context, *PruneRequest) (*PruneResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Prune not implemented")
-}
-func (UnimplementedWriteBackServer) Reconcile(context.Context, *ReconcileRequest) (*ReconcileResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Reconcile not implemented")
 }
 func (UnimplementedWriteBackServer) Evict(context.Context, *EvictRequest) (*EvictResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Evict not implemented")
@@ -318,24 +298,6 @@ func _WriteBack_Prune_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
-func _WriteBack_Reconcile_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReconcileRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(WriteBackServer).Reconcile(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: WriteBack_Reconcile_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(WriteBackServer).Reconcile(ctx, req.(*ReconcileRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _WriteBack_Evict_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(EvictRequest)
 	if err := dec(in); err != nil {
@@ -430,10 +392,6 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Prune",
 			Handler:    _WriteBack_Prune_Handler,
-		},
-		{
-			MethodName: "Reconcile",
-			Handler:    _WriteBack_Reconcile_Handler,
 		},
 		{
 			MethodName: "Evict",

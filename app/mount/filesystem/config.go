@@ -7,7 +7,6 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/written"
 )
 
 // Config configures an [FS]. All fields are required unless they say otherwise.
@@ -21,8 +20,6 @@ type Config struct {
 	ReadOnly bool
 	// Direct means that Client has no cluster, and writes straight to the bucket.
 	Direct bool
-	// Written, which may be nil, holds the parts that other processes on the host write without a cluster.
-	Written *written.Set
 
 	// TTL is how long the kernel may answer stat from its cache. Opening a file always checks for a
 	// newer version. Package mount supplies a default for zero.

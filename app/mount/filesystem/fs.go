@@ -61,7 +61,6 @@ type FS struct {
 	locks     *lockTable
 	lockCalls registry[lockCall]
 	nameCheck nameCheck
-	absent    absentNames
 
 	renames *renameLock
 }
@@ -80,7 +79,6 @@ func New(cfg Config, kernel Kernel) *FS {
 	fs.followsAppends = cfg.Client.Writable() && !fs.immutable
 	if fs.immutable {
 		fs.cfg.TTL = forever
-		fs.cfg.Written = nil
 	}
 	if !cfg.Client.Writable() {
 		fs.absentTTL = fs.cfg.TTL
@@ -153,7 +151,6 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	started := fs.inodes.currentSeq()
-	asked := time.Now()
 	found, err := fs.find(fuseconn.Thread(in.Pid), key, fs.lookupFor(l))
 	if err != nil {
 		return fs.status("look up a name", l.parent, err)
@@ -165,10 +162,10 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 			fs.prefetchDirAttr(n)
 		}
 		fs.fillEntry(out, n)
-		if fs.inodes.isLookupExpired(started) || !fs.mayCacheName(n, asked) {
+		if fs.inodes.isLookupExpired(started) {
 			out.SetEntryTimeout(0)
 		}
-	} else if fs.mayCacheAbsence(l, key, asked) {
+	} else {
 		// A successful reply with a node ID of zero tells the kernel that the name does not exist,
 		// and lets it cache that fact.
 		out.SetEntryTimeout(fs.absentTTL)

@@ -164,7 +164,7 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 			n := fs.inodes.observe(l, &e.attr, d.listed)
 			fs.fillEntry(reply, n)
 			reply.SetEntryTimeout(ttl)
-			if fs.inodes.isLookupExpired(d.listed) || !fs.mayCacheName(n, d.listedAt) {
+			if fs.inodes.isLookupExpired(d.listed) {
 				reply.SetEntryTimeout(0)
 			}
 		}

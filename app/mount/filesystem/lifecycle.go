@@ -63,9 +63,6 @@ func (fs *FS) Start(ctx context.Context) {
 	if fs.immutable {
 		go fs.keepRevision(ctx)
 	}
-	if fs.cfg.Written != nil {
-		fs.cfg.Written.OnInvalidate(fs.invalidatePart)
-	}
 }
 
 // Idle reports whether no file has uncommitted writes and nothing has been modified through this

@@ -39,8 +39,6 @@ type Query struct {
 	Skipped *Skipped
 
 	markers bool // include an origin's directory markers
-	// recalled, if not nil, is set before items are yielded that the origin could not confirm.
-	recalled *bool
 }
 
 // Skipped describes the names of an origin that a listing omits.

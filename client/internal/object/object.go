@@ -25,7 +25,6 @@ import (
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/internal/invalidation"
-	"github.com/kvd-io/kvd/internal/written"
 )
 
 // An Object is one version of a key's value.
@@ -85,7 +84,6 @@ type Layers struct {
 	Uploads   *upload.Uploader
 	Locks     *lock.Table
 	OriginTTL time.Duration // if set, replaces the TTL with which the node has its clients follow the origin
-	Written   *written.Set  // may be nil
 
 	Invalidations   *invalidation.Table // may be nil
 	IndexCacheBytes int                 // see tuning.Params
@@ -111,7 +109,6 @@ func NewNamespace(l Layers) *Namespace {
 	revisions := revision.NewStore(l.Cluster, l.Records, l.IndexCacheBytes)
 	ns.origin = &originFinder{cluster: l.Cluster, chunks: l.Chunks, revisions: revisions}
 	ns.origin.localWrites = l.Invalidations
-	ns.origin.written = l.Written
 	if info.FollowsOrigin() {
 		ns.origin.follower = newFollower(l.Cluster.Nanos, cmp.Or(l.OriginTTL, info.OriginTTL))
 	}

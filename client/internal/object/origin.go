@@ -11,7 +11,6 @@ import (
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/invalidation"
-	"github.com/kvd-io/kvd/internal/written"
 	"github.com/kvd-io/kvd/storage/index"
 )
 
@@ -24,7 +23,6 @@ type originFinder struct {
 	fixed     *revision.Snapshot // nil to follow the head
 	follower  *follower          // nil unless reads follow the origin; see follow.go
 	seen      *listingCache      // may be nil
-	written   *written.Set       // may be nil
 	// localWrites, which may be nil, invalidates what follower and seen remember.
 	localWrites *invalidation.Table
 }

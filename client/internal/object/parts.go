@@ -6,14 +6,13 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/storage/index"
 )
 
-// A part of a read-only namespace can be covered by a writable one, or without a cluster by a mount that
-// writes back. What the origin or a revision has there may be outdated, and so may the absence of a key.
+// A part of a read-only namespace can be covered by a writable one.
+// What the origin or a revision has there may be outdated, and so may the absence of a key.
 // Lookups and listings therefore fail in such a part, unless the caller has fixed a revision.
 
 // writableParts returns, in order, the prefixes of the keys that f must not report on.
@@ -21,19 +20,7 @@ func (f *originFinder) writableParts() []string {
 	if f.fixed != nil {
 		return nil
 	}
-	parts := f.cluster.WritableParts()
-	for _, p := range f.written.Parts() {
-		if p.Refusal != nil {
-			parts = append(slices.Clip(parts), f.cluster.Namespace().Prefix+p.Prefix)
-			slices.Sort(parts)
-		}
-	}
-	return parts
-}
-
-// maxAge returns the age below which the origin's answer about a key or prefix may be reused.
-func (f *originFinder) maxAge(name string, ttl time.Duration) time.Duration {
-	return f.written.MaxAge(strings.TrimPrefix(name, f.cluster.Namespace().Prefix), ttl)
+	return f.cluster.WritableParts()
 }
 
 // checkOutsideWritable returns conn.ErrWritablePart if a key or prefix lies in a writable part.
@@ -47,11 +34,6 @@ func (f *originFinder) checkOutsideWritable(name string) error {
 }
 
 func (f *originFinder) errWritable(part string) error {
-	for _, p := range f.written.Parts() {
-		if p.Refusal != nil && f.cluster.Namespace().Prefix+p.Prefix == part {
-			return fmt.Errorf("%w: %s", conn.ErrWritablePart, p.Refusal())
-		}
-	}
 	return fmt.Errorf("%w: %s%s is writable, so this read-only view of it may be outdated; open that URL itself, "+
 		"with a token that may read it", conn.ErrWritablePart, f.cluster.Namespace().Origin, part)
 }

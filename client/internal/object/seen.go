@@ -86,7 +86,7 @@ type listingCache struct {
 }
 
 // CacheListings returns a Namespace that reuses the origin's listings for maxAge, and during an outage
-// for any time. A read-only namespace that follows its origin waits instead, since it promises a bound on
+// for any time. A namespace that follows its origin waits instead, since it promises a bound on
 // staleness and has no writes to keep going.
 func (ns *Namespace) CacheListings(maxAge time.Duration) *Namespace {
 	if ns.origin == nil {
@@ -94,10 +94,7 @@ func (ns *Namespace) CacheListings(maxAge time.Duration) *Namespace {
 	}
 	origin := *ns.origin
 	origin.seen = &listingCache{maxAge: maxAge, current: map[question]*answer{}}
-	origin.seen.strict = origin.follower != nil && !origin.cluster.Namespace().WritesBack
-	if origin.follower != nil && origin.cluster.Namespace().WritesBack {
-		origin.seen.maxAge = 0 // write-back keys are compared with listings, which must be newer
-	}
+	origin.seen.strict = origin.follower != nil
 	return ns.withOrigin(&origin)
 }
 
@@ -145,7 +142,7 @@ func (f *originFinder) recall(q question) *answer {
 	if a == nil || f.writtenSince(q.name, a.sequence) {
 		return nil
 	}
-	if f.seen.strict && time.Since(a.asked) >= f.maxAge(q.name, f.seen.maxAge) {
+	if f.seen.strict && !f.seen.isFresh(a) {
 		return nil
 	}
 	return a
@@ -308,9 +305,6 @@ func (f *originFinder) firstPage(ctx context.Context, q Query, asked question, l
 		return first, err
 	}
 	f.cluster.WarnStale(asked.name, last.asked, err)
-	if q.recalled != nil {
-		*q.recalled = true
-	}
 	return last, nil
 }
 

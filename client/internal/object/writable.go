@@ -38,9 +38,6 @@ func (f *writableFinder) consultOrigin(key []byte, r *read.Result) bool {
 }
 
 func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
-	if err := f.revalidate(ctx, key); err != nil {
-		return read.Record{}, err
-	}
 	var r read.Result
 	r.Record, r.Err = f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), nil, opts)
 	if f.consultOrigin(key, &r) {
@@ -50,9 +47,6 @@ func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Opt
 }
 
 func (f *writableFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
-	if err := f.revalidate(ctx, key); err != nil {
-		return read.Record{}, err
-	}
 	var r read.Result
 	r.Record, r.Err = f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), dst, opts)
 	if f.consultOrigin(key, &r) {
@@ -64,12 +58,6 @@ func (f *writableFinder) lookup(ctx context.Context, key, dst []byte, opts read.
 func (f *writableFinder) lookupMany(
 	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
 ) {
-	if err := f.revalidate(ctx, keys...); err != nil {
-		for i := range results {
-			results[i] = read.Result{Err: err}
-		}
-		return
-	}
 	written := make([][]byte, len(keys))
 	for i, key := range keys {
 		if len(key) > 0 { // otherwise the read must fail instead of finding the watermark
@@ -97,7 +85,6 @@ func (f *writableFinder) lookupMany(
 
 func (f *writableFinder) invalidate(ctx context.Context, o *Object) {
 	if o.Manifest.Cached() {
-		f.origin.follower.doubt(o.Key) // the record may be a stub
 		f.origin.invalidate(ctx, o)
 	}
 }
@@ -144,8 +131,6 @@ type overlayItem struct {
 	Item
 	// deleted is set for a tombstone, and for a common prefix under which there are only tombstones.
 	deleted bool
-	// compared is set once the item has been compared with a listing of the origin.
-	compared bool
 }
 
 func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, error) {
@@ -206,18 +191,12 @@ func (f *writableFinder) merge(
 		pending = pending[1:]
 	}
 	more = true
-	q.recalled = new(bool)
 	below := q
 	below.markers = true // as for write-back keys, so that a directory can be moved or removed entirely
 	if q.Limit > 0 && len(pending) > 0 {
 		below.Limit = 0 // write-back keys may hide any number of items
 	}
-	asked := f.cluster.Nanos()
 	listErr := f.origin.listCurrent(ctx, below, func(page []Item) bool {
-		pending, err = f.withoutOutdated(ctx, q, pending, originPage{items: page, asked: asked})
-		if err != nil {
-			return false
-		}
 		for _, it := range page {
 			if written.last != nil && bytes.Compare(it.Key, written.last) > 0 {
 				return false
@@ -242,10 +221,6 @@ func (f *writableFinder) merge(
 		return more
 	})
 	if err := errors.Join(err, listErr); err != nil || !more {
-		return false, err
-	}
-	pending, err = f.withoutOutdated(ctx, q, pending, originPage{asked: asked, last: true})
-	if err != nil {
 		return false, err
 	}
 	for len(pending) > 0 {

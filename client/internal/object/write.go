@@ -160,12 +160,7 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
 	}
-	sent := ns.layers.Cluster.Nanos()
 	resp, err := ns.send(ctx, p, req)
-	if ns.WritesBack() && resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED && p.source == nil {
-		// A lookup would confirm the value while it is dirty, so its upload need not race with one.
-		ns.origin.follower.confirm(p.key, resp.GetVersion(), requestStart{nanos: sent})
-	}
 	switch {
 	case err != nil:
 		return 0, err

@@ -44,7 +44,7 @@ var layers = map[string][]string{
 var utilities = []string{
 	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/protoalias",
 	"internal/backoff", "internal/connlimit", "internal/hostcheck", "internal/pki", "internal/syncutil", "internal/tuning",
-	"internal/failover", "internal/nodehealth", "internal/tcpinfo", "internal/objecturl", "internal/written",
+	"internal/failover", "internal/nodehealth", "internal/tcpinfo", "internal/objecturl",
 	"internal/machine",
 	"internal/invalidation",
 }

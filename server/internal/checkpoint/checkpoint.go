@@ -24,7 +24,7 @@ import (
 // it stored while it was a member of another cluster.
 const leftoverInterval = time.Minute
 
-// Config configures Components. All fields except WriteThrough and WriteBufferBytes are required.
+// Config configures Components. All fields except WriteBufferBytes are required.
 type Config struct {
 	Cluster *cluster.Cluster
 	Access  *access.Access
@@ -44,12 +44,9 @@ type Config struct {
 	WriteBufferBytes uint64
 	// UploadBytes limits the memory for data that this node is uploading to origins.
 	UploadBytes uint64
-	// FlushTimeout, RequestLifetime, FollowsOrigins and WriteThrough set the fields of the same
-	// names in [writeback.Config].
+	// FlushTimeout and RequestLifetime set the fields of the same names in [writeback.Config].
 	FlushTimeout    time.Duration
 	RequestLifetime time.Duration
-	FollowsOrigins  bool
-	WriteThrough    string
 
 	FS      vfs.FS
 	DataDir string
@@ -140,8 +137,6 @@ func (c *Components) openWriteBack() {
 		HashSeed:        members.Spec().GetHashSeed(),
 		RequestLifetime: cfg.RequestLifetime,
 		MemoryBytes:     cfg.UploadBytes,
-		FollowsOrigins:  cfg.FollowsOrigins,
-		WriteThrough:    cfg.WriteThrough,
 		FlushTimeout:    cfg.FlushTimeout,
 		IsServer:        !cfg.Cluster.IsCacheNode(),
 		Namespaces:      cfg.Cluster.Namespaces,

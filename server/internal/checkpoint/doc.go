@@ -54,8 +54,7 @@
 //     client, after waiting for a permit if the cluster saves its state (see package state).
 //
 // A small value skips steps 2 to 5, and is stored in the log entry of step 6. The rest happens in
-// the background, mostly in package writeback. Only a mount without a cluster, which writes through
-// by default, makes the job wait for these steps too (app/writethrough):
+// the background, mostly in package writeback:
 //
 //  1. On the leader, uploader.dispatch finds the change and starts task.run for it.
 //  2. task.uploadParts creates a multipart upload in the origin. For each part, leader.SendPart

@@ -250,9 +250,7 @@ func (s *Service) CheckLoss(namespace uint32) error {
 }
 
 // recordQueueErrors stores why each upload queue that this node leads is blocked, so that
-// BlockedReason and CheckLoss need not read the queues. It omits lost data and permanent errors in
-// the namespace named by Config.WriteThrough. That namespace's client waits for each upload and
-// itself discards a write that fails, so the queue does not stay blocked.
+// BlockedReason and CheckLoss need not read the queues.
 func (s *Service) recordQueueErrors() {
 	queueErrors := map[uint32]queueError{}
 	for _, ns := range s.cfg.Namespaces.List() {
@@ -261,8 +259,7 @@ func (s *Service) recordQueueErrors() {
 		}
 		b := s.LedBacklog(ns)
 		lost := b.GetLostChanges() > 0
-		aboutToBeDiscarded := ns.GetName() == s.cfg.WriteThrough && (lost || needsOperator(b.GetError()))
-		if (lost || b.GetBlocked()) && !aboutToBeDiscarded {
+		if lost || b.GetBlocked() {
 			queueErrors[ns.GetId()] = queueError{message: b.GetError().GetMessage(), lost: lost}
 		}
 	}

@@ -37,8 +37,8 @@
 //     that was acknowledged before its own arrived, have left the queue. Only deletes wait for the
 //     logs of other keys. A completion marker thus never appears without its files.
 //  2. A change leaves the queue only once the origin has it, when it is merged into an earlier
-//     change, or when an operator or a write-through client discards it. An empty queue therefore
-//     means that nothing is left to upload.
+//     change, or when an operator discards it. An empty queue therefore means that nothing is left
+//     to upload.
 //  3. A visible request is conditional on the version that the task has just found in the origin,
 //     or on the key's absence, so it cannot replace an object that was not checked for a conflict.
 //     It is recorded in the Raft log before it is sent, which only the leader of the current term

@@ -66,8 +66,6 @@ type world struct {
 	// down has the uploads whose holders do not answer.
 	down map[layout.ValueID]bool
 
-	throughBegun chan struct{} // if set, the namespace writes through
-
 	uploader *uploader
 	stop     func()
 	// The leader crashes at the crashAt-th point. There is one before and after each call that it makes.
@@ -297,8 +295,6 @@ func (w *world) elect() {
 		clock:         clock.System,
 		log:           slog.New(slog.DiscardHandler),
 		uploadedBytes: counter,
-		writeThrough:  w.throughBegun != nil,
-		throughBegun:  w.throughBegun,
 	})
 	var wg sync.WaitGroup
 	wg.Go(func() { u.run(ctx) })

@@ -72,7 +72,7 @@ func (l *leader) Describe(ctx context.Context, key string) (layout.Description, 
 		return layout.Description{}, err
 	}
 	view := l.viewOf(c)
-	if !view.Covers(key) || l.cfg.FollowsOrigins {
+	if !view.Covers(key) {
 		return l.cfg.Cache.DescribeAtOwner(ctx, l.ns, key, c.Head.Invalidations)
 	}
 	entries, err := view.Find(ctx, []string{key})

@@ -154,11 +154,6 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 	if len(lost) > namedKeys {
 		keys += fmt.Sprintf(" and %d more", len(lost)-namedKeys)
 	}
-	// In a write-through namespace, the client waits for each upload and itself cancels a write
-	// whose data is lost. The error therefore omits the instructions for operators.
-	if u.writeThrough {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST, "the data of %s was lost before its upload", keys)
-	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
 		"namespace %s has lost %s: the origin does not have the data yet, and no node that answers has all of it; "+
 			"later changes are held back and new ones refused; start any nodes that are down, or stop the jobs and run "+

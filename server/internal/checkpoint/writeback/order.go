@@ -29,9 +29,6 @@ import (
 // The files do not wait for each other, and the marker waits for both. If the upload of b keeps
 // failing, the origin has a but no marker, as it would if a direct writer had stalled.
 //
-// In the write-through namespace, a change is acknowledged only after it has left the queue, so only
-// the first rule applies.
-//
 // # Logs
 //
 // A log, in this sense, is a value that grows by appends, such as a job's metrics file. Uploading
@@ -54,8 +51,6 @@ const logInterval = 30 * time.Second
 // wait for which. Each waits only for those with lower Raft log indexes, so there can be no
 // deadlock. The zero value is empty.
 type order struct {
-	writeThrough bool // see uploaderConfig
-
 	mu    sync.Mutex
 	turns []*turn // sorted by index
 }
@@ -167,9 +162,6 @@ func (t *turn) awaitDue(ctx context.Context) bool {
 // left the upload queue. It skips writes to files that grow by appends, whose uploads are deferred,
 // unless c is a delete. It returns false if ctx is done first.
 func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
-	if t.order.writeThrough {
-		return true
-	}
 	ordered := t.earlier(func(other *turn) bool { return t.mustFollow(other, c.After) })
 	if !await(ctx, ordered) {
 		return false

@@ -93,7 +93,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	if err != nil {
 		return "", err
 	}
-	s.yieldToWriters(ctx, ns)
+	s.yieldToWriters(ctx)
 	release, err := o.Reserve(ctx, int(m.Size))
 	if err != nil {
 		return "", err
@@ -113,12 +113,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 // yieldToWriters delays an upload to the origin by up to maxYield while this node is receiving data
 // from clients. A job waits for its writes to the cluster, but not for their upload. Without the
 // delay, uploading a checkpoint's first files would slow the writes of its last files.
-func (s *Service) yieldToWriters(ctx context.Context, ns *kvdv1.NamespaceInfo) {
-	// The writers of a write-through namespace wait for the upload too, so delaying it would not
-	// help them.
-	if ns.GetName() == s.cfg.WriteThrough {
-		return
-	}
+func (s *Service) yieldToWriters(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, maxYield)
 	defer cancel()
 	s.cfg.Holder.AwaitWriters(ctx)

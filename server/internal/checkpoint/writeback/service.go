@@ -151,13 +151,6 @@ type Config struct {
 	RequestLifetime time.Duration
 	// MemoryBytes limits the data on its way to origins. One origin can use half of it.
 	MemoryBytes uint64
-	// FollowsOrigins means that clients read what the origin has now, instead of reading through a
-	// saved listing of it (a revision).
-	FollowsOrigins bool
-	// WriteThrough names the write-through namespace, if there is one. Its client waits for each
-	// upload, and itself discards a change that the origin refuses. The namespace uploads nothing
-	// before BeginWriteThrough has been called.
-	WriteThrough string
 
 	// FlushTimeout is how long Flush waits without progress, and for clients that do not write.
 	FlushTimeout time.Duration
@@ -211,8 +204,6 @@ type Service struct {
 	// until Run is called.
 	queueErrors atomic.Pointer[map[uint32]queueError]
 
-	throughBegun chan struct{} // closed by BeginWriteThrough
-
 	running sync.WaitGroup
 	// accepting is canceled once this node no longer sends parts of multipart uploads for other
 	// nodes.
@@ -225,10 +216,9 @@ func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	metrics := promauto.With(cfg.Metrics)
 	s := &Service{
-		cfg:          cfg,
-		claims:       newClaimTable(),
-		throughBegun: make(chan struct{}),
-		memory:       origin.NewMemory(int64(cmp.Or(cfg.MemoryBytes, defaultMemoryBytes))),
+		cfg:    cfg,
+		claims: newClaimTable(),
+		memory: origin.NewMemory(int64(cmp.Or(cfg.MemoryBytes, defaultMemoryBytes))),
 		uploadedBytes: metrics.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_writeback_uploaded_bytes_total",
 			Help: "Size of the writes that reached the origin while this node led their queue.",
@@ -349,8 +339,6 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		clock:         s.cfg.Clock,
 		log:           s.cfg.Logger.With("namespace", ns.GetName()),
 		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()),
-		writeThrough:  ns.GetName() == s.cfg.WriteThrough,
-		throughBegun:  s.throughBegun,
 	})
 	s.mu.Lock()
 	defer s.mu.Unlock()

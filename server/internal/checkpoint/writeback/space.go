@@ -338,24 +338,21 @@ func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []r
 			})
 		}
 	}
-	_, err = l.forget(ctx, obsolete)
-	return err
+	return l.forget(ctx, obsolete)
 }
 
-// forget removes obsolete records and returns the names of their keys. It keeps a record whose
-// object the origin still has and merely omits from listings.
-func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed map[string]bool, err error) {
+// forget removes obsolete records. It keeps a record whose object the origin still has and
+// merely omits from listings.
+func (l *leader) forget(ctx context.Context, records []obsoleteRecord) error {
 	hidden, err := findHidden(ctx, l.stat, l.uploader.log, records)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	removed = map[string]bool{}
 	var steps []*kvdv1.WriteBackOp_Step
 	for i, r := range records {
 		if hidden[i] {
 			continue
 		}
-		removed[r.name] = true
 		steps = append(steps, &kvdv1.WriteBackOp_Step{
 			Action: kvdv1.WriteBackOp_ACTION_FORGET,
 			Key:    layout.WriteBackKey(l.ns.GetId(), []byte(r.name)),
@@ -364,10 +361,10 @@ func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed 
 	}
 	for batch := range slices.Chunk(steps, maxSteps) {
 		if err := l.Commit(ctx, batch...); err != nil {
-			return nil, err
+			return err
 		}
 	}
-	return removed, nil
+	return nil
 }
 
 // scanClean calls f with pages of the records under a prefix whose versions are at or below

@@ -178,9 +178,7 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		f := &failure{err: t.explain(err), began: began, permanent: permanent}
 		reason := f.err.GetDetail().GetReason()
 		if last := t.failure.Swap(f); last == nil || last.err.GetDetail().GetReason() != reason {
-			if !t.writeThrough || !needsOperator(f.err) {
-				t.log.Warn("failed to write to the origin; will retry", "key", t.key(), "err", f.err.GetMessage())
-			}
+			t.log.Warn("failed to write to the origin; will retry", "key", t.key(), "err", f.err.GetMessage())
 		}
 		if !syncutil.Sleep(ctx, delay.Next()) {
 			return false
@@ -206,11 +204,6 @@ func isInvalidKey(err error) bool {
 func (t *task) explain(err error) *kvdv1.ItemError {
 	resolve := fmt.Sprintf("kvctl -n %s resolve %q", t.name, t.key())
 	refuse := func(reason kvdv1.ErrorDetail_Reason, cause, remedy string) error {
-		// In a write-through namespace, the client waits for the upload and cancels a write that
-		// fails. The error omits the remedy, because nothing is left for an operator to do.
-		if t.writeThrough {
-			return rpcerr.New(reason, "%s", cause)
-		}
 		return rpcerr.New(reason, "%s; %s", cause, remedy)
 	}
 	switch {
@@ -231,8 +224,6 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	case errors.Is(err, origin.ErrArchived):
 		// The source of a server-side copy is in an archive storage class.
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED, err.Error(), "or run "+resolve+" --discard")
-	case errors.Is(err, origin.ErrFull) && t.writeThrough:
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v", err)
 	case errors.Is(err, origin.ErrFull):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
 	case errors.Is(err, fsm.ErrValueLost):

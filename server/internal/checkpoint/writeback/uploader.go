@@ -129,12 +129,6 @@ type uploaderConfig struct {
 	monitor *pieces.Monitor
 	clock   clock.Clock
 	log     *slog.Logger
-	// writeThrough means that the namespace's client waits for each upload. If the origin refuses a
-	// write, the client removes it from the queue and reports the error, so no operator is needed.
-	writeThrough bool
-	// throughBegun is closed once BeginWriteThrough has dropped the unacknowledged writes that an
-	// earlier process left in the queue. If writeThrough is set, no upload starts until then.
-	throughBegun <-chan struct{}
 
 	uploadedBytes prometheus.Counter
 }
@@ -220,13 +214,7 @@ func (u *uploader) whilePaused(ctx context.Context, work func() error) error {
 // dispatch starts an upload task for each queued write or delete in order, and waits for more to be
 // queued, until ctx is done.
 func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
-	if u.writeThrough {
-		select {
-		case <-u.throughBegun:
-		case <-ctx.Done():
-		}
-	}
-	turns := order{writeThrough: u.writeThrough}
+	var turns order
 	slots := semaphore.NewWeighted(maxTasks)
 	for next := uint64(0); ctx.Err() == nil; {
 		applied := u.shard.AppliedIndex()
@@ -406,17 +394,11 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	}
 	u.abortDiscarded(asking, changes[0])
 	// Once its queued writes are dropped, the key should read as the origin's current object, so that
-	// object is looked up and recorded as the key's known version. The lookup is skipped in two
-	// cases.
-	//
-	// If later writes of the key stay queued, recording the object would let their uploads replace it
-	// without reporting a conflict, although their writers never saw it.
-	//
-	// If a client that waits for each upload (write-through) is canceling a write because the origin
-	// took too long, the lookup would make it wait for the origin again. That client does not need
-	// the lookup, because it checks its reads against the origin.
+	// object is looked up and recorded as the key's known version. But if later writes of the key stay
+	// queued, that would let their uploads replace the object without reporting a conflict, although
+	// their writers never saw it.
 	var current *kvdv1.OriginState
-	if len(changes) == len(queued) && !u.isWithdrawn(changes[0]) {
+	if len(changes) == len(queued) {
 		current = u.inspectDiscarded(asking, key)
 	}
 	var steps []*kvdv1.WriteBackOp_Step

@@ -323,8 +323,6 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		return s.forget(b, index, namespace, step.GetKey(), step.GetIndex())
 	case kvdv1.WriteBackOp_ACTION_ROLLBACK:
 		return s.rollBack(b, index, op, step.GetIndex())
-	case kvdv1.WriteBackOp_ACTION_DISCARD_ALL:
-		return s.discardAll(b, index, op)
 	}
 	c, err := loadChange(b, auxChange, namespace, step.GetIndex())
 	if c == nil {
