@@ -112,6 +112,18 @@ def test_failed_write_does_not_replace_a_newer_object(no_cluster):
         assert client.get("latest") == b"newer"
 
 
+def test_reader_sees_a_write_under_another_url(no_cluster, origin, key, write):
+    write({"out/a": b"old"})
+    url = f"file://{origin}/{key}"
+    with kvd.Client(url) as reader, kvd.Client(f"{url}/out", writable=True) as writer:
+        assert [info.key for info in reader.list()] == ["out/a"]
+        assert reader.get("out/a") == b"old"
+        writer.put("a", b"new")
+        writer.put("b", b"")
+        assert reader.get("out/a") == b"new"
+        assert [info.key for info in reader.list()] == ["out/a", "out/b"]
+
+
 def status():
     program = Path(kvd.__file__).with_name("kvd")
     return subprocess.check_output([program, "status"], text=True)

@@ -166,3 +166,38 @@ func TestTemporaryDevKeepsWhatTheOriginLacks(t *testing.T) {
 	_, uploaded := bucket.Get("model.pt")
 	require.True(t, uploaded)
 }
+
+func TestRestartedClusterKeepsALaterDirectWrite(t *testing.T) {
+	t.Setenv("KVD_CACHE_DIR", tempDir(t))
+	origin := s3test.Start(map[string]s3test.Bucket{"bucket": &s3test.Memory{}})
+	defer origin.Close()
+	url := origin.BucketURL("bucket")
+	args := []string{"--dir", tempDir(t), "--port=0", "--nodes=1", "--store=" + url}
+	dev := startDev(t, args...)
+	direct := func(args ...string) result { return kvctl(t, nil, append(args, "-n", url)...) }
+	throughCluster := func(args ...string) result {
+		endpoint := regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(dev.hints)[1]
+		return kvctl(t, nil, append(args, "-n", "s3://bucket", "--endpoints", endpoint)...)
+	}
+	succeeds := func(r result) { require.Zero(t, r.code, r.text()) }
+
+	// An earlier direct write is no conflict.
+	succeeds(direct("put", "latest", "0"))
+	succeeds(throughCluster("put", "latest", "100", "--writable"))
+	succeeds(throughCluster("flush"))
+
+	origin.SetFaults(s3test.Faults{ReadOnly: true})
+	succeeds(throughCluster("put", "latest", "200"))
+	require.NoError(t, dev.cmd.Process.Kill())
+	require.Error(t, dev.cmd.Wait())
+	testutil.Eventually(t, "the node to exit", func() bool {
+		return strings.Contains(throughCluster("get", "latest").text(), "kvd dev starts a local cluster")
+	})
+	origin.SetFaults(s3test.Faults{})
+	succeeds(direct("put", "latest", "300"))
+
+	dev = startDev(t, args...)
+	throughCluster("flush").failed(t, 4, "without this cluster")
+	succeeds(throughCluster("resolve", "latest", "--discard"))
+	require.Equal(t, "300", throughCluster("get", "latest").stdout)
+}

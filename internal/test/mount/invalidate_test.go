@@ -3,11 +3,16 @@
 package mount
 
 import (
+	"os"
 	"path/filepath"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/client"
 )
 
 // A writer that is killed right after its request has invalidated nothing, like another program.
@@ -30,4 +35,48 @@ func TestLaterJobsNeedNoInvalidation(t *testing.T) {
 		require.Equal(t, state, readFile(t, filepath.Join(dumped, "a")))
 		require.Equal(t, "old", runLocal(t, kvctlBin, "-n", url, "get", "a", "--revision=v1"))
 	}
+}
+
+func TestWriterInvalidatesItsKey(t *testing.T) {
+	b := newBucket(t)
+	for _, key := range []string{"p/data", "p/out/model", "p/out/removed"} {
+		b.Put(key, []byte("old"))
+	}
+	runLocal(t, kvctlBin, "warm", b.url(""))                     // so that the reader's keys have a prefix in its namespace
+	t.Setenv("PATH", filepath.Dir(kvdBin)+":"+os.Getenv("PATH")) // the reader restarts the cache
+	handle, err := local.Open(t.Context(), b.url("/p"), local.Options{TTL: time.Hour})
+	require.NoError(t, err)
+	defer handle.Close()
+	c, err := handle.Dial(t.Context(), client.Config{})
+	require.NoError(t, err)
+	defer func() { _ = c.Close() }()
+	reader := c.CacheListings(time.Hour)
+	get := func(key string) string {
+		value, err := reader.Get(t.Context(), []byte(key))
+		require.NoError(t, err)
+		return string(value.Data)
+	}
+	list := func() (keys []string) {
+		for item, err := range reader.List(t.Context(), []byte("out/")) {
+			require.NoError(t, err)
+			keys = append(keys, string(item.Key))
+		}
+		return keys
+	}
+	require.Equal(t, "oldold", get("data")+get("out/model"))
+	require.Equal(t, []string{"out/model", "out/removed"}, list())
+
+	b.Put("p/data", []byte("changed elsewhere"))
+	runLocal(t, kvctlBin, "put", b.url("/p/out/model"), "new")
+	runLocal(t, kvctlBin, "mv", b.url("/p/out/removed"), b.url("/p/out/added"))
+	require.Equal(t, "new", get("out/model"))
+	require.Equal(t, []string{"out/added", "out/model"}, list())
+	require.Equal(t, "old", get("data"), "other keys keep their TTL")
+
+	// A writer does not need the cache's process.
+	pid := cachePIDs(t)[0]
+	require.NoError(t, syscall.Kill(pid, syscall.SIGSTOP))
+	runLocal(t, kvctlBin, "put", b.url("/p/out/model"), "newer")
+	require.NoError(t, syscall.Kill(pid, syscall.SIGKILL))
+	require.Equal(t, "newer", get("out/model"))
 }
