@@ -33,7 +33,8 @@
 // # Writes
 //
 // The client of a writable URL writes straight to the origin, from its own process, so that no other job's scheduler
-// can interrupt it. See [Direct].
+// can interrupt it. See [Direct]. It then calls [Location.Invalidate], so that the cache's running clients ask the
+// origin about that key again. Package invalidation has the protocol.
 //
 // # Invariants
 //
