@@ -27,6 +27,9 @@ type Client struct {
 
 	prefix   []byte // see Prefix
 	revision string // set in a view from At
+	// mayNameObject is set if checkNotObject timed out in Dial, which must work during an outage of the
+	// origin. Flush, whose success depends on that check, then repeats it.
+	mayNameObject bool
 }
 
 // hiddenLayers lets package diag reach the layers.

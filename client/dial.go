@@ -67,7 +67,11 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		IndexCacheBytes: params.IndexCacheBytes,
 	})
 	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
-	if err := c.checkNotObject(ctx); err != nil {
+	ctx, cancel := context.WithTimeout(ctx, objectCheckTimeout)
+	defer cancel()
+	err = c.checkNotObject(ctx)
+	c.mayNameObject = Retryable(err)
+	if err != nil && !c.mayNameObject {
 		_ = c.Close()
 		return nil, err
 	}

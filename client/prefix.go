@@ -36,18 +36,20 @@ func (c *Client) WritableURLs() []string {
 	return convert(c.cluster.WritableParts(), func(part string) string { return c.Origin() + part })
 }
 
-// checkNotObject fails if the Client's URL is known to name an object, which would otherwise pass for an empty
-// directory with nothing to flush.
+// checkNotObject fails if the Client's URL names an object, which would otherwise pass for an empty
+// directory with nothing to flush. If it cannot tell in time, its error is [Retryable].
 func (c *Client) checkNotObject(ctx context.Context) error {
 	url := c.cfg.Namespace
 	if len(c.prefix) == 0 || strings.HasSuffix(url, "/") {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, objectCheckTimeout)
-	defer cancel()
 	whole := *c
 	whole.prefix = nil
-	if _, err := whole.Stat(ctx, bytes.TrimSuffix(c.prefix, []byte("/"))); err == nil {
+	_, err := whole.Stat(ctx, bytes.TrimSuffix(c.prefix, []byte("/")))
+	if Retryable(err) {
+		return fmt.Errorf("check that %s names no object: %w; try again, or add a slash if you mean a prefix", url, err)
+	}
+	if err == nil {
 		return fmt.Errorf("%w: %s names an object; use the URL of its directory, or add a slash if you mean a prefix",
 			ErrInvalid, url)
 	}

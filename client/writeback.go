@@ -75,7 +75,11 @@ func (c *Client) HasUnlistedWrites(ctx context.Context) (bool, error) {
 // [ErrOrigin] or [ErrValueLost]. The changes stay queued in any case. If writes may have been lost, Flush
 // waits for the others and then returns [ErrPossibleLoss]. A fenced Client gets [ErrFenced] at once.
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
-	return c.objects.Flush(ctx, c.fullPrefix(prefix), progress)
+	err := c.objects.Flush(ctx, c.fullPrefix(prefix), progress)
+	if err == nil && c.mayNameObject {
+		return c.checkNotObject(ctx)
+	}
+	return err
 }
 
 // ListInWriteOrder returns the keys under prefix, without values, from the oldest to the newest. It is

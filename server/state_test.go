@@ -259,6 +259,17 @@ func TestReplacedClusterRefusesWritesBeforeItsLeaderKnows(t *testing.T) {
 	})
 }
 
+func TestReplacedClusterRefusesWritesWhileTheStateIsSilent(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		runs := old.dial("runs")
+		setHook(old.states, neverAnswer)
+		s.start(1).awaitReasons()
+		err := old.save(runs, "refused")
+		require.True(t, client.Retryable(err), err)
+	})
+}
+
 func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)
@@ -288,7 +299,11 @@ func TestUnreachableState(t *testing.T) {
 				require.NoError(t, err)
 				setHook(c.states, hook)
 				runs := c.dial("runs")
-				require.NoError(t, c.save(runs, "waits"))
+				if err := c.save(runs, "waits"); name == "hung" {
+					require.ErrorIs(t, err, client.ErrUnavailable)
+				} else {
+					require.NoError(t, err)
+				}
 				_, err = c.dial("data").Tag(c.ctx, "late", "")
 				require.ErrorIs(t, err, client.ErrNotSaved)
 				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), client.ErrNotSaved)
@@ -679,6 +694,8 @@ func TestWritesWaitForALeaderUnlessTheStateIsUnreachable(t *testing.T) {
 		time.Sleep(testLease)
 		require.ErrorContains(t, n.state.AwaitWritable(c.ctx, runs), "no server has recorded")
 		setHook(c.states, neverAnswer)
+		require.ErrorContains(t, n.state.AwaitWritable(c.ctx, runs), "did not answer")
+		setHook(c.states, failWith(origin.ErrUnavailable))
 		require.NoError(t, n.state.AwaitWritable(c.ctx, runs))
 		require.ErrorIs(t, n.state.AwaitUploadable(c.ctx, runs), origin.ErrUnavailable)
 	})

@@ -17,7 +17,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -203,7 +202,7 @@ func (d hungDriver) Stat(ctx context.Context, key string) (origin.Object, error)
 	return d.Driver.Stat(ctx, key)
 }
 
-func TestHungOriginDoesNotBlockAnotherNamespace(t *testing.T) {
+func TestOverlapCheckThatTimesOutCanBeRetried(t *testing.T) {
 	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		var hung atomic.Bool
@@ -222,9 +221,10 @@ func TestHungOriginDoesNotBlockAnotherNamespace(t *testing.T) {
 		}
 		require.NoError(t, define("first", first.URL))
 		hung.Store(true)
-		began := time.Now()
+		err := define("second", second.URL)
+		require.True(t, client.Retryable(err), err)
+		hung.Store(false)
 		require.NoError(t, define("second", second.URL))
-		require.Less(t, time.Since(began), meta.Timeout)
 	})
 }
 

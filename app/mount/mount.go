@@ -55,7 +55,12 @@ type Config struct {
 	Name string
 	// AllowOther gives users other than the one who mounts access to the files.
 	AllowOther bool
+	// RequireEntries makes a new mount fail with [ErrEmpty] if its root directory is empty.
+	RequireEntries bool
 }
+
+// ErrEmpty means that a mount would show nothing, as when its source is misspelled.
+var ErrEmpty = errors.New("the source has no objects")
 
 // DefaultTTL returns the default of Config.TTL. It is shorter for a writable namespace, whose files
 // other hosts may change at any time.
@@ -146,8 +151,12 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 // directory. Failing at startup gives the user an error message, whereas programs that hit the same
 // problem later would get only an errno.
 func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) error {
-	if err := fs.CheckRead(ctx); err != nil {
+	empty, err := fs.CheckRead(ctx)
+	if err != nil {
 		return fmt.Errorf("read %s: %w", cfg.Source, err)
+	}
+	if empty && cfg.RequireEntries {
+		return ErrEmpty
 	}
 	if cfg.ReadOnly {
 		return nil

@@ -109,7 +109,7 @@ func (r *request) bucket(name string) (*client.Client, error) {
 	// A view answers some calls from its cache. Reading the current revision first makes the nodes
 	// check the token. Neither call needs a quorum.
 	stale := client.WithConsistency(client.Stale)
-	if _, err := c.At(r.ctx, "", stale); errors.Is(err, client.ErrDenied) {
+	if _, err := c.At(r.ctx, "", stale); errors.Is(err, client.ErrDenied) || client.Retryable(err) {
 		return nil, err
 	}
 	return c.At(r.ctx, strings.Clone(revision), stale)

@@ -274,9 +274,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	// Creating a namespace checks its origin, but nothing has checked a URL inside one. A writable one may
 	// start empty, and a mount that is in use must come back whatever has happened to its objects.
-	if isNew && c.Prefix() != "" && !c.Writable() && isKnownEmpty(ctx, cfg.Client) {
-		return s.errEmpty(cfg.Source)
-	}
+	cfg.RequireEntries = c.Prefix() != "" && !c.Writable()
 	if isNew && cfg.Client.Revision() != "" {
 		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
 	}
@@ -290,6 +288,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		remedy = local.OutageRemedy(source)
 	}
 	m, err := p.start(ctx, point, cfg, remedy)
+	if errors.Is(err, mount.ErrEmpty) {
+		return s.errEmpty(cfg.Source)
+	}
 	if err != nil {
 		return err
 	}
@@ -308,22 +309,6 @@ func warnOfSkipped(ctx context.Context, c *client.Client, prefix string, log *sl
 	if skipped, err := listing.Skipped(ctx); err == nil && skipped.Count > 0 {
 		log.Warn("hiding names that the mount cannot serve", "count", skipped.Count, "example", skipped.Example)
 	}
-}
-
-// emptyCheckTimeout keeps an outage of the origin from delaying a mount for long.
-const emptyCheckTimeout = 2 * time.Second
-
-// isKnownEmpty reports whether the top directory has no entries. An error is no answer, so that cached
-// objects can be mounted during an outage.
-func isKnownEmpty(ctx context.Context, c *client.Client) bool {
-	ctx, cancel := context.WithTimeout(ctx, emptyCheckTimeout)
-	defer cancel()
-	var skipped client.Skipped
-	topLevel := client.Delimiter([]byte("/"))
-	for range c.List(ctx, nil, topLevel, client.Limit(1), client.KeysOnly(), client.CountSkipped(&skipped)) {
-		return false
-	}
-	return skipped.Count == 0
 }
 
 // errEmpty refuses a source that has no objects.

@@ -29,6 +29,16 @@ type Fault struct {
 	Duration time.Duration // since the origin began to fail
 }
 
+// TimedOut reports whether a request that failed with err ran out of time while the origin was slow or
+// silent, as opposed to answering with errors or refusing connections.
+func (o *Origin) TimedOut(err error) bool {
+	m := o.monitor
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	refusing := m.failure != nil && !errors.Is(m.failure, errStalled)
+	return !refusing && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, errStalled))
+}
+
 // A monitor tracks whether an origin answers. During an outage, requests fail without being sent, so
 // that their callers turn to other nodes, and the monitor probes the origin in their place. It
 // probes with the latest request, so that one bad object cannot prolong an outage for the others.

@@ -28,15 +28,19 @@ const maxDigested = 64 << 20
 
 // CheckRead lists the root directory once. A new mount calls it to report a problem that programs
 // would otherwise see only as an error number.
-func (fs *FS) CheckRead(ctx context.Context) error {
-	topLevel := client.Delimiter([]byte("/"))
-	for _, err := range fs.tree.client.List(ctx, []byte(fs.cfg.Prefix), topLevel, client.Limit(1), client.KeysOnly()) {
+func (fs *FS) CheckRead(ctx context.Context) (empty bool, err error) {
+	var skipped client.Skipped
+	first := fs.tree.client.List(ctx, []byte(fs.cfg.Prefix),
+		client.Delimiter([]byte("/")), client.Limit(1), client.KeysOnly(), client.CountSkipped(&skipped))
+	empty = true
+	for _, err := range first {
 		if err != nil {
-			return err
+			return false, err
 		}
+		empty = false
 	}
 	fs.prefetchDirAttr(fs.inodes.get(rootID))
-	return nil
+	return empty && skipped.Count == 0, nil
 }
 
 // CheckSpool returns an error unless files can be created in the spool directory.

@@ -68,10 +68,11 @@
 // suspend.
 //
 // If A cannot reach the state, it cannot renew, and its uploads stop when its lease ends, whether
-// or not B exists. A keeps acknowledging writes, because a job that cannot save loses more than a
-// missing report costs. If A is lost then, B may not report those writes, and health checks warn of
-// that for as long as the outage lasts. If the state is reachable but A has no leader, writes wait
-// instead.
+// or not B exists. While the bucket answers with errors or refuses connections, A keeps
+// acknowledging writes, because a job that cannot save loses more than a missing report costs. If A
+// is lost then, B may not report those writes, and health checks warn of that for as long as the
+// outage lasts. Writes wait if A's read of the state times out, which is no evidence of an outage,
+// or if the state is reachable but A has no leader.
 //
 // A lease cannot stop a request that has passed its permit check, such as one whose process is
 // paused just before it sends. Such a request is conditional on the version of the object that the
@@ -129,7 +130,7 @@
 //     namespace as dirty. The lease thereby covers every node, although only the leader writes to
 //     the state.
 //  4. A write is acknowledged only if its node has a permit after the commit, or if that node or
-//     the leader cannot reach the state. A permit from before the commit would not do, because it
+//     the leader has found an outage. A permit from before the commit would not do, because it
 //     could end, and the namespace could leave the dirty list, before the write is in the upload
 //     queue.
 //  5. A namespace leaves the dirty list only if its upload queue was found empty after all its

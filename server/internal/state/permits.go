@@ -13,7 +13,7 @@ import (
 const (
 	// permitTimeout is how long a node waits for the leader to answer a request for a permit to
 	// write or upload, and directReadTimeout is how long it then tries to read the state in the
-	// bucket itself. Their sum is the longest time for which an unresponsive bucket delays a write.
+	// bucket itself.
 	permitTimeout     = 2 * time.Second
 	directReadTimeout = time.Second
 	// Once a node has found the state in the bucket unreachable, it acknowledges writes without a
@@ -58,8 +58,8 @@ func (s *Service) mayAcknowledge(namespace uint32) bool {
 // AwaitWritable returns nil once this node may acknowledge writes to the namespace. The lease
 // record in the bucket then says that the namespace may have writes to upload, so that if this
 // cluster fails, its replacement reports that writes may be lost. AwaitWritable also returns nil if
-// the record is unreachable, because accepting writes during an outage matters more than that
-// report.
+// requests for the record fail, because accepting writes during an outage matters more than that
+// report. If they time out, it returns an error that can be retried.
 func (s *Service) AwaitWritable(ctx context.Context, namespace uint32) error {
 	for !s.mayAcknowledge(namespace) {
 		if err := s.cfg.checkLeaseHeld(); err != nil {
@@ -251,11 +251,17 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	}
 	// The leader did not answer, or reports an outage of the bucket, which is also how a pause looks
 	// to a process with requests in flight. So read directly from the bucket which cluster holds the
-	// lease on uploading. If the bucket is unreachable, keep accepting writes, so that jobs can still
+	// lease on uploading. If the bucket fails the read, keep accepting writes, so that jobs can still
 	// save. If another cluster holds the lease, it has taken over while this one was paused or had no
 	// quorum. This cluster can then never upload again, so writes must fail.
-	r := s.readNewest(ctx)
+	r, timedOut := s.readNewest(ctx)
 	switch {
+	// A timeout is no evidence of an outage. It is what a node sees that is overloaded or cut off, and
+	// such a cluster is the likeliest to have been replaced.
+	case timedOut:
+		return permitResult{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"check that the cluster has not been replaced: state %s did not answer within %v; try again",
+			s.cfg.name(), directReadTimeout)}
 	case r == nil, r.GetHashSeed() != s.cfg.Spec.GetHashSeed():
 		return permitResult{outage: outage, err: err}
 	case r.GetClusterId() != s.cfg.Spec.GetClusterId():
@@ -275,17 +281,17 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 }
 
 // readNewest returns the newest record in the bucket of which cluster holds the lease on uploading,
-// or nil if this node cannot read it promptly.
-func (s *Service) readNewest(ctx context.Context) *kvdv1.StateRecord {
+// or nil if this node cannot read it promptly. timedOut means that the bucket did not fail either.
+func (s *Service) readNewest(ctx context.Context) (_ *kvdv1.StateRecord, timedOut bool) {
 	st, err := openStore(s.cfg.Settings.Stores, s.cfg.name())
 	if err != nil {
-		return nil
+		return nil, false
 	}
 	defer st.close()
 	ctx, cancel := context.WithTimeout(ctx, directReadTimeout)
 	defer cancel()
 	// The error can be dropped, because health checks already learn from the leader when the
 	// cluster's saved state cannot be read.
-	r, _ := st.newest(ctx)
-	return r
+	r, err := st.newest(ctx)
+	return r, st.objects.TimedOut(err)
 }

@@ -125,7 +125,7 @@ func (s *Service) CheckNoSuccessor(ctx context.Context) error {
 	if !s.cfg.StateLease.Get().GetReleased() {
 		return nil
 	}
-	switch r := s.readNewest(ctx); {
+	switch r, _ := s.readNewest(ctx); {
 	case r == nil:
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_AWAITING_LEASE, s.cfg.permitDuration()/8,
 			"this cluster has released the lease on state %s, and cannot read whether another has taken it; "+

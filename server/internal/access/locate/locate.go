@@ -20,10 +20,6 @@ const (
 	// createTimeout limits the creation of a namespace, which continues even if the client stops
 	// waiting.
 	createTimeout = 20 * time.Second
-	// symlinkTimeout limits the wait for a file system to resolve symbolic links, if a namespace
-	// already covers the URL. That namespace can serve cached data even while the file system
-	// hangs.
-	symlinkTimeout = 500 * time.Millisecond
 )
 
 // A Location names the namespace that has the objects under a URL, and the prefix of their keys
@@ -187,16 +183,15 @@ func (f *Finder) resolveLinks(
 		return url, nil
 	}
 	served := r.choose(all, url) != nil
-	var timeout <-chan time.Time
-	if served {
-		timeout = time.After(symlinkTimeout)
+	// Unless the links could lead to a writable namespace, cached data is served without asking a file
+	// system that may hang.
+	if served && !overlapsWritable(all, "file:///") {
+		return url, nil
 	}
 	var target string
 	select {
 	case result := <-f.resolving.DoChan(url, func() (any, error) { return origin.FollowLinks(f.Stores, url), nil }):
 		target = result.Val.(string)
-	case <-timeout:
-		return url, nil
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}

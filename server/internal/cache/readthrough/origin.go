@@ -149,13 +149,15 @@ func (s *Service) check(
 	switch {
 	case err == nil:
 		return nil
-	case errors.Is(err, origin.ErrRateLimited):
+	case errors.Is(err, errUncompared):
+		return errUncompared
+	case errors.Is(err, origin.ErrRateLimited) && !ns.GetWritable():
 		// The origin may keep throttling requests for longer than the creation of a namespace can
 		// wait, so accept it unchecked. If it is misconfigured, later reads will report that,
 		// because they do wait until the throttling ends.
 		s.cfg.Logger.Warn("accepting an origin without checking it", "err", err)
 		return nil
-	case errors.Is(err, origin.ErrTransient):
+	case errors.Is(err, origin.ErrTransient), errors.Is(err, origin.ErrRateLimited):
 		// The store has worked, so its configuration is no mistake, and the caller should retry.
 		return ToStatus(fmt.Errorf("node %d: %w", s.cfg.NodeID, err))
 	case errors.Is(err, origin.ErrDenied):

@@ -5,14 +5,17 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// compareTimeout is how long the origin of an existing namespace can delay the creation of a new
-// namespace, whose origin is compared with it.
-const compareTimeout = checkTimeout / 2
+// errUncompared does not name the other origin, which may be another tenant's.
+var errUncompared = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, time.Second,
+	"the check for an overlap with another writable namespace timed out; "+
+		"try again, or see the node's log for that namespace")
 
 // FindAlias returns a writable namespace from the list all whose origin shares objects with the
 // origin of the new namespace ns, or nil if there is none. It detects overlaps that the origins'
@@ -58,9 +61,9 @@ func (s *Service) FindAlias(
 // overlaps reports whether the origin o shares objects with the origin of the writable namespace
 // ns. The caller must have written the temporary object probe to o.
 //
-// If the origin of ns cannot be reached, overlaps reports no overlap, unless o contains the hidden
-// marker object of ns. Returning an error instead would let an outage of one object store prevent
-// the creation of namespaces in all others.
+// If the comparison times out, overlaps returns an error that can be retried. If the origin of ns
+// fails the requests, overlaps reports no overlap, unless o contains the mark of ns. An abandoned
+// origin would otherwise prevent the creation of namespaces for good.
 func (s *Service) overlaps(
 	ctx context.Context, o *origin.Origin, probe origin.ProbeObject, ns *kvdv1.NamespaceInfo,
 ) (bool, error) {
@@ -70,13 +73,17 @@ func (s *Service) overlaps(
 		return false, nil
 	}
 	defer other.Close()
-	searching, cancel := context.WithTimeout(ctx, compareTimeout)
+	deadline, _ := ctx.Deadline() // check sets one, and needs time to report the result
+	searching, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
 	defer cancel()
 	marked, markErr := o.Contains(searching, other.MarkOf(s.MarkID(ns)))
 	if !marked {
 		inside, err := other.Contains(searching, probe)
 		if err := cmp.Or(markErr, err); err != nil && !inside {
 			s.warnUncompared(o, ns, err)
+		}
+		if o.TimedOut(markErr) || other.TimedOut(err) {
+			return inside, errUncompared
 		}
 		return inside, nil
 	}

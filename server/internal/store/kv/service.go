@@ -178,7 +178,7 @@ func (s *Service) checkKey(
 		if err := checkWriteBackKey(ns, req.GetKey()); err != nil {
 			return nil, err
 		}
-		return ns, s.awaitWritable(ctx, ns)
+		return ns, s.checkWritable(ctx, ns)
 	}
 	_, isIndex := layout.ParseIndexKey(ns.GetId(), req.GetKey())
 	restoresIndex := isIndex && p.IsOperator()

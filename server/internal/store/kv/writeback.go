@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"time"
 
 	"github.com/dustin/go-humanize"
 
@@ -51,6 +52,17 @@ func (s *Service) acknowledge(
 		resp.UploadsBlocked = s.cfg.WriteBack.BlockedReason(ns.GetId())
 	}
 	return resp, nil
+}
+
+// checkWritable is awaitWritable for a write that has not been proposed. It gives up before ctx's
+// deadline, so that the client learns that the write had no effect.
+func (s *Service) checkWritable(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
+		defer cancel()
+	}
+	return s.awaitWritable(ctx, ns)
 }
 
 // awaitWritable returns a status error unless this cluster will upload a write to a namespace that
