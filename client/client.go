@@ -35,6 +35,17 @@ type Client struct {
 // hiddenLayers lets package diag reach the layers.
 type hiddenLayers = stack.Hidden
 
+// AwaitCredentials makes later calls of the Client and its views treat [ErrUnauthenticated] and
+// [ErrOriginCredentials] like an outage: they log a warning, and wait until the credentials are renewed
+// or their time is up. Call it once the credentials have worked, so that a mistake still fails at once.
+func (c *Client) AwaitCredentials() {
+	if c.direct != nil {
+		c.direct.awaitCredentials()
+		return
+	}
+	c.cluster.Renewal().Enable()
+}
+
 // Close closes all sessions and connections. In-flight calls fail with [ErrClosed],
 // [ErrUnavailable] or, for writes already sent, [ErrOutcomeUnknown].
 func (c *Client) Close() error {

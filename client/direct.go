@@ -5,11 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -21,8 +24,10 @@ import (
 
 // directState is the state of a direct Client.
 type directState struct {
-	origin    *origin.Direct
-	dialCache func(context.Context) (any, error)
+	origin     *origin.Direct
+	classifier *origin.Classifier // nil unless the origin has credentials
+	dialCache  func(context.Context) (any, error)
+	renewal    *conn.Renewal
 
 	dialing *semaphore.Weighted // guards closed, and changes of cache
 	closed  bool
@@ -39,7 +44,13 @@ func dialDirect(ctx context.Context, cfg Config, params *tuning.Direct) (*Client
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
-	d := &directState{origin: o, dialCache: params.DialCache, dialing: semaphore.NewWeighted(1)}
+	d := &directState{
+		origin:     o,
+		classifier: params.Store.Classifier,
+		dialCache:  params.DialCache,
+		renewal:    conn.NewRenewal(cfg.Logger),
+		dialing:    semaphore.NewWeighted(1),
+	}
 	c := &Client{cfg: cfg, direct: d}
 	c.objects = object.NewDirect(o, d.cachedObjects, chunk.NewBudget(cfg.ReadAheadBytes))
 	if !params.Check {
@@ -68,12 +79,28 @@ func (d *directState) connect(ctx context.Context) (*Client, error) {
 	}
 	if d.cache.Load() == nil {
 		cache, err := d.dialCache(ctx)
+		for d.renewal.Awaits(err) && syncutil.Sleep(ctx, time.Second) {
+			cache, err = d.dialCache(ctx)
+		}
 		if err != nil {
 			return nil, err
 		}
 		d.cache.Store(cache.(*Client))
+		if d.renewal.Enabled() {
+			d.cache.Load().AwaitCredentials()
+		}
 	}
 	return d.cache.Load(), nil
+}
+
+func (d *directState) awaitCredentials() {
+	d.renewal.Enable()
+	if d.classifier != nil {
+		_ = d.classifier.Classify(nil) // the credentials may have worked only in an earlier process
+	}
+	if cache := d.cache.Load(); cache != nil {
+		cache.AwaitCredentials()
+	}
 }
 
 func (d *directState) cachedObjects(ctx context.Context) (*object.Namespace, error) {

@@ -25,8 +25,14 @@ var (
 	// ErrQuotaExceeded means that a write was rejected because of the namespace's storage quota,
 	// or because the unfinished writes to a namespace with an origin have reached their limit.
 	ErrQuotaExceeded = conn.ErrQuotaExceeded
+	// ErrNodeCertificate means that a node's certificate is expired, untrusted or for another host. It wraps
+	// ErrUnavailable.
+	ErrNodeCertificate = conn.ErrNodeCertificate
 	// ErrDenied means that authentication failed or the caller lacks permission.
 	ErrDenied = conn.ErrDenied
+	// ErrUnauthenticated means that the token or certificate is missing, unknown, revoked or expired. It
+	// wraps ErrDenied. See also [Client.AwaitCredentials].
+	ErrUnauthenticated = conn.ErrUnauthenticated
 	// ErrInvalid means that an argument or the configuration is invalid.
 	ErrInvalid = conn.ErrInvalid
 	// ErrTooSmall means that the value does not fit in the destination. A [*TooSmallError] carries its

@@ -99,6 +99,8 @@ func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mou
 			return nil, err
 		}
 	}
+	// Programs such as os.walk take an error for a missing file, and would see part of a dataset.
+	cfg.Client.AwaitCredentials()
 	if err := fs.Restore(session.state.fileSystem()); err != nil {
 		return nil, err
 	}

@@ -131,6 +131,9 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 
 // isPermanent reports whether waiting would not cure a failure to start.
 func isPermanent(err error) bool {
+	if errors.Is(err, client.ErrUnauthenticated) || errors.Is(err, client.ErrOriginCredentials) {
+		return false
+	}
 	for _, class := range []error{
 		client.ErrDenied, client.ErrOriginDenied, client.ErrUnknownNamespace, client.ErrUnknownRevision,
 		client.ErrWrongCluster, client.ErrIncompatible,

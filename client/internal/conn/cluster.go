@@ -52,7 +52,7 @@ func (p *Pool) Rebind(id string) {
 	b.id.Store(&id)
 	p.binding.Store(b)
 	for addr, r := range p.mu.remotes {
-		p.mu.remotes[addr] = newRemote(addr, r.cc, r.reach, b)
+		p.mu.remotes[addr] = p.newRemote(addr, r.cc, r.reach, b)
 	}
 }
 
@@ -70,6 +70,8 @@ func (p *Pool) Bind(id string) error {
 type boundConn struct {
 	cc      grpc.ClientConnInterface
 	binding *binding
+	addr    string
+	renewal *Renewal
 }
 
 func (c boundConn) withClusterID(ctx context.Context) context.Context {
@@ -80,13 +82,18 @@ func (c boundConn) withClusterID(ctx context.Context) context.Context {
 }
 
 func (c boundConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
-	return c.cc.Invoke(c.withClusterID(ctx), method, req, resp, opts...)
+	err := c.cc.Invoke(c.withClusterID(ctx), method, req, resp, opts...)
+	return c.renewal.mark(c.addr, err)
 }
 
 func (c boundConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	return c.cc.NewStream(c.withClusterID(ctx), desc, method, opts...)
+	stream, err := c.cc.NewStream(c.withClusterID(ctx), desc, method, opts...)
+	if err != nil {
+		return nil, c.renewal.mark(c.addr, err)
+	}
+	return markingStream{stream, c.addr, c.renewal}, nil
 }
 
 // Status fetches a node's status. If the Pool is bound by the time the response arrives, the node

@@ -18,6 +18,7 @@ var (
 	ErrExhausted        = errors.New("exhausted")
 	ErrQuotaExceeded    = errors.New("quota exceeded")
 	ErrDenied           = errors.New("denied")
+	ErrUnauthenticated  = fmt.Errorf("%w", ErrDenied)
 	ErrInvalid          = errors.New("invalid")
 	ErrUnknownNamespace = errors.New("unknown namespace")
 	ErrAlreadyExists    = errors.New("already exists")
@@ -26,6 +27,7 @@ var (
 	ErrCorrupt          = errors.New("corrupt")
 	ErrReadOnly         = fmt.Errorf("read only: %w", ErrUnavailable)
 	ErrNoLeader         = fmt.Errorf("no leader: %w", ErrUnavailable)
+	ErrNodeCertificate  = fmt.Errorf("%w", ErrUnavailable)
 	ErrNoRDMA           = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
 	ErrWriterLost       = fmt.Errorf("%w: the cluster was replaced by a successor; start the write again", ErrUnavailable)
 	ErrClosed           = errors.New("client closed")
@@ -179,7 +181,7 @@ func NotSent(err error) error {
 func Join(errs []error) *Error {
 	joined := &Error{Class: ErrUnavailable}
 	for _, class := range []error{
-		ErrUnknownNamespace, ErrWrongCluster, ErrDenied, ErrInvalid, ErrIncompatible, ErrNoLeader,
+		ErrUnknownNamespace, ErrWrongCluster, ErrUnauthenticated, ErrDenied, ErrInvalid, ErrIncompatible, ErrNoLeader,
 		ErrOriginUnavailable, ErrOriginDenied, ErrOriginFull, ErrOrigin, // of the first use of a URL
 	} {
 		if errors.Is(errors.Join(errs...), class) {

@@ -97,6 +97,8 @@ func (r *Remote) AnyCluster() kvdv1.AccessClient { return kvdv1.NewAccessClient(
 
 // Pool holds one lazily opened connection per address. It is safe for concurrent use.
 type Pool struct {
+	Renewal *Renewal
+
 	cfg        Config
 	bearer     *bearer                 // nil if no token is configured
 	binding    atomic.Pointer[binding] // replaced under mu
@@ -117,7 +119,7 @@ func NewPool(cfg Config) (*Pool, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &Pool{cfg: cfg, bearer: b}
+	p := &Pool{Renewal: NewRenewal(cfg.Logger), cfg: cfg, bearer: b}
 	p.binding.Store(&binding{})
 	p.mu.remotes = make(map[string]*Remote)
 	return p, p.Bind(cfg.ClusterID)
@@ -140,12 +142,12 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot use endpoint %q: %v", ErrInvalid, addr, err)
 	}
-	p.mu.remotes[addr] = newRemote(addr, cc, &reachability{}, p.binding.Load())
+	p.mu.remotes[addr] = p.newRemote(addr, cc, &reachability{}, p.binding.Load())
 	return p.mu.remotes[addr], nil
 }
 
-func newRemote(addr string, cc grpc.ClientConnInterface, reach *reachability, b *binding) *Remote {
-	bound := boundConn{cc, b}
+func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reachability, b *binding) *Remote {
+	bound := boundConn{cc, b, addr, p.Renewal}
 	return &Remote{
 		Addr:       addr,
 		Succession: b.succession,

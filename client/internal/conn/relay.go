@@ -134,7 +134,7 @@ func (p *Pool) openTunnel(ctx context.Context, via, r *Remote) net.Conn {
 	}
 	life, end := context.WithCancel(context.Background())
 	unbind := context.AfterFunc(ctx, end)
-	stream, err := kvdv1.NewRelayClient(boundConn{via.cc, p.binding.Load()}).Tunnel(life)
+	stream, err := kvdv1.NewRelayClient(boundConn{via.cc, p.binding.Load(), via.Addr, p.Renewal}).Tunnel(life)
 	if err == nil {
 		_ = stream.Send(&kvdv1.TunnelRequest{Address: r.Addr}) // Recv reports the failure
 		_, err = stream.Recv()

@@ -56,7 +56,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:  ErrInvalid,
 	kvdv1.ErrorDetail_REASON_ALREADY_EXISTS:    ErrAlreadyExists,
 	kvdv1.ErrorDetail_REASON_DUPLICATE_NODE:    ErrUnavailable,
-	kvdv1.ErrorDetail_REASON_UNAUTHENTICATED:   ErrDenied,
+	kvdv1.ErrorDetail_REASON_UNAUTHENTICATED:   ErrUnauthenticated,
 	kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN:     ErrNotFound,
 	kvdv1.ErrorDetail_REASON_PROTOCOL:          ErrIncompatible,
 }
@@ -65,6 +65,11 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 func FromRPC(addr string, err error) error {
 	if err == nil {
 		return nil
+	}
+	if awaited, ok := errors.AsType[awaitedError](err); ok {
+		e, _ := errors.AsType[*Error](FromRPC(addr, awaited.error))
+		e.Class = ErrUnavailable
+		return e
 	}
 	st, ok := status.FromError(err)
 	if !ok {
@@ -112,7 +117,7 @@ func fromCode(addr string, st *status.Status) error {
 		failure := classifyConnFailure(msg)
 		_, alert, alerted := strings.Cut(msg, "remote error: tls: ")
 		if alerted && failedDuringSetup(msg) && failure != prefaceInvalid {
-			return fail(ErrDenied, "node at %s rejected the TLS connection: %s", addr, strings.Trim(alert, `"`))
+			return fail(ErrUnauthenticated, "node at %s rejected the TLS connection: %s", addr, strings.Trim(alert, `"`))
 		}
 		switch failure {
 		case prefaceTimeout:
@@ -127,6 +132,9 @@ func fromCode(addr string, st *status.Status) error {
 		err := fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
 		if strings.Contains(msg, "does not look like a TLS handshake") {
 			err.Message += "; check the port, and that the node was started with --credentials or --tls-cert"
+		}
+		if strings.Contains(msg, "x509: ") {
+			err.Class = ErrNodeCertificate
 		}
 		err.Refused = strings.Contains(msg, "connection refused")
 		err.Misconfigured = err.Refused || containsAny(msg, "no such host", "handshake failed: tls:")

@@ -114,11 +114,14 @@ func (p *policy) observe(err error) failover.Class {
 }
 
 func (p *policy) classify(err error) failover.Class {
+	awaited := p.cluster.Renewal().Awaits(err)
 	switch {
 	case errors.Is(err, conn.ErrChanged):
 		return failover.Changed
 	case errors.Is(err, conn.ErrOriginUnavailable):
 		return failover.OriginUnavailable
+	case awaited: // the node does not know that its credentials have worked before
+		return failover.NodeFailed
 	case errors.Is(err, conn.ErrOrigin):
 		return failover.OriginRefused
 	case !conn.NodeFault(err) || p.cluster.Permanent(err):

@@ -81,6 +81,9 @@ func (c *Cluster) ID() string { return c.connector.pool.ClusterID() }
 // and so writer IDs, leases and the versions of records, have a meaning only within one succession.
 func (c *Cluster) Succession() uint32 { return c.connector.pool.Succession() }
 
+// Renewal decides whether calls wait for new credentials.
+func (c *Cluster) Renewal() *conn.Renewal { return c.connector.pool.Renewal }
+
 // Permanent reports whether a call should stop retrying. If a node of another cluster has taken
 // over one member's address, the call continues as long as other members may be reachable, or that
 // cluster may be a successor.

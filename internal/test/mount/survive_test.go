@@ -540,20 +540,11 @@ func TestReopenLogAfterCrash(t *testing.T) {
 }
 
 func TestPermanentFailureEndsTheMount(t *testing.T) {
-	c := sharedCluster(t)
-	ns := c.namespace(t, admin.NamespaceSpec{})
-	text, token, err := c.admin(t).CreateToken(t.Context(), admin.TokenSpec{
-		Name: ns.name, Grants: []admin.Grant{{Namespace: ns.name, Read: true, Write: true}},
-	})
-	require.NoError(t, err)
-	m := ns.mount("--token-file", tokenFile(t, text))
-	require.NoError(t, c.admin(t).RevokeToken(t.Context(), token.ID))
-	testutil.Eventually(t, "calls are denied", func() bool {
-		_, err := os.ReadDir(m.dir)
-		return os.IsPermission(err)
-	})
+	ns := newNamespace(t)
+	m := ns.mount()
+	writeFile(t, ns.tokenFile, readFile(t, newNamespace(t).tokenFile)) // valid, but without a grant
 	require.NoError(t, syscall.Kill(m.server(), syscall.SIGKILL))
-	_, err = os.ReadDir(m.dir)
+	_, err := os.ReadDir(m.dir)
 	requireDisconnected(t, err)
 	<-m.exited
 	require.Equal(t, 1, m.cmd.ProcessState.ExitCode())

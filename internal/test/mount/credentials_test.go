@@ -1,0 +1,106 @@
+//go:build e2e
+
+package mount
+
+import (
+	"fmt"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+const (
+	waitingForCredentials = "waiting for new credentials"
+	waitingToResume       = "calls wait while kvd keeps trying"
+)
+
+// startCounting starts a job that, once it is resumed, prints the number of bytes in all files. Like most programs,
+// it overlooks the directories that it cannot list.
+func startCounting(t *testing.T, m *mounted) *job {
+	j := startJob(t, m.dir, "python3", "-ISc", `if True:
+		import os, sys
+		print(flush=True)
+		sys.stdin.read()
+		print(sum(len(open(f"{d}/{f}").read()) for d, _, files in os.walk("data") for f in files))`)
+	j.awaitLines(1)
+	return j
+}
+
+func bucketWith40Bytes(t *testing.T) *bucket {
+	b := newBucket(t)
+	for i := range 40 {
+		b.Put(fmt.Sprintf("data/%d/%d", i%4, i), []byte("x"))
+	}
+	return b
+}
+
+// Nodes treat a revoked token like an expired one, and revoking needs no clock.
+func TestMountWaitsForANewToken(t *testing.T) {
+	ns := bucketWith40Bytes(t).namespace()
+	operator := ns.cluster.admin(t)
+	for _, name := range []string{"running", "restarted"} {
+		t.Run(name, func(t *testing.T) {
+			text, token, err := operator.CreateToken(t.Context(), admin.TokenSpec{
+				Name: name, Grants: []admin.Grant{{Namespace: ns.name, Read: true, Write: true}},
+			})
+			require.NoError(t, err)
+			file := tokenFile(t, text)
+			m := ns.mount("--token-file", file)
+			writeFile(t, m.path(name), "old")
+			walk := startCounting(t, m)
+			save := startJob(t, m.dir, "sh", "-c", "echo; read _; printf new >"+name)
+			save.awaitLines(1)
+
+			require.NoError(t, operator.RevokeToken(t.Context(), token.ID))
+			m.awaitLog(waitingForCredentials)
+			if name == "restarted" {
+				require.NoError(t, syscall.Kill(m.server(), syscall.SIGKILL))
+				m.awaitLog(waitingToResume)
+			}
+			walk.resume()
+			save.resume()
+			m.outlast()
+			walk.requireRunning()
+			writeFile(t, file, readFile(t, ns.tokenFile))
+			require.Contains(t, walk.finish(), "40")
+			save.finish()
+			require.Equal(t, "new", ns.stored(name))
+		})
+	}
+}
+
+func TestMountWaitsForNewBucketKeys(t *testing.T) {
+	requireWait := func(t *testing.T, b *bucket, m *mounted, forget func()) {
+		walk := startCounting(t, m)
+		b.server.SetFaults(s3test.Faults{Failure: s3test.Expired})
+		forget()
+		walk.resume()
+		m.awaitLog("credentials")
+		m.outlast()
+		walk.requireRunning()
+		b.server.SetFaults(s3test.Faults{})
+		require.Contains(t, walk.finish(), "40")
+	}
+	// Each case restarts the process that knows that the keys have worked.
+	t.Run("cluster", func(t *testing.T) {
+		b := bucketWith40Bytes(t)
+		ns := b.namespace()
+		requireWait(t, b, ns.mount(), func() {
+			require.NoError(t, ns.cluster.Node(1).Kill())
+			require.NoError(t, ns.cluster.Node(1).Start())
+		})
+	})
+	t.Run("local cache", func(t *testing.T) {
+		b := bucketWith40Bytes(t)
+		requireWait(t, b, b.mount(""), func() { stopCaches(t, syscall.SIGKILL) })
+	})
+	t.Run("writable", func(t *testing.T) {
+		b := bucketWith40Bytes(t)
+		m := b.mount("", "--writable")
+		requireWait(t, b, m, func() { require.NoError(t, syscall.Kill(m.server(), syscall.SIGKILL)) })
+	})
+}
