@@ -173,3 +173,7 @@ func Retryable(err error) bool { return conn.Retryable(err) }
 // Its Size field holds the size of the value and its Cap field the space that was left, both in
 // bytes. It matches [ErrTooSmall].
 type TooSmallError = read.TooSmallError
+
+// Cause describes why a request failed, for a caller that names the operation and the node itself. It
+// returns the whole message of an error that has no such parts.
+func Cause(err error) string { return conn.Cause(err) }

@@ -109,6 +109,6 @@ func (c *Client) openRevision(
 				ErrUnknownRevision, name, o.GetUrl(), o.GetNamespace(), c.cfg.Namespace, c.Namespace())
 		}
 	}
-	return nil, fmt.Errorf("%w %.80q: it does not exist, has been collected, or was made for another URL; "+
-		"see kvctl revisions %s", ErrUnknownRevision, name, c.cfg.Namespace)
+	return nil, fmt.Errorf("%w %.80q: it does not exist, has been collected, or was made for another URL",
+		ErrUnknownRevision, name)
 }

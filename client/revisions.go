@@ -330,7 +330,7 @@ func (c *Client) revisionToTag(ctx context.Context, revision string) (string, er
 	}
 	_, err = view.Listing(ctx, nil)
 	if errors.Is(err, ErrNotListed) {
-		return "", fmt.Errorf("%s%s is %w in full in revision %s; run kvctl refresh and tag the new revision",
+		return "", fmt.Errorf("%s%s is %w in full in revision %s",
 			c.Origin(), c.prefix, ErrNotListed, view.Revision())
 	}
 	return view.Revision(), err

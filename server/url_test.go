@@ -523,6 +523,6 @@ func TestURLSaysWhereATagIs(t *testing.T) {
 		require.ErrorContains(t, err, "belongs to file://"+u.root+"/data/ (namespace "+parent.Namespace()+")")
 		_, err = child.At(u.ctx, "v2")
 		require.ErrorIs(t, err, client.ErrUnknownRevision)
-		require.ErrorContains(t, err, "kvctl revisions file://"+u.root+"/data/train")
+		require.ErrorContains(t, err, "was made for another URL")
 	})
 }

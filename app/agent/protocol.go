@@ -230,12 +230,30 @@ var exceptions = []struct {
 	{client.ErrUnavailable, "UnavailableError"},
 }
 
+// remedyFor returns what a Python program can do about err, or "" if its message says all there is.
+func remedyFor(err error) string {
+	switch {
+	case errors.Is(err, client.ErrUnauthenticated):
+		return "check token= or token_file=, and the client's certificate if it needs one"
+	case errors.Is(err, client.ErrMassRemoval):
+		return "if the removal is intended, refresh with force=True"
+	case errors.Is(err, client.ErrNotListed):
+		return "call Client.refresh and use the new revision"
+	case errors.Is(err, client.ErrUnknownRevision):
+		return "Client.revisions shows those that exist, and Client.refresh makes one"
+	}
+	return ""
+}
+
 // newFailure converts err to the description of a Python exception. It returns nil if err is nil.
 func newFailure(err error) *failure {
 	if err == nil {
 		return nil
 	}
 	f := &failure{Class: "Error", Message: err.Error()}
+	if remedy := remedyFor(err); remedy != "" {
+		f.Message += "; " + remedy
+	}
 	for _, e := range exceptions {
 		if errors.Is(err, e.err) {
 			f.Class = e.class

@@ -57,7 +57,7 @@ func (s *fixture) kill(id uint64) {
 	*n = admin.NodeReport{
 		NodeID:  id,
 		Address: n.Address,
-		Err:     fmt.Errorf("node at %s cannot be reached: dial tcp %[1]s: connect: connection refused", n.Address),
+		Err:     errors.New("connection refused"),
 	}
 	if id <= uint64(len(s.Members)) {
 		s.member(id).Live = false

@@ -36,7 +36,8 @@ func (c *checker) checkNodes() {
 		switch {
 		case n.NodeID == 0 && n.Err != nil && c.report.Reachable > 0:
 			c.add(Info, EndpointUnknown, nil, fmt.Sprintf(
-				"endpoint %s is unreachable (%s) and matches no known node; correct --endpoints", n.Address, shortError(n)))
+				"endpoint %s is unreachable (%s) and matches no known node; correct --endpoints",
+				n.Address, client.Cause(n.Err)))
 			continue
 		case c.isAway(n):
 			away = append(away, n.NodeID)
@@ -94,12 +95,12 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 		subject, nodes = "the node at "+n.Address, nil
 	}
 	if errors.Is(n.Err, client.ErrReadOnly) {
-		c.add(Degraded, DiskFull, nodes, fmt.Sprintf("%s has stopped: %s", subject, shortError(n)))
+		c.add(Degraded, DiskFull, nodes, fmt.Sprintf("%s has stopped: %s", subject, client.Cause(n.Err)))
 		return
 	}
 	level, remedy := Degraded, "start it or check the network"
 	switch {
-	case strings.Contains(n.Err.Error(), "x509: "): // gRPC reports handshake errors only as text
+	case errors.Is(n.Err, client.ErrNodeCertificate):
 		remedy = "replace its certificate, for example with kvctl cert node --renew"
 	case errors.Is(n.Err, client.ErrDenied):
 		remedy = "check that its TLS settings and root token match those of the other nodes"
@@ -114,7 +115,8 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 		remedy = fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, "+
 			"or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
 	}
-	text := fmt.Sprintf("%s is unreachable (%s)%s; %s", subject, shortError(n), c.peerView(n.NodeID, m), remedy)
+	text := fmt.Sprintf("%s is unreachable (%s)%s; %s",
+		subject, client.Cause(n.Err), c.peerView(n.NodeID, m), remedy)
 	c.add(level, NodeUnreachable, nodes, text)
 	// Operators remove a lost node by decommissioning it, so even an unreachable node can have a
 	// drain in progress. Report that drain if it is blocked or overdue.
@@ -156,16 +158,6 @@ func (c *checker) formatHint(h Hint) string {
 		text += " for " + formatDuration(c.cluster.At.Sub(h.Since))
 	}
 	return text
-}
-
-// shortError returns the cause of the node's error without the address, which the caller prints.
-func shortError(n admin.NodeReport) string {
-	text := n.Err.Error()
-	if _, cause, ok := strings.Cut(text, ": connect: "); ok {
-		return cause
-	}
-	text = strings.TrimPrefix(text, "node at "+n.Address)
-	return strings.TrimLeft(strings.TrimPrefix(text, " cannot be reached"), ": ")
 }
 
 // checkReachable checks a node that responded to the status request.

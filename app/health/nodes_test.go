@@ -14,7 +14,7 @@ import (
 func TestUnreachableRemedy(t *testing.T) {
 	for remedy, err := range map[string]error{
 		"check the network":       errors.New("connection refused"),
-		"kvctl cert node --renew": errors.New("tls: failed to verify certificate: x509: certificate has expired"),
+		"kvctl cert node --renew": client.ErrNodeCertificate,
 		"root token":              fmt.Errorf("%w: token is invalid", client.ErrDenied),
 	} {
 		s := healthyCluster()

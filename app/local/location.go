@@ -2,10 +2,8 @@ package local
 
 import (
 	"cmp"
-	"fmt"
 	"net/url"
 	"path/filepath"
-	"regexp"
 	"strings"
 
 	"github.com/kvd-io/kvd/internal/objecturl"
@@ -46,32 +44,4 @@ func resolveLinks(path string) string {
 		return path
 	}
 	return filepath.Join(resolveLinks(filepath.Dir(path)), filepath.Base(path))
-}
-
-// suggestedCommand matches the start of a kvctl command that needs a URL or a namespace. Its groups are the command's
-// name and, if a URL follows, the start of that. A URL takes the place of the placeholder PREFIX.
-var suggestedCommand = regexp.MustCompile(
-	`\bkvctl (flush|resolve|refresh|revisions|tag|jobs)\b(?: PREFIX\b|( '?\w+://))?`)
-
-// Readdress adds a URL to the kvctl commands in a message that lack one. Nodes and clients suggest commands without
-// knowing how the user has named the data.
-func Readdress(message, rawURL string) string {
-	return suggestedCommand.ReplaceAllStringFunc(message, func(command string) string {
-		groups := suggestedCommand.FindStringSubmatch(command)
-		name, hasURL := groups[1], groups[2] != ""
-		if hasURL {
-			return command
-		}
-		return fmt.Sprintf("kvctl -n %s %s", Quote(rawURL), name)
-	})
-}
-
-var plainWord = regexp.MustCompile(`^[\w./:@+=-]+$`)
-
-// Quote returns s as one word of a shell command.
-func Quote(s string) string {
-	if plainWord.MatchString(s) {
-		return s
-	}
-	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
 }

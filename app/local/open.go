@@ -10,7 +10,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -78,10 +77,10 @@ func (h *Handle) Configure(cfg client.Config) client.Config {
 // Dial returns a client of the URL, with the other settings in cfg.
 func (h *Handle) Dial(ctx context.Context, cfg client.Config) (*client.Client, error) {
 	c, err := client.Dial(ctx, h.Configure(cfg))
-	if err != nil {
-		return nil, ExplainOrigin(err, "read", h.namespace)
+	if errors.Is(err, client.ErrOrigin) {
+		return nil, originError{err}
 	}
-	return c, nil
+	return c, err
 }
 
 // Invalidations returns the table that tells which keys under the URL have been written on this host.
@@ -94,28 +93,16 @@ func (h *Handle) Lost() context.Context { return h.lost }
 // Close releases the node. Close its clients first.
 func (h *Handle) Close() { h.release() }
 
-// ExplainOrigin rewrites a node's refusal of an origin for a user who has named only a URL, and whom the node's ID
-// and address would mislead. It returns other errors unchanged.
-func ExplainOrigin(err error, verb, rawURL string) error {
-	_, fromOrigin, found := strings.Cut(err.Error(), "node 1: ")
-	_, cause, hasCause := strings.Cut(fromOrigin, "/: ") // which ends the origin's URL
-	if !found || !hasCause {
-		return err
-	}
-	failure := NewFailure(err)
-	failure.Message = fmt.Sprintf("%s %s: %s", verb, withoutQuery(rawURL), cause)
-	return failure
-}
+// An originError is a node's refusal of an origin. Its message omits the node's address, which would mislead a user
+// who has named only a URL.
+type originError struct{ error }
+
+func (e originError) Error() string { return client.Cause(e.error) }
+func (e originError) Unwrap() error { return e.error }
 
 // MayBeOutage reports whether a read through the local cache may have failed because the origin is down or stalls.
 func MayBeOutage(err error) bool {
 	return errors.Is(err, client.ErrOriginUnavailable) || errors.Is(err, context.DeadlineExceeded)
-}
-
-// OutageRemedy says how to read a URL during an outage of its origin, which only reads of a revision never ask.
-func OutageRemedy(rawURL string) string {
-	return fmt.Sprintf("to read what is cached without the bucket, run kvctl revisions %s and pass one to --revision",
-		Quote(rawURL))
 }
 
 // Open returns a Handle for reading a URL through the local cache, which it starts if necessary. It does not contact

@@ -118,14 +118,3 @@ func TestIsLockedIgnoresOtherCallers(t *testing.T) {
 	require.False(t, IsLocked(dir.Path))
 	require.NoError(t, lock.Close())
 }
-
-func TestReaddress(t *testing.T) {
-	const want = `run kvctl -n 's3://b?a=$1' resolve "a", or kvctl -n 's3://b?a=$1' flush`
-	got := Readdress(`run kvctl -n local-writes resolve "a", or kvctl flush`, "s3://b?a=$1")
-	require.Equal(t, want, got)
-	require.Equal(t, want, Readdress(got, "s3://b?a=$1"))
-
-	require.Equal(t, "run kvctl -n s3://b refresh", Readdress("run kvctl refresh PREFIX", "s3://b"))
-	const complete = "run kvctl flush 's3://b/a b', kvctl revisions s3://b/c or kvctl namespace ls"
-	require.Equal(t, complete, Readdress(complete, "s3://b"))
-}

@@ -137,7 +137,7 @@ func (s *settings) warm(
 		return explainJob(j, err)
 	case j.TotalObjects == 0:
 		return fmt.Errorf("warm: %w: %s has no objects with prefix %q; %s",
-			client.ErrNotFound, c.Origin(), c.Prefix()+string(prefix), refreshHint)
+			client.ErrNotFound, c.Origin(), c.Prefix()+string(prefix), s.refreshHint())
 	case opts.MeasureOnly:
 		return s.printResult(cmd, j, "%s of %s is cached (%s)",
 			sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
@@ -151,7 +151,9 @@ func (s *settings) warm(
 		sizeText(j.FetchedBytes))
 }
 
-const refreshHint = "if the bucket has changed since it was listed, run kvctl refresh"
+func (s *settings) refreshHint() string {
+	return "if the bucket has changed since it was listed, run " + cliflags.Kvctl(s.namespace) + " refresh"
+}
 
 func newRefresh(s *settings) *cobra.Command {
 	var opts client.RefreshOptions
@@ -219,9 +221,8 @@ With a URL, the objects are also evicted from every read-only namespace that ove
 			return explainJob(r, err)
 		}
 		if total == 0 {
-			hint := fmt.Sprintf("no listed object starts with %q; to evict objects that were read "+
-				"without a listing, run kvctl refresh %[1]q and evict again", prefix)
-			fmt.Fprintln(cmd.ErrOrStderr(), s.readdress(hint))
+			fmt.Fprintf(cmd.ErrOrStderr(), "no listed object starts with %q; to evict objects that were read "+
+				"without a listing, run %s refresh %[1]q and evict again\n", prefix, cliflags.Kvctl(s.namespace))
 		}
 		return s.printResult(cmd, r, "evicted %s", plural(uint64(r.Objects), "object"))
 	})

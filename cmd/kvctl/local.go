@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 var (
@@ -44,7 +45,7 @@ func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, 
 	err = s.withHandle(ctx, handle, f)
 	revision := s.command.Flags().Lookup("revision")
 	if revision != nil && !revision.Changed && s.command.Name() != "warm" && local.MayBeOutage(err) {
-		return fmt.Errorf("%w; %s", err, local.OutageRemedy(s.namespace))
+		return fmt.Errorf("%w; %s", err, cliflags.OutageRemedy(s.namespace))
 	}
 	return err
 }
@@ -104,12 +105,3 @@ func (s *settings) withDirect(ctx context.Context, f func(context.Context, *clie
 	}
 	return s.withHandle(ctx, handle, f)
 }
-
-// readdressed is an error whose remedies name a URL.
-type readdressed struct {
-	error
-	url string
-}
-
-func (r readdressed) Error() string { return local.Readdress(r.error.Error(), r.url) }
-func (r readdressed) Unwrap() error { return r.error }

@@ -244,7 +244,21 @@ Exit codes:
 	cliflags.GroupCommands(root, "Maintain nodes",
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newTransfer(s))
 	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))
+	s.addRemedies(root)
 	return root
+}
+
+// addRemedies makes cmd and its subcommands add remedies to their errors.
+func (s *settings) addRemedies(cmd *cobra.Command) {
+	for _, sub := range cmd.Commands() {
+		s.addRemedies(sub)
+	}
+	if run := cmd.RunE; run != nil {
+		cmd.RunE = func(cmd *cobra.Command, args []string) error {
+			err := run(cmd, args) // which sets s.namespace to the URL in args
+			return cliflags.WithRemedy(err, s.namespace)
+		}
+	}
 }
 
 // flagError converts a flag parsing error to a usage error. It adds a hint for arguments such as

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // addRevisionFlag adds --revision to a command that reads.
@@ -161,6 +162,9 @@ types or metadata. Requires write permission.`,
 					return s.printResult(cmd, map[string]any{"tag": name, "deleted": true}, "deleted tag %s", name)
 				}
 				id, err := c.Tag(ctx, name, optionalArg(args, 1))
+				if errors.Is(err, client.ErrAlreadyExists) {
+					return fmt.Errorf("%w; choose another name, or run %s tag --delete %s", err, cliflags.Kvctl(s.namespace), name)
+				}
 				if err != nil {
 					return err
 				}
@@ -182,8 +186,8 @@ types or metadata. Requires write permission.`,
 // warnUnlistedWrites warns unless the current revision is known to have all writes.
 func (s *settings) warnUnlistedWrites(ctx context.Context, cmd *cobra.Command, c *client.Client) {
 	if unlisted, err := c.HasUnlistedWrites(ctx); unlisted || err != nil {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning: the revision may lack what was written after its last refresh;",
-			s.readdress("to include that, run kvctl flush and kvctl refresh before you tag"))
+		fmt.Fprintf(cmd.ErrOrStderr(), "warning: the revision may lack what was written after its last refresh; "+
+			"to include that, run %s flush and %[1]s refresh before you tag\n", cliflags.Kvctl(s.namespace))
 	}
 }
 

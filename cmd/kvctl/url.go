@@ -7,7 +7,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/objecturl"
 )
@@ -26,16 +25,9 @@ func (s *settings) selectsNamespace(cmd *cobra.Command) bool {
 // A translation selects the namespace that the URLs in args name, and returns args without URLs.
 type translation func(cmd *cobra.Command, args []string) ([]string, error)
 
-// withURLs makes cmd translate its arguments before it runs, and name their URL in the remedies of its errors.
+// withURLs makes cmd translate its arguments before it runs.
 func (s *settings) withURLs(translate translation, cmd *cobra.Command) *cobra.Command {
-	runWithKeys := cmd.RunE
-	run := func(cmd *cobra.Command, keys []string) error {
-		err := runWithKeys(cmd, keys)
-		if err != nil && client.IsURL(s.namespace) {
-			return readdressed{err, s.namespace}
-		}
-		return err
-	}
+	run := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if s.selectsNamespace(cmd) {
 			return run(cmd, args)
@@ -53,14 +45,6 @@ func (s *settings) withURLs(translate translation, cmd *cobra.Command) *cobra.Co
 		return err
 	}
 	return cmd
-}
-
-// readdress adds the command's URL, if it has one, to the kvctl commands that a message suggests.
-func (s *settings) readdress(message string) string {
-	if !client.IsURL(s.namespace) {
-		return message
-	}
-	return local.Readdress(message, s.namespace)
 }
 
 // withDataset makes cmd, which needs a cache namespace, accept a URL before its other arguments.

@@ -187,7 +187,7 @@ func (s *settings) checkCluster(ctx context.Context, cfg client.Config) error {
 	if s.gatewayKeyFile != "" && errors.Is(err, client.ErrDenied) {
 		return nil // callers bring their own tokens
 	}
-	return err
+	return cliflags.WithRemedy(err, cfg.Namespace)
 }
 
 // openListener returns the listener for S3 requests and its URL.

@@ -255,7 +255,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		return fmt.Errorf("%w\nif %q is in a bucket, it lacks a scheme, as in s3://bucket/prefix", err, cfg.Source)
 	}
 	if err != nil {
-		return err
+		return explainSource(err, source, s.revision)
 	}
 	defer func() { _ = c.Close() }()
 	if cfg.AllowOther && c.Unconfined() {
@@ -267,7 +267,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		cfg.Client, err = p.reopenRevision(ctx, c, kept, point, s.local)
 	} else {
 		cfg.Client, err = s.view(ctx, c, cfg.Source, cfg.Prefix)
-		err = explainRevision(err, source, s.revision)
+		err = explainSource(err, source, s.revision)
 	}
 	if err != nil {
 		return err
@@ -285,7 +285,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	remedy := ""
 	if s.local && !s.writable && cfg.Client.Revision() == "" {
-		remedy = local.OutageRemedy(source)
+		remedy = cliflags.OutageRemedy(source)
 	}
 	m, err := p.start(ctx, point, cfg, remedy)
 	if errors.Is(err, mount.ErrEmpty) {
@@ -323,11 +323,12 @@ func (s *mountSettings) errEmpty(source string) error {
 		"after the bucket was listed", source)
 }
 
-// explainRevision replaces the error for an unknown --revision of a Hub repository, whose own libraries
-// use that word for a branch, tag or commit.
-func explainRevision(err error, source, revision string) error {
+// explainSource adds a remedy to an error in opening source. An unknown --revision of a Hub repository has its
+// own, because the Hub's libraries use that word for a branch, tag or commit.
+func explainSource(err error, source, revision string) error {
 	if !errors.Is(err, client.ErrUnknownRevision) || !strings.HasPrefix(source, "hf://") {
-		return err
+		namespace, _ := splitSource(source)
+		return cliflags.WithRemedy(err, namespace)
 	}
 	return fmt.Errorf("%w %q: --revision takes one of kvd's own revisions; for a branch, tag or commit of the Hub, "+
 		"put it after the repository's name, as in hf://ORG/MODEL@%s, and use --snapshot",

@@ -29,9 +29,9 @@ func TestSettingsOfAClusterRuleOutTheLocalCache(t *testing.T) {
 }
 
 func TestUnknownRevisionOfHubURL(t *testing.T) {
-	err := explainRevision(client.ErrUnknownRevision, "hf://org/name", "feature/x")
+	err := explainSource(client.ErrUnknownRevision, "hf://org/name", "feature/x")
 	require.ErrorIs(t, err, client.ErrUnknownRevision)
 	require.ErrorContains(t, err, "hf://ORG/MODEL@feature%2Fx")
-	require.Equal(t, client.ErrUnknownRevision, explainRevision(client.ErrUnknownRevision, "s3://bucket", "main"))
-	require.NoError(t, explainRevision(nil, "hf://org/name", "run-42"))
+	require.ErrorContains(t, explainSource(client.ErrUnknownRevision, "s3://b", "main"), "kvctl -n s3://b revisions")
+	require.NoError(t, explainSource(nil, "hf://org/name", "run-42"))
 }

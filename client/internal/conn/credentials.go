@@ -97,7 +97,7 @@ func newBearer(cfg *Config) (*bearer, error) {
 		}
 		return b, nil
 	}
-	return b, checkToken("Config.Token", cfg.Token)
+	return b, checkToken("the configuration", cfg.Token)
 }
 
 // jwtPrefix starts every JSON Web Token. It encodes the start of a JSON object.

@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -89,6 +90,7 @@ type Error struct {
 	Refused       bool // nothing listens at the address
 
 	reported string // the node's own message, without its address
+	cause    string // why the node could not be reached, likewise
 }
 
 func (e *Error) Error() string { return e.Message }
@@ -97,6 +99,14 @@ func (e *Error) Unwrap() error { return e.Class }
 // Is matches ErrOriginCredentials, which is independent of the class.
 func (e *Error) Is(target error) bool {
 	return target == ErrOriginCredentials && e.Detail.GetOriginCredentials()
+}
+
+// Cause describes err without the address of the node, if it came from one.
+func Cause(err error) string {
+	if e, ok := errors.AsType[*Error](err); ok {
+		return cmp.Or(e.reported, e.cause, err.Error())
+	}
+	return err.Error()
 }
 
 // ReasonOf returns the reason that the node attached to err, if any.
@@ -202,5 +212,8 @@ func Join(errs []error) *Error {
 		}
 	}
 	joined.Message = strings.Join(messages, "; ")
+	if len(messages) == 1 {
+		joined.cause = Cause(errs[0])
+	}
 	return joined
 }

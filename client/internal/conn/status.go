@@ -129,10 +129,13 @@ func fromCode(addr string, st *status.Status) error {
 				"node at %s closed the connection; if it is not restarting or overloaded, check the port and TLS settings",
 				addr)
 		}
-		err := fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
+		cause := shortDialError(msg)
 		if strings.Contains(msg, "does not look like a TLS handshake") {
-			err.Message += "; check the port, and that the node was started with --credentials or --tls-cert"
+			cause += "; check the port, and that the node was started with --credentials or --tls-cert"
 		}
+		err := fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, cause)
+		_, systemError, _ := strings.Cut(cause, ": connect: ")
+		err.cause = cmp.Or(systemError, cause)
 		if strings.Contains(msg, "x509: ") {
 			err.Class = ErrNodeCertificate
 		}
@@ -231,8 +234,8 @@ func shortDialError(msg string) string {
 }
 
 func timedOut(addr string) *Error {
-	return &Error{Class: ErrUnavailable, Message: fmt.Sprintf("node at %s did not respond in time",
-		addr), TimedOut: true}
+	const cause = "did not respond in time"
+	return &Error{Class: ErrUnavailable, Message: "node at " + addr + " " + cause, TimedOut: true, cause: cause}
 }
 
 func containsAny(s string, substrings ...string) bool {

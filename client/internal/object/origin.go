@@ -122,8 +122,7 @@ func (f *originFinder) find(
 }
 
 func notListed(op string, name []byte, s *revision.Snapshot) error {
-	return fmt.Errorf("%s %q: %w in revision %s; ask for a prefix that kvctl revisions shows for it, "+
-		"or list more with kvctl refresh and use the new revision", op, name, conn.ErrNotListed, s.ID)
+	return fmt.Errorf("%s %q: %w in revision %s", op, name, conn.ErrNotListed, s.ID)
 }
 
 func (f *originFinder) record(key []byte, e index.Entry) read.Record {

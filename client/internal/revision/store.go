@@ -221,7 +221,7 @@ func (s *Store) Open(ctx context.Context, name string, consistency read.Consiste
 			return nil, err
 		}
 		if head.ID == "" {
-			return nil, fmt.Errorf("%w: no prefix has been listed yet; run kvctl refresh PREFIX", conn.ErrUnknownRevision)
+			return nil, fmt.Errorf("%w: no prefix has been listed yet", conn.ErrUnknownRevision)
 		}
 		return head.Snapshot, nil
 	}
@@ -256,7 +256,7 @@ func (s *Store) resolve(c *kvdv1.Catalog, name string) (*Snapshot, error) {
 			"check the name, and see kvctl cluster health", name, conn.ErrUnavailable)
 	}
 	if r == nil {
-		return nil, fmt.Errorf("%w %.80q: it does not exist or has been collected; see kvctl revisions",
+		return nil, fmt.Errorf("%w %.80q: it does not exist or has been collected",
 			conn.ErrUnknownRevision, name)
 	}
 	return s.snapshot(id, PartsOf(c, r)), nil

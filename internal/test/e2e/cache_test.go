@@ -28,7 +28,7 @@ func TestCacheDirectory(t *testing.T) {
 	cold := c.kvctl(t, "-n", "data", "get", "cold", "-v")
 	require.Contains(t, cold.stderr, "chunks: 0 from memory, 0 from disk, 0 from other nodes, 3 from the bucket")
 	t.Log(cold.stderr)
-	require.Contains(t, c.kvctl(t, "-n", "data", "evict", "cold").stderr, `run kvctl refresh "cold"`)
+	require.Contains(t, c.kvctl(t, "-n", "data", "evict", "cold").stderr, `run kvctl -n data refresh "cold"`)
 	run("refresh", "cold")
 	require.Contains(t, run("evict", "cold"), "evicted 1 object")
 	require.Regexp(t, `"origin": ?3\b`, run("explain", "cold", "-o", "json"))
@@ -65,7 +65,7 @@ func TestRevisionCommands(t *testing.T) {
 	require.Regexp(t, `listed \d+s ago`, run("namespace", "ls"))
 	require.Contains(t, run("ls", "01", "--revision", "run-42"), "01")
 	c.kvctl(t, "-n", "data", "get", "new", "--revision", "run-42").failed(t, 3)
-	c.kvctl(t, "-n", "data", "ls", "--revision", "none").failed(t, 3, "kvctl revisions")
+	c.kvctl(t, "-n", "data", "ls", "--revision", "none").failed(t, 3, "kvctl -n data revisions")
 	c.kvctl(t, "-n", "data", "ls", "--revision", "").failed(t, 2, "ID or tag")
 	c.kvctl(t, "-n", "data", "tag", "not valid").failed(t, 2)
 	c.kvctl(t, "namespace", "create", "typo", "--origin", "file://"+c.origin+"/misspelled").

@@ -163,7 +163,7 @@ func TestStalledBucketSuggestsARevision(t *testing.T) {
 	runLocal(t, kvctlBin, "warm", url)
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Stall})
 	defer b.server.SetFaults(s3test.Faults{})
-	remedy := local.OutageRemedy(url)
+	remedy := "kvctl revisions '" + url
 	require.Contains(t, refusedLocal(t, kvctlBin, "-n", url, "get", "a", "--timeout=3s"), remedy)
 	require.Contains(t, refusedLocal(t, kvdBin, "mount", url, tempDir(t), "--timeout=2s"), remedy)
 

@@ -153,8 +153,7 @@ class TransformError(Error):
 
 def from_failure(failure: dict[str, Any], key: bytes | None = None) -> Error:
     """Return the exception for a failure that the agent reported."""
-    message = failure["message"].replace("Config.Token", "token=")  # the Go SDK's name for it
-    message = message.replace("run kvctl refresh --force", "refresh with force=True")
+    message = failure["message"]
     if key is not None:
         message = f"key {key[:200].decode(errors='backslashreplace')!r}: {message}"
     error: Error = globals()[failure["class"]](message)

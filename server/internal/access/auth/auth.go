@@ -123,8 +123,7 @@ func (a *Authenticator) Client(ctx context.Context) (Principal, error) {
 	}
 	authorization := header(ctx, AuthorizationKey)
 	if authorization == "" {
-		return Principal{}, unauthenticated(
-			"a token is required; set --token-file or KVD_TOKEN for kvctl, or Config.Token in the SDK")
+		return Principal{}, unauthenticated("a token is required")
 	}
 	if conn.tls == nil && !conn.loopback && !a.Config.AllowPlaintext {
 		return Principal{}, denied("token was sent without TLS and may be compromised; revoke it and enable TLS, " +

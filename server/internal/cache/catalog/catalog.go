@@ -91,10 +91,10 @@ func (c Catalog) Resolve(name string) (*kvdv1.Revision, error) {
 		return r, nil
 	case name == "":
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION,
-			"no prefix has been listed yet; run kvctl refresh PREFIX")
+			"no prefix has been listed yet")
 	}
 	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION,
-		"revision %.80q does not exist or has been collected; see kvctl revisions", name)
+		"revision %.80q does not exist or has been collected", name)
 }
 
 var (
@@ -127,7 +127,7 @@ func (c Catalog) Tag(name, revision string) (string, error) {
 	old, exists := c.Tags[name]
 	if exists && old != r.Id {
 		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
-			"tag %s already names revision %s; choose another name, or run kvctl tag --delete %[1]s", name, old)
+			"tag %s already names revision %s", name, old)
 	}
 	if !exists && len(c.Tags) >= maxTags {
 		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
@@ -149,7 +149,7 @@ func (c Catalog) DeleteTag(name string) (string, error) {
 	}
 	id, ok := c.Tags[name]
 	if !ok {
-		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION, "tag %s does not exist; see kvctl revisions", name)
+		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION, "tag %s does not exist", name)
 	}
 	delete(c.Tags, name)
 	return id, nil

@@ -146,6 +146,10 @@ func (s *Service) check(
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	err = f(ctx, o)
+	node := fmt.Sprintf("node %d: ", s.cfg.NodeID)
+	if s.cfg.FollowsOrigins { // the user of a local cache knows of no nodes
+		node = ""
+	}
 	switch {
 	case err == nil:
 		return nil
@@ -159,20 +163,20 @@ func (s *Service) check(
 		return nil
 	case errors.Is(err, origin.ErrTransient), errors.Is(err, origin.ErrRateLimited):
 		// The store has worked, so its configuration is no mistake, and the caller should retry.
-		return ToStatus(fmt.Errorf("node %d: %w", s.cfg.NodeID, err))
+		return ToStatus(fmt.Errorf("%s%w", node, err))
 	case errors.Is(err, origin.ErrDenied):
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_DENIED, "node %d: %v", s.cfg.NodeID, err)
+		return ToStatus(fmt.Errorf("%s%w", node, err))
 	case errors.Is(err, origin.ErrFull):
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "node %d: %v", s.cfg.NodeID, err)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%s%v", node, err)
 	case origin.IsFault(err):
 		// The origin does not respond properly. That may be an outage, but a mistyped endpoint
 		// looks the same. Report a misconfiguration, because callers retry
 		// REASON_ORIGIN_UNAVAILABLE, which would never help with a mistyped endpoint.
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "%s%v", node, err)
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
-		"node %d: origin %s was not listed within %v; check the network or mount between the node and the origin",
-		s.cfg.NodeID, ns.GetOrigin(), timeout.Round(time.Second))
+		"%sorigin %s was not listed within %v; check the network or mount between the node and the origin",
+		node, ns.GetOrigin(), timeout.Round(time.Second))
 }
 
 // MarkOrigin writes a hidden marker object to the origin of a writable namespace that has just been

@@ -288,7 +288,7 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 	if 2*n.removed > n.before && !p.run.job.Force {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_MASS_REMOVAL,
 			"the origin no longer has %d of the %d objects with prefix %q; "+
-				"check that it is complete and mounted, or run kvctl refresh --force", n.removed, n.before, prefix)
+				"check that it is complete and mounted", n.removed, n.before, prefix)
 	}
 	p.compared = true
 	return nil

@@ -1,0 +1,45 @@
+package cliflags
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// Kvctl returns the start of a kvctl command for a namespace or URL, ready for a shell.
+func Kvctl(namespace string) string { return "kvctl -n " + Quote(namespace) }
+
+// WithRemedy adds to err, which may be nil, what the user of a command can do about it. Nodes and the SDK leave
+// that to it where the remedy depends on flags, or on the namespace or URL by which the user has named the data.
+func WithRemedy(err error, namespace string) error {
+	switch {
+	case errors.Is(err, client.ErrUnauthenticated):
+		return fmt.Errorf("%w; check --token-file or KVD_TOKEN, and the client's certificate if it needs one", err)
+	case errors.Is(err, client.ErrMassRemoval):
+		return fmt.Errorf("%w; if the removal is intended, refresh with --force", err)
+	case errors.Is(err, client.ErrNotListed):
+		return fmt.Errorf("%w; run %s refresh and use the new revision", err, Kvctl(namespace))
+	case errors.Is(err, client.ErrUnknownRevision):
+		return fmt.Errorf("%w; see %s revisions, or run %[2]s refresh to make one", err, Kvctl(namespace))
+	}
+	return err
+}
+
+// OutageRemedy says how to read a URL during an outage of its origin, which only reads of a revision never ask.
+func OutageRemedy(rawURL string) string {
+	return fmt.Sprintf("to read what is cached without the bucket, run kvctl revisions %s and pass one to --revision",
+		Quote(rawURL))
+}
+
+var plainWord = regexp.MustCompile(`^[\w./:@+=-]+$`)
+
+// Quote returns s as one word of a shell command.
+func Quote(s string) string {
+	if plainWord.MatchString(s) {
+		return s
+	}
+	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
+}
