@@ -136,7 +136,8 @@ type Item struct {
 	ETag    string
 	Dirty   bool // as in [Info]
 	// WriteOrder increases with each write to a namespace that [Client.WritesBack]. It is zero for a
-	// value that was only found in the origin, and in other namespaces.
+	// value that was only found in the origin, and in other namespaces. [Client.ListInWriteOrder]
+	// instead numbers all of its items from 1.
 	WriteOrder uint64
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool

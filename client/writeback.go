@@ -86,14 +86,20 @@ func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog
 // meant for a namespace that [Client.WritesBack]: copying them one by one in this order, or deleting them
 // in the reverse, never leaves the origin with a marker that lacks the files written before it.
 //
-// Objects that the cluster knows only from the origin come first, by modification time. That is coarse,
-// so within one time the smaller objects, which markers are, count as newer.
+// Objects that were not written through the Client's cluster come first, by their time in the origin.
+// Without a cluster, the write time in kvd's metadata breaks ties. Items whose order remains unknown have
+// the same [Item.WriteOrder].
 //
-// It also describes the names under prefix that the listing omits, which a copy would leave behind.
-func (c *Client) ListInWriteOrder(ctx context.Context, prefix []byte) ([]Item, Skipped, error) {
+// If include is not nil, it selects the keys to return. ListInWriteOrder also describes the names under
+// prefix that the listing omits, which a copy would leave behind.
+func (c *Client) ListInWriteOrder(
+	ctx context.Context, prefix []byte, include func(key []byte) bool,
+) ([]Item, Skipped, error) {
 	var skipped object.Skipped
 	query := object.Query{Prefix: c.fullPrefix(prefix), Consistency: c.readOptions(nil).Consistency, Skipped: &skipped}
-	items, err := c.objects.ListInWriteOrder(ctx, query)
+	items, err := c.objects.ListInWriteOrder(ctx, query, func(key []byte) bool {
+		return include == nil || include(key[len(c.prefix):])
+	})
 	return c.itemsOf(items), Skipped(skipped), err
 }
 

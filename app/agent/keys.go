@@ -212,7 +212,7 @@ func (r *response) appendItem(item client.Item, attributes []byte) {
 		flags |= isDirty
 	}
 	r.append(uint64(len(item.Key)), uint64(len(item.Handle)), uint64(len(item.ETag)), uint64(len(attributes)))
-	r.append(uint64(item.Size), item.Version, item.WriteOrder, flags, unixMillis(item.Expires), unixMillis(item.ModTime))
+	r.append(uint64(item.Size), item.Version, flags, unixMillis(item.Expires), unixMillis(item.ModTime))
 	r.buf = append(r.buf, item.Key...)
 	r.buf = append(r.buf, item.Handle...)
 	r.buf = append(r.buf, item.ETag...)

@@ -55,6 +55,29 @@ func (c *conn) list(ctx context.Context) error {
 	return nil
 }
 
+// writeOrder responds with the items of some keys, from the oldest to the newest. The request's fields
+// are a common prefix and the keys, which are separated by zero bytes. No name in an origin has one.
+func (c *conn) writeOrder(ctx context.Context) error {
+	wanted := map[string]bool{}
+	for key := range strings.SplitSeq(string(c.req.field(1)), "\x00") {
+		wanted[key] = true
+	}
+	items, _, err := c.client.ListInWriteOrder(ctx, c.req.field(0), func(key []byte) bool { return wanted[string(key)] })
+	if err != nil {
+		return err
+	}
+	for _, item := range items {
+		c.resp.appendItem(item, nil)
+		if len(c.resp.buf) < partSize {
+			continue
+		}
+		if err := c.sendPart(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func skippedResult(s client.Skipped) map[string]any {
 	return map[string]any{"count": s.Count, "example": s.Example}
 }

@@ -51,6 +51,7 @@ const (
 	opGetRanges
 	opPrefetch
 	opRunOwners
+	opWriteOrder
 )
 
 const (

@@ -153,7 +153,7 @@ func (j *job) record(name string, size int64, err error) {
 
 // listInWriteOrder is like Client.ListInWriteOrder, but warns of the names that the listing omits.
 func (j *job) listInWriteOrder(prefix string) ([]client.Item, error) {
-	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix))
+	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
 	if skipped.Count > 0 {
 		j.progress.warn(skippedError(skipped))
 	}

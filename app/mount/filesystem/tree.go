@@ -401,9 +401,10 @@ func (t tree) renameDir(from, to string) error {
 }
 
 // renameDirInOrder renames a directory in a namespace whose writes are uploaded to a bucket, so that
-// neither directory has a completion marker without its files. stages.go describes the order.
+// neither directory has a completion marker without its files. Any file may be such a marker, so it
+// copies the files in the order of their writes, and deletes the originals in reverse.
 func (t tree) renameDirInOrder(from, to string) error {
-	items, skipped, err := t.client.ListInWriteOrder(context.Background(), []byte(from))
+	items, skipped, err := t.client.ListInWriteOrder(context.Background(), []byte(from), nil)
 	if err != nil {
 		return err
 	}
@@ -428,7 +429,7 @@ func (t tree) renameDirInOrder(from, to string) error {
 		}
 		return t.removeItem(*item)
 	}
-	stages := t.renameStages(from, items)
+	stages := renameStages(items)
 	for _, stage := range stages {
 		if err := inParallel(stage, copyItem); err != nil {
 			return err

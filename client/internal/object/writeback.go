@@ -90,21 +90,6 @@ func (ns *Namespace) backlog(ctx context.Context, op string, req *kvdv1.BacklogR
 	return b, err
 }
 
-// ListInWriteOrder returns the items that q selects, from the oldest to the newest.
-func (ns *Namespace) ListInWriteOrder(ctx context.Context, q Query) ([]Item, error) {
-	var items []Item
-	for page, err := range ns.List(ctx, q) {
-		if err != nil {
-			return nil, err
-		}
-		items = append(items, page...)
-	}
-	slices.SortStableFunc(items, func(a, b Item) int {
-		return cmp.Or(cmp.Compare(a.WriteOrder, b.WriteOrder), cmp.Compare(a.ModTime, b.ModTime), cmp.Compare(b.Size, a.Size))
-	})
-	return items, nil
-}
-
 // Resolve unblocks a key whose change cannot be uploaded.
 func (ns *Namespace) Resolve(ctx context.Context, key []byte, r kvdv1.ResolveRequest_Resolution) error {
 	req := &kvdv1.ResolveRequest{NamespaceId: ns.Info().ID, Key: key, Resolution: r}

@@ -4,6 +4,7 @@ package mount
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -70,37 +71,33 @@ func TestLookupsInADirectoryThatIsBeingFilled(t *testing.T) {
 	require.Equal(t, "theirs", readFile(t, m.path("dir/first")))
 }
 
-// The files are only in the bucket, which makes their copies take the most requests.
-func TestRenameOfADirectoryIsParallel(t *testing.T) {
-	testutil.Slow(t)
-	const files = 100
+// Neither the names nor the sizes show the order, and the bucket gives most files the same time.
+func TestRenameKeepsTheOrderOfWriting(t *testing.T) {
 	b := newBucket(t)
-	for i := range files - 1 {
-		b.Put(fmt.Sprint("old/", i), []byte("data"))
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
+	writer := b.mount("", "--writable")
+	order := rng.Perm(20)
+	for _, name := range order {
+		writeFile(t, writer.path(fmt.Sprint("a/", name)), random(rng.IntN(1000)))
 	}
-	b.Put("old/DONE", []byte("1"))
-	// Requests that are sent together count as one round trip only if they overlap, even on a busy machine.
-	b.server.SetFaults(s3test.Faults{Latency: 500 * time.Millisecond})
-	m := b.mount("", "--writable", "--ttl=16s")
-	changed := make(chan string, 10*files)
-	b.Watch(func(key string) {
-		if !strings.Contains(key, ".kvd-") {
-			changed <- key
+	newHost(t)
+	m := b.mount("", "--writable")
+	changed := make(chan string, 10*len(order))
+	b.Watch(func(key string) { changed <- key })
+	requireMoved := func(from, to string) {
+		require.Len(t, changed, 2*len(order))
+		for _, name := range order {
+			require.Equal(t, fmt.Sprint(to, name), <-changed)
 		}
-	})
-
-	before := b.server.RoundTrips()
-	require.NoError(t, syscall.Rename(m.path("old"), m.path("new")))
-	trips := b.server.RoundTrips() - before
-	t.Logf("%d round trips", trips)
-	require.LessOrEqual(t, trips, 40)
-
-	require.Len(t, changed, 2*files)
-	for range files - 1 {
-		<-changed
+		for _, name := range slices.Backward(order) {
+			require.Equal(t, fmt.Sprint(from, name), <-changed)
+		}
 	}
-	require.Equal(t, "new/DONE", <-changed)
-	require.Equal(t, "old/DONE", <-changed)
+
+	require.NoError(t, syscall.Rename(m.path("a"), m.path("b")))
+	requireMoved("a/", "b/")
+	runLocal(t, kvctlBin, "mv", "--prefix", b.url("/b/"), b.url("/c/"))
+	requireMoved("b/", "c/")
 }
 
 func TestRenameHoldsUpOnlyItsDirectory(t *testing.T) {

@@ -23,7 +23,7 @@ Consistency = Literal["linearizable", "stale"]
 Transport = Literal["auto", "shm", "verbs", "tcp", "grpc"]
 
 _LEVELS = {"linearizable": 1, "stale": 2}
-_ITEM = struct.Struct("8Q2q")
+_ITEM = struct.Struct("7Q2q")
 _IS_PREFIX, _IS_DIRTY = 1, 2  # the flags of an item
 
 
@@ -54,8 +54,6 @@ class Info:
     """The ID of the revision that `Client.list` read, if it is known."""
     dirty: bool = field(default=False, compare=False)
     """Whether the value was written to a cache namespace and is not in the origin yet."""
-    write_order: int = field(default=0, compare=False, repr=False)
-    """In a listing: increases with each write to a cache namespace. Zero for other objects."""
 
 
 @dataclass(frozen=True)
@@ -280,7 +278,7 @@ def _check_text(name: str, text: object) -> None:
 def decode_items(body: bytes) -> Iterator[Info]:
     end = 0
     while end < len(body):
-        key_size, pin_size, etag_size, json_size, size, version, order, flags, expires, modified = (
+        key_size, pin_size, etag_size, json_size, size, version, flags, expires, modified = (
             _ITEM.unpack_from(body, end)
         )
         key_start = end + _ITEM.size
@@ -298,7 +296,6 @@ def decode_items(body: bytes) -> Iterator[Info]:
             _decode_time(modified),
             body[etag_start:json_start].decode(),
             dirty=bool(flags & _IS_DIRTY),
-            write_order=order,
         )
         if json_size:
             attributes = json.loads(body[json_start:end])

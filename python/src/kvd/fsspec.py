@@ -691,7 +691,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         namespace = self._split(next(iter(targets)))[0]
         with self._resolve(namespace) as (client, _):
             keys = [self._split(source)[1] for source in targets]
-            files = _oldest_first(client, keys + [key + "/" for key in keys])
+            files = client._oldest_first(keys + [key + "/" for key in keys])
             copied = []
             for file in files:
                 target = targets[f"{namespace}/{file.key.removesuffix('/')}"]
@@ -782,7 +782,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 keys.extend([key + "/" for key in keys])
             with self._resolve(namespace) as (client, _):
                 if client._pool.writes_back and len(keys) > 1:
-                    for file in reversed(_oldest_first(client, keys)):
+                    for file in reversed(client._oldest_first(keys)):
                         client.delete(file.key)
                 else:
                     client.delete_many(keys)
@@ -814,15 +814,6 @@ class _Planner:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._fs, name)
-
-
-def _oldest_first(client: Client, keys: list[str]) -> list[Info]:
-    """Describe the keys that exist, in the order of the Go SDK's `ListInWriteOrder`."""
-    wanted = set(keys)
-    prefix = os.path.commonprefix(keys)  # noqa: RUF071 (it need not be a directory)
-    files = [info for info in client.list(prefix) if info.key in wanted]
-    files.sort(key=lambda info: (info.modified.timestamp() if info.modified else 0, -info.size))
-    return sorted(files, key=lambda info: info.write_order)
 
 
 def _ancestors(path: str) -> Iterator[str]:
