@@ -65,9 +65,18 @@ func TestPosixtest(t *testing.T) {
 	checkExceptions(t, "posixtest.txt", failures)
 }
 
-func TestPjdfstest(t *testing.T) {
+// onBothBackends runs a test on a mount of a cluster, and on one that writes straight to a bucket.
+func onBothBackends(t *testing.T, test func(*testing.T, *mounted), args ...string) {
 	testutil.Slow(t)
-	m := newNamespace(t).mount("--allow-other")
+	t.Run("cluster", func(t *testing.T) { test(t, newNamespace(t).mount(args...)) })
+	t.Run("direct", func(t *testing.T) {
+		test(t, start(t, tempDir(t), nil, newBucket(t).url(""), append(args, "--writable")...))
+	})
+}
+
+func TestPjdfstest(t *testing.T) { onBothBackends(t, runPjdfstest, "--allow-other") }
+
+func runPjdfstest(t *testing.T, m *mounted) {
 	// The exit code only says that some tests failed.
 	out := shell(t, "testdata", "NO_COLOR=1 pjdfstest -c pjdfstest.toml -p "+m.dir+" || true")
 	summary := regexp.MustCompile(`(?m)^Summary: .*`).FindString(out)
@@ -81,9 +90,9 @@ func TestPjdfstest(t *testing.T) {
 	checkExceptions(t, "pjdfstest.txt", failures)
 }
 
-func TestFsx(t *testing.T) {
-	testutil.Slow(t)
-	m := newNamespace(t).mount()
+func TestFsx(t *testing.T) { onBothBackends(t, runFsx) }
+
+func runFsx(t *testing.T, m *mounted) {
 	command := fmt.Sprintf("fsx -f fsx.toml -N 100000 -S %d -P %s %s", testutil.Seed(t), tempDir(t), m.path("f"))
 	require.Contains(t, shell(t, "testdata", command), "A-OK")
 }
