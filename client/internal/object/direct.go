@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/index"
@@ -53,7 +54,8 @@ type ownWrite struct {
 func NewDirect(o *origin.Direct, cache func(context.Context) (*Namespace, error), readAhead *chunk.Budget) *Namespace {
 	own, _ := lru.New[string, ownWrite](maxOwnWrites) // the size is valid
 	f := &directFinder{info: session.DirectNamespace(o.URL(), o.MaxNameSize()), origin: o, own: own}
-	return &Namespace{layers: Layers{ReadAhead: readAhead}, finder: f, direct: f, chunks: &cacheReader{connect: cache}}
+	chunks := &cacheReader{origin: o, connect: cache}
+	return &Namespace{layers: Layers{ReadAhead: readAhead}, finder: f, direct: f, chunks: chunks}
 }
 
 // DirectWrites returns the number of changes that a direct namespace has made.
@@ -202,6 +204,7 @@ func (ns *Namespace) retain(ctx context.Context, o *Object) (*Object, error) {
 
 // A cacheReader reads the objects of a direct namespace through the local cache.
 type cacheReader struct {
+	origin  *origin.Direct
 	connect func(context.Context) (*Namespace, error)
 	cache   atomic.Pointer[Namespace] // nil before the first read
 }
@@ -213,7 +216,27 @@ func (r *cacheReader) Parallelism() int {
 	return 1
 }
 
+// Read asks the origin itself for the ranges that the cache fails to get from there. The cache takes
+// an origin whose last object has been deleted for one that is misspelled or not mounted.
 func (r *cacheReader) Read(ctx context.Context, ranges []chunk.Range) {
+	r.readCached(owner.FailFast(ctx), ranges)
+	var reads errgroup.Group
+	reads.SetLimit(maxDirectRequests)
+	for i := range ranges {
+		rg := &ranges[i]
+		if !errors.Is(rg.Err, conn.ErrOrigin) {
+			continue
+		}
+		reads.Go(func() error {
+			contents := r.origin.Open(originObject(rg.Key, rg.Manifest))
+			rg.Err = fromOrigin(contents.ReadAt(ctx, rg.Dst, rg.Offset))
+			return nil
+		})
+	}
+	_ = reads.Wait() // errors are reported per range
+}
+
+func (r *cacheReader) readCached(ctx context.Context, ranges []chunk.Range) {
 	cache, err := r.connect(ctx)
 	if err != nil {
 		for i := range ranges {

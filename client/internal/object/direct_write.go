@@ -95,8 +95,8 @@ func (f *directFinder) remember(p *put, originVersion string, contents Info) Inf
 	return Info{Size: contents.Size, Version: own.version, ETag: own.etag, Digest: own.digest}
 }
 
-func (o *Object) originObject() origin.Object {
-	return origin.Object{Key: string(o.Key), Version: o.Manifest.OriginVersion, Size: o.Size()}
+func originObject(key []byte, m *layout.Manifest) origin.Object {
+	return origin.Object{Key: string(key), Version: m.OriginVersion, Size: m.Size}
 }
 
 // openUncached returns a Reader of a direct namespace that bypasses the local cache, for a value that
@@ -111,7 +111,7 @@ func (ns *Namespace) openUncached(ctx context.Context, key []byte, consistency r
 		return nil, err
 	}
 	r := ns.newReader(ctx, o, info)
-	r.contents = ns.direct.origin.Open(o.originObject())
+	r.contents = ns.direct.origin.Open(originObject(o.Key, o.Manifest))
 	return r, nil
 }
 
@@ -120,7 +120,7 @@ func (f *directFinder) copy(ctx context.Context, p *put, source *Reader) (Info, 
 	if err := cmp.Or(err, checkMarkerSize(p.key, source.Size())); err != nil {
 		return Info{}, err
 	}
-	version, err := f.origin.Copy(ctx, w, source.object.originObject())
+	version, err := f.origin.Copy(ctx, w, originObject(source.object.Key, source.object.Manifest))
 	if err != nil {
 		return Info{}, fromOrigin(err)
 	}

@@ -207,3 +207,21 @@ func TestDirectMountsShareALargeLog(t *testing.T) {
 	}
 	requireSame(t, want+"theirsourstheirs", b.objects()["log"])
 }
+
+func TestDirectReadOfAnEmptiedDirectoryDoesNotWait(t *testing.T) {
+	testutil.Slow(t)
+	newHost(t)
+	c := dialDirect(t, "file://"+tempDir(t))
+	key := []byte("only")
+	_, err := c.Put(t.Context(), key, make([]byte, 16*mib))
+	require.NoError(t, err)
+	r, err := c.Open(t.Context(), key)
+	require.NoError(t, err)
+	defer func() { _ = r.Close() }()
+	_, err = r.ReadAt(make([]byte, 1), 15*mib)
+	require.NoError(t, err)
+	_, err = c.Delete(t.Context(), key)
+	require.NoError(t, err)
+	_, err = r.ReadAt(make([]byte, 1), mib)
+	require.ErrorIs(t, err, client.ErrChanged)
+}
