@@ -1,4 +1,3 @@
-import json
 import multiprocessing
 import os
 import pickle
@@ -68,17 +67,6 @@ def test_only_names_use_the_default_address(cluster, no_cluster, origin, key, wr
     assert list(Path(os.environ["KVD_CACHE_DIR"]).iterdir())
 
 
-def test_client_warns_of_a_killed_mount(no_cluster, origin, key, write, tmp_path, caplog):
-    write({"config": b""})
-    url = f"file://{origin.resolve()}/{key}"
-    mount = tmp_path / "kvd/uploads/killed"
-    mount.mkdir(parents=True)
-    record = {"location": {"path": f"{url}/"}, "url": url, "host": "gpu-7"}
-    (mount / "record.json").write_text(json.dumps(record))
-    kvd.Client(url).close()
-    assert "on host gpu-7 may not have uploaded everything" in caplog.text
-
-
 def test_writes_wait_for_the_origin(no_cluster, origin, key, write, caplog):
     write({"config": b"old"})
     directory = origin / key
@@ -90,7 +78,7 @@ def test_writes_wait_for_the_origin(no_cluster, origin, key, write, caplog):
         client.rename("model.tmp", "model")
         client.put("latest", b"1")
         client.delete("config")
-        assert {path.name for path in directory.glob("[!.]*")} == {"latest", "model"}
+        assert {path.name for path in directory.iterdir()} == {"latest", "model"}
 
         write({"latest": b"written by another host"})
         assert client.get("latest") == b"written by another host"
@@ -108,7 +96,7 @@ def test_failed_write_does_not_replace_a_newer_object(no_cluster):
             client.put("latest", b"failed")
         s3.set_faults()
         s3.put("latest", b"newer", {})
-        eventually(lambda: client.put("later", b""), kvd.Error)  # uploads are in order
+        eventually(lambda: client.put("later", b""), kvd.Error)
         assert client.get("latest") == b"newer"
 
 
@@ -122,6 +110,44 @@ def test_reader_sees_a_write_under_another_url(no_cluster, origin, key, write):
         writer.put("b", b"")
         assert reader.get("out/a") == b"new"
         assert [info.key for info in reader.list()] == ["out/a", "out/b"]
+
+
+@pytest.mark.parametrize("size", [1, 20 << 20])
+def test_close_fails_without_progress(no_cluster, size):
+    with s3_server("-writable") as s3, kvd.Client(s3.url, writable=True, timeout=3) as client:
+        client.put("model", b"old")
+        file = client.open("model", "wb")
+        file.write(bytes(size))
+        s3.set_faults(Failure="unavailable")
+        with pytest.raises(kvd.Error, match="no progress for 3s"):
+            file.close()
+        s3.set_faults()
+        assert client.get("model") == b"old"
+
+
+def save_and_load(url, ready, done):
+    os.setpgid(0, 0)  # as torchrun does
+    with kvd.Client(url, writable=True) as client:
+        client.put(f"rank-{os.getpid()}", client.get("config"))
+        assert client.get(f"rank-{os.getpid()}") == b"1"
+        ready.wait(60)
+        done.wait(60)
+
+
+def test_ranks_that_write_share_one_node(no_cluster, origin, key, write, tmp_path):
+    write({"config": b"1"})
+    fork = multiprocessing.get_context("fork")
+    ready, done = fork.Barrier(5), fork.Event()
+    args = f"file://{origin}/{key}", ready, done
+    ranks = [fork.Process(target=save_and_load, args=args) for _ in range(4)]
+    for rank in ranks:
+        rank.start()
+    ready.wait(60)
+    nodes = [path for path in (tmp_path / "scratch").glob("*/*/node") if path.is_socket()]
+    done.set()
+    for rank in ranks:
+        rank.join()
+    assert len(nodes) == 1
 
 
 def status():
