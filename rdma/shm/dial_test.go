@@ -168,7 +168,7 @@ func TestHostileHandshake(t *testing.T) {
 		{"not sealed", func(f server) error { return f.send(f.welcome(), f.livenessPage(unix.F_SEAL_GROW), f.connPage(nil)) },
 			rdma.ErrHandshake, "seals"},
 		{"not a memfd", func(f server) error {
-			r, err := os.Open("/proc/self/exe")
+			r, err := os.Open(os.DevNull)
 			if err != nil {
 				return err
 			}
