@@ -111,12 +111,12 @@ func TestQueuePairEviction(t *testing.T) {
 	require.EqualValues(t, 2, p.rig.Target.(RailCounter).RailStats()[0].QueuePairs)
 }
 
-// A target that vanishes is detected by the retry limit or, with unlimited retries, by ReadTimeout.
+// A target that vanishes is detected by the retry limit or by ReadTimeout, whichever comes first.
 func TestPeerDies(t *testing.T) {
-	endless := rxe()
-	endless.Retry = 7
-	endless.ReadTimeout = time.Second
-	for name, provider := range map[string]Provider{"retries": rxe(), "ReadTimeout": endless} {
+	impatient := rxe()
+	impatient.Timeout = 14
+	impatient.ReadTimeout = time.Hour
+	for name, provider := range map[string]Provider{"retries": impatient, "ReadTimeout": rxe()} {
 		t.Run(name, func(t *testing.T) {
 			p := newPair(t, provider, provider, 64<<10)
 			c, ep := p.connect()

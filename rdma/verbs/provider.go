@@ -48,12 +48,13 @@ type Provider struct {
 	TrafficClass int
 	// ServiceLevel is the InfiniBand service level or RoCE v1 priority, from 0 to 15.
 	ServiceLevel int
-	// Timeout sets the acknowledgment timeout to 4.096us * 2^Timeout, for values from 1 to 31. A
-	// dead peer is detected after Retry+1 timeouts, or up to four times that in practice. The
-	// default is 14 (67ms).
+	// Timeout sets the acknowledgment timeout to 4.096us * 2^Timeout, for values from 1 to 31. The
+	// default is 20 (4.3s), as in NCCL, so that a device neither retransmits into a congested
+	// lossless network nor gives up on it. ReadTimeout then detects a dead peer, and also has to
+	// recover from the loss of a READ's last packet. A lossy network needs a lower value.
 	Timeout int
 	// Retry is the number of retransmissions, from 1 to 7. The default is 6. Some software devices
-	// treat 7 as infinite, in which case only ReadTimeout detects a dead peer.
+	// treat 7 as infinite.
 	Retry int
 
 	// CMPort is the TCP port on which iWARP devices listen. Zero selects a free port.
@@ -66,8 +67,9 @@ type Provider struct {
 	// SpinTime is how long a waiter busy-polls before it sleeps, trading CPU for latency. The
 	// default is 200us; a negative value disables polling.
 	SpinTime time.Duration
-	// ReadTimeout is how long READs may make no progress before their queue pair is closed. It
-	// catches failures that the device's own Timeout and Retry settings miss. The default is 5s.
+	// ReadTimeout is how long READs may make no progress before their queue pair is closed and
+	// they move to another rail. The default is 2s, which is less than the time after which the SDK
+	// gives up the whole connection.
 	ReadTimeout time.Duration
 	// AcceptTimeout is how long a client has to connect after Accept. The default is 10s.
 	AcceptTimeout time.Duration
@@ -90,11 +92,11 @@ var _ rdma.Provider = Provider{}
 func (p Provider) Name() string { return "verbs" }
 
 func (p Provider) withDefaults() Provider {
-	setDefault(&p.Timeout, 14)
+	setDefault(&p.Timeout, 20)
 	setDefault(&p.Retry, 6)
 	setDefault(&p.MaxQueuePairs, 16384)
 	setDefault(&p.SpinTime, 200*time.Microsecond)
-	setDefault(&p.ReadTimeout, 5*time.Second)
+	setDefault(&p.ReadTimeout, 2*time.Second)
 	setDefault(&p.AcceptTimeout, 10*time.Second)
 	setDefault(&p.RescanInterval, time.Second)
 	return p

@@ -15,7 +15,7 @@ import (
 func TestDefaults(t *testing.T) {
 	require.NoError(t, Provider{}.Validate())
 	p := Provider{}.withDefaults()
-	require.Equal(t, 14, p.Timeout)
+	require.Equal(t, 20, p.Timeout)
 	require.Equal(t, 6, p.Retry)
 	require.Equal(t, p, p.withDefaults(), "withDefaults must be idempotent")
 }

@@ -235,19 +235,47 @@ func (r *rail) connect(ctx context.Context, node side) error {
 	return nil
 }
 
+// helloTimeout is how long a new rail waits for the acknowledgment of msgHello. Some pairs of ports
+// and addresses cannot reach each other, and the device would take half a minute to report that.
+const helloTimeout = 500 * time.Millisecond
+
 // awaitHello waits until the node's device has acknowledged msgHello, which proves that the rail
 // works in both directions.
 func (r *rail) awaitHello(ctx context.Context) error {
+	var cause error
 	select {
 	case <-r.helloSent:
 		return nil
 	case <-r.dying:
-		// The node revokes a connection by destroying its queue pair. The client cannot distinguish
-		// that from a network failure, so the message lists all causes.
-		return fmt.Errorf("%w: verbs: the node's queue pair did not respond (unreachable, expired or revoked): %v",
-			rdma.ErrHandshake, r.reason())
+		cause = r.reason()
+	case <-time.After(helloTimeout):
+		if r.pollHello() {
+			return nil
+		}
+		cause = fmt.Errorf("no acknowledgment within %v", helloTimeout)
 	case <-ctx.Done():
 		return fmt.Errorf("%w: verbs: the node's queue pair did not respond: %w", rdma.ErrTimeout, ctx.Err())
+	}
+	// The node revokes a connection by destroying its queue pair. The client cannot distinguish
+	// that from a network failure, so the message lists all causes.
+	return fmt.Errorf("%w: verbs: the node's queue pair did not respond (unreachable, expired or revoked): %v",
+		rdma.ErrHandshake, cause)
+}
+
+// pollHello reports whether msgHello has been acknowledged, even if a busy host has yet to deliver
+// the completion event.
+func (r *rail) pollHello() bool {
+	r.setup.Lock()
+	defer r.setup.Unlock()
+	if r.isDying() {
+		return false
+	}
+	r.arm()
+	select {
+	case <-r.helloSent:
+		return true
+	default:
+		return false
 	}
 }
 

@@ -27,6 +27,7 @@ var fakeTests = []struct {
 	{"ChosenDevice", testChosenDevice},
 	{"OtherPartner", testOtherPartner},
 	{"SilentRail", testSilentRail},
+	{"DeviceKeepsRetrying", testDeviceKeepsRetrying},
 	{"UnresolvedRail", testUnresolvedRail},
 	{"NoRailWorks", testNoRailWorks},
 	{"RailLostAndRegained", testRailLostAndRegained},
@@ -112,6 +113,21 @@ func testSilentRail(t *testing.T, fake *fakeState) {
 			require.NoError(t, c.Close())
 		}
 	}
+}
+
+// Neither pairing nor failover waits for the device to exhaust its retries.
+func testDeviceKeepsRetrying(t *testing.T, fake *fakeState) {
+	fake.retryMillis.Store(10 * never)
+	p := newPair(t, Provider{}, Provider{}, 4<<20)
+	ports := p.rig.Target.(*target).devices.ports()
+	ports[2], ports[6] = ports[6], ports[2]
+	c, _ := p.connect()
+	require.ErrorIs(t, c.AwaitRails(t.Context()), rdma.ErrHandshake)
+	awaitRails(t, c, fakeDevices)
+
+	fake.device[1].silent.Store(1)
+	require.NoError(t, p.read(c, make([]byte, 4<<20), 0))
+	awaitRails(t, c, fakeDevices-1)
 }
 
 // A rail whose address resolution hangs holds up only a few handshakes, all on its own device.
@@ -343,7 +359,7 @@ func testRelaxedOrdering(t *testing.T, fake *fakeState) {
 // it reads from all nodes at once into unregistered memory. One target plays all the nodes.
 func test256Nodes(t *testing.T, fake *fakeState) {
 	const nodes, size = 256, 1 << 20
-	p := newPair(t, Provider{}, Provider{}, size)
+	p := newPair(t, Provider{}, Provider{ReadTimeout: time.Hour}, size)
 	p.targets = nodes
 	nodeBytes := fake.relaxedBytes.Load()
 	conns := make([]*conn, nodes)

@@ -43,7 +43,7 @@ func DefineRDMA(fs *pflag.FlagSet, p *verbs.Provider) {
 		number(&p.MaxMTU, "max-mtu", "maximum path MTU: 256, 512, 1024, 2048 or 4096 (default: no limit)")
 		number(&p.MaxReadDepth, "max-read-depth", "maximum in-flight READs per queue pair (default: the device limit)")
 		number(&p.Timeout, "timeout",
-			"ACK timeout exponent N for the node and its clients, for 4.096 us * 2^N (default 14: 67 ms)")
+			"ACK timeout exponent N for the node and its clients, for 4.096 us * 2^N (default 20: 4.3 s)")
 		number(&p.Retry, "retry",
 			"retransmission count for the node and its clients, 1 to 7; some devices treat 7 as unlimited (default 6)")
 	})
