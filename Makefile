@@ -232,7 +232,7 @@ test-scale: ## count the work of a job on 32, 64 and 128 hosts; needs 12 GiB of 
 	cd server && $(GO) test -tags $(TAGS) -timeout 45m -v -run '^TestLargeJobs$$' $(TEST_FLAGS) -jobsim.hosts 128
 
 .PHONY: test-limits test-arm64
-test-limits: ## restart a shard of 30 million keys, and age an arena through a million regions; needs 8 GiB of memory
+test-limits: ## restart a shard of 30 million keys, and age an arena through a million regions; needs 5 GiB of memory
 	@KVD_FULL_SIZE=1 $(GOTEST) -count=1 -p 1 -run '^TestLimits' $(TEST_FLAGS) ./storage/arena ./server/internal/store/fsm
 
 # gotestsum runs on the host, so only the command that it starts gets GOARCH.

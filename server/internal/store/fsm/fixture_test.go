@@ -29,6 +29,7 @@ type fixture struct {
 	bytes  uint64 // arena size
 	shards uint32
 
+	dir         string // if set, a real directory that replaces fs
 	regionBytes uint64 // size of the arena's regions, or 0 for the default
 
 	eng    *engine.Engine
@@ -46,7 +47,11 @@ func newFixture(t testing.TB, limits writerLimits, arenaBytes uint64) *fixture {
 
 func (r *fixture) open() {
 	var err error
-	r.eng, err = engine.Open(engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20, DisableWALPrefill: true})
+	cfg := engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20, DisableWALPrefill: true}
+	if r.dir != "" {
+		cfg = engine.Config{Dir: r.dir, DisableWALPrefill: true}
+	}
+	r.eng, err = engine.Open(cfg)
 	require.NoError(r.t, err)
 	r.arena, err = arena.New(arena.Config{
 		HashSeed:       hashSeed,

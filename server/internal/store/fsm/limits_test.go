@@ -14,18 +14,26 @@ import (
 // A shard whose hash index is several times as large as a region has every key in memory, both
 // after applying the puts and after a restart.
 func TestLimitsKeysInShard(t *testing.T) {
-	const namespace, batch = 1, 1000
+	const namespace, batch = 1, 10_000
 	keys, regionBytes := 30_000, uint64(64<<10)
 	if testutil.FullSize() {
 		keys, regionBytes = 30_000_000, 64<<20
 	}
-	r := newFixture(t, defaultWriterLimits, 64*regionBytes)
-	r.regionBytes = regionBytes
-	r.crash()
+	r := &fixture{
+		t:           t,
+		dir:         t.TempDir(),
+		limits:      defaultWriterLimits,
+		bytes:       64 * regionBytes,
+		regionBytes: regionBytes,
+		shards:      1,
+	}
+	r.open()
+	defer r.close()
 
 	// Ascending keys spare the engine most compactions. The arena hashes them.
 	key := func(i int) []byte { return binary.BigEndian.AppendUint32(nil, uint32(i)) }
 	requireAll := func() {
+		t.Logf("%+v", r.arena.Stats())
 		table, _, _ := r.shard.Space(namespace).Table()
 		require.Greater(t, table.Size(), 4*regionBytes)
 		memory := r.memory(namespace)
@@ -53,6 +61,7 @@ func TestLimitsKeysInShard(t *testing.T) {
 	}
 	requireAll()
 	require.NoError(t, r.eng.Flush())
-	r.crash()
+	r.close()
+	r.open()
 	requireAll()
 }
