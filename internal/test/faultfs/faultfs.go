@@ -21,6 +21,7 @@ const (
 	Hung      Fault = "hung"      // they wait until the fault changes
 	Broken    Fault = "broken"    // they fail
 	Unsyncing Fault = "unsyncing" // only syncs fail
+	Stale     Fault = "stale"     // reads fail with an error that is no evidence of damage
 )
 
 // FS injects a fault into the files whose paths contain a string.
@@ -99,7 +100,7 @@ type file struct {
 }
 
 func (f file) ReadAt(p []byte, off int64) (int, error) {
-	if err := f.fs.enter(Broken, syscall.EIO); err != nil {
+	if err := f.fs.enter(Stale, syscall.ESTALE); err != nil {
 		return 0, err
 	}
 	return f.File.ReadAt(p, off)

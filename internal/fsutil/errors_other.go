@@ -1,0 +1,7 @@
+//go:build !linux
+
+package fsutil
+
+import "syscall"
+
+var mediaErrors = []error{syscall.EIO}
