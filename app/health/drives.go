@@ -18,7 +18,7 @@ var driveRemedies = map[string]string{
 	"stalled": "thaw or remount its file system, or " + replaceDrive,
 	"slow":    "stop other work on the drive, or move --disk-cache-dir to a faster one",
 	"full":    "delete other files from its volume, or move --disk-cache-dir to a volume of its own",
-	"failing": "make sure that the directory is writable, or " + replaceDrive,
+	"failing": "make sure that the directory is writable and that ulimit -n is high enough, or " + replaceDrive,
 }
 
 // checkDrives reports the drives that a node has taken out of use, and what an earlier cluster has left on them.

@@ -87,7 +87,7 @@ func readAtOnce(spans []*span) (rest []*span) {
 	defer c.release()
 	for i, s := range spans {
 		c.requests[i] = iocb{
-			data: uint64(i), fd: uint32(s.file.Fd()), offset: s.offset,
+			data: uint64(i), fd: uint32(s.file.file.Fd()), offset: s.offset,
 			buf: uint64(uintptr(unsafe.Pointer(unsafe.SliceData(s.buf)))), length: uint64(len(s.buf)),
 		}
 		c.pointers[i] = &c.requests[i]

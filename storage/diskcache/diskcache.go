@@ -14,6 +14,8 @@
 //     returns no data of another.
 //  3. File system calls cannot be canceled, so none is made on a caller's goroutine or with a lock
 //     held. A drive that stalls or fails is taken out of use until it passes a probe (watchdog.go).
+//  4. A chunk is discarded only on evidence of damage (isDamage). After any other error it stays on
+//     its drive, because refilling a large cache takes days.
 //
 // # Rejected alternatives
 //
@@ -35,12 +37,17 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // MemoryPerEntry is the approximate number of bytes of memory that a stored chunk takes.
 const MemoryPerEntry = 23
+
+// DescriptorsPerDrive is the most file descriptors that a drive uses beyond Config.MaxOpenFiles: one
+// for each batch of reads, and one for the writer.
+const DescriptorsPerDrive = maxBatches + 1
 
 // driveTimeout is the longest that Open, Close and reads wait for a drive.
 const driveTimeout = time.Second
@@ -69,6 +76,9 @@ type Config struct {
 	// MaxEntries bounds the number of chunks, and thus the memory that the index uses. The default
 	// is about four million.
 	MaxEntries int
+	// MaxOpenFiles bounds the number of segments whose data files stay open. The others are opened
+	// for each read, which is slower. The default is 4096. See also DescriptorsPerDrive.
+	MaxOpenFiles int
 	// QueueBytes bounds the total size of the chunks that wait to be written, except that each
 	// drive accepts one chunk of any size. The default is 64 MiB.
 	QueueBytes int
@@ -133,12 +143,27 @@ type Stats struct {
 
 // shared is the state that the drives of a Cache have in common.
 type shared struct {
-	cfg      Config
-	start    time.Time
-	stop     chan struct{} // closed by Close
-	capacity atomic.Int64  // of all drives
+	cfg       Config
+	start     time.Time
+	stop      chan struct{}       // closed by Close
+	capacity  atomic.Int64        // of all drives
+	openFiles *semaphore.Weighted // enforces Config.MaxOpenFiles
 
 	readBytes, evictions, corruptions, abandonedReads, declinedWrites, droppedWrites atomic.Uint64
+}
+
+func newShared(cfg Config) *shared {
+	cfg.FS = cmp.Or(cfg.FS, vfs.Default)
+	cfg.MaxEntries = cmp.Or(cfg.MaxEntries, 4<<20)
+	cfg.MaxOpenFiles = cmp.Or(cfg.MaxOpenFiles, preferredSegments)
+	cfg.QueueBytes = cmp.Or(cfg.QueueBytes, 64<<20)
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	return &shared{
+		cfg:       cfg,
+		start:     time.Now(),
+		stop:      make(chan struct{}),
+		openFiles: semaphore.NewWeighted(int64(cfg.MaxOpenFiles)),
+	}
 }
 
 // Cache stores chunks. It is safe for concurrent use.
@@ -151,11 +176,7 @@ type Cache struct {
 // Open opens a cache. It waits briefly for the drives to load their indexes, and lets those that
 // need longer continue in the background. Drives reports the ones that cannot be used.
 func Open(cfg Config) *Cache {
-	cfg.FS = cmp.Or(cfg.FS, vfs.Default)
-	cfg.MaxEntries = cmp.Or(cfg.MaxEntries, 4<<20)
-	cfg.QueueBytes = cmp.Or(cfg.QueueBytes, 64<<20)
-	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
-	c := &Cache{shared: &shared{cfg: cfg, start: time.Now(), stop: make(chan struct{})}}
+	c := &Cache{shared: newShared(cfg)}
 	for _, dir := range cfg.Dirs {
 		d := newDrive(c.shared, dir)
 		c.drives = append(c.drives, d)

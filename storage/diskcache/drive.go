@@ -63,7 +63,8 @@ type drive struct {
 	buf         []byte // holds a batch that is not a whole writeBuffer
 	hand        int    // the position of the last segment that was surveyed
 	nextSurvey  instant
-	savedGaps   []byte // the contents of the file gapsName
+	agesCapped  instant // when capAges last ran
+	savedGaps   []byte  // the contents of the file gapsName
 
 	mu         sync.Mutex
 	index      hashIndex
@@ -176,6 +177,10 @@ func (d *drive) checkSpace() error {
 			return fmt.Errorf("check free space: %w", err)
 		}
 		capacity := cfg.Capacity(int64(min(volume.TotalBytes, math.MaxInt64/2)))
+		if capacity > maxCapacity && d.capacity.Load() != maxCapacity {
+			d.log.Warn("a cache directory holds at most 64 TiB; name several directories to use more of its volume")
+		}
+		capacity = min(capacity, maxCapacity)
 		d.cache.capacity.Add(capacity - d.capacity.Swap(capacity))
 		spare := int64(min(volume.AvailBytes, math.MaxInt64/2)) - cfg.MinFree
 		if cfg.Reserved != nil {
@@ -186,8 +191,8 @@ func (d *drive) checkSpace() error {
 	})
 }
 
-// load reads the index files into an empty index. It removes the segments that it cannot read or
-// has no memory for.
+// load reads the index files into an empty index. It removes the segments that are damaged or
+// exceed Config.MaxEntries. After any other error, the drive stays out of use until a later attempt.
 func (d *drive) load() error {
 	fs := d.cache.cfg.FS
 	var names []string
@@ -220,27 +225,37 @@ func (d *drive) load() error {
 		}
 		d.nextSegment = number + 1
 		s := d.newSegment(owners[number], number)
-		if err := d.loadSegment(s, now); err != nil {
+		err := d.loadSegment(s, now)
+		if isDamage(err) || errors.Is(err, errIndexFull) {
 			d.log.Warn("discarded a segment of the disk tier", "err", err)
-			if err := d.removeFiles(s); err != nil {
-				return err
-			}
+			err = d.removeFiles(s)
+		}
+		if err != nil {
+			return err
 		}
 	}
-	d.loadGaps()
-	return nil
+	d.agesCapped = now
+	return d.loadGaps()
 }
 
 func (d *drive) newSegment(ns uint32, number uint64) *segment {
 	path := d.cache.cfg.FS.PathJoin(d.dir, fmt.Sprintf(segmentName, ns, number))
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return &segment{ns: d.namespaceLocked(ns), number: number, path: path, accessed: d.cache.now()}
+	return &segment{
+		ns:       d.namespaceLocked(ns),
+		number:   number,
+		path:     path,
+		data:     dataFile{fs: d.cache.cfg.FS, path: path + dataSuffix, openFiles: d.cache.openFiles},
+		accessed: d.cache.now(),
+	}
 }
+
+var errIndexFull = errors.New("the index is full")
 
 func (d *drive) loadSegment(s *segment, accessed instant) error {
 	if d.index.count >= maxSegments || int64(d.index.slots) >= d.share(int64(d.cache.cfg.MaxEntries)) {
-		return errors.New("the index is full")
+		return errIndexFull
 	}
 	var entries []entry
 	var dataSize int64
@@ -249,23 +264,21 @@ func (d *drive) loadSegment(s *segment, accessed instant) error {
 		if err != nil {
 			return err
 		}
-		defer index.Close()
 		b, err := io.ReadAll(io.LimitReader(index, maxSegmentEntries*entrySize))
+		if err := cmp.Or(err, index.Close()); err != nil {
+			return err
+		}
+		data, err := d.cache.cfg.FS.Open(s.data.path)
 		if err != nil {
 			return err
 		}
-		data, err := d.cache.cfg.FS.Open(s.path + dataSuffix)
+		info, err := data.Stat()
 		if err != nil {
-			return err
-		}
-		s.data.init(d.cache.cfg.FS, data)
-		info, err := s.data.Stat()
-		if err != nil {
-			return err
+			return cmp.Or(err, data.Close())
 		}
 		dataSize = info.Size()
 		entries = decodeEntries(b, dataSize, accessed)
-		return nil
+		return s.data.adopt(data)
 	})
 	if err != nil {
 		return err

@@ -278,9 +278,12 @@ func (d *drive) copyForward(s *segment, classes []class, keep class) error {
 		d.mu.Lock()
 		e := s.entries[slot]
 		d.mu.Unlock()
-		record := d.readWhole(s, int64(e.offset), s.recordSize(slot), scratch)
-		if record == nil {
+		record, err := d.readWhole(s, int64(e.offset), s.recordSize(slot), scratch)
+		if isDamage(err) {
 			continue
+		}
+		if err != nil {
+			return err
 		}
 		if !limits.admitsBatch(len(slots)+1, b.size+len(record)) {
 			if err := flush(); err != nil {
@@ -293,9 +296,9 @@ func (d *drive) copyForward(s *segment, classes []class, keep class) error {
 	return flush()
 }
 
-// readWhole returns the record that takes at most size bytes at an offset, or nil if it is
-// unreadable. It does not verify the record, because a copy keeps its checksums.
-func (d *drive) readWhole(s *segment, offset, size int64, buf []byte) []byte {
+// readWhole returns the record that takes at most size bytes at an offset. It does not verify the
+// record, because a copy keeps its checksums.
+func (d *drive) readWhole(s *segment, offset, size int64, buf []byte) ([]byte, error) {
 	n := int(min(size, int64(prefixSize(layout.ChunkSize)+layout.ChunkSize)))
 	record := newSpan(&s.data, buf, offset, n)
 	err := d.monitor.call(func() error {
@@ -303,9 +306,12 @@ func (d *drive) readWhole(s *segment, offset, size int64, buf []byte) []byte {
 		return record.err
 	})
 	at := record.at
-	if err != nil || n < headerSize {
-		return nil
+	if err != nil {
+		return nil, err
+	}
+	if n < headerSize {
+		return nil, errDamaged
 	}
 	chunkSize := int(min(decodeHeader(buf[at:]).size, layout.ChunkSize))
-	return buf[at:][:min(n, prefixSize(chunkSize)+chunkSize)]
+	return buf[at:][:min(n, prefixSize(chunkSize)+chunkSize)], nil
 }

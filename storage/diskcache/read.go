@@ -3,14 +3,19 @@ package diskcache
 import (
 	"context"
 	"errors"
+	"io/fs"
 	"math/bits"
 	"slices"
 	"sync"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 var errDamaged = errors.New("checksum mismatch")
+
+// isDamage reports whether the error of a read is evidence that the data is lost.
+func isDamage(err error) bool { return errors.Is(err, errDamaged) || fsutil.IsDamage(err) }
 
 // An Extent describes whole blocks of a chunk (see layout.BlockRange) that ReadMany has put in a buffer.
 type Extent struct {
@@ -159,18 +164,28 @@ func (p place) readVerified(ctx context.Context, k *hashedKey, dst []byte, off i
 	e := r.Extent
 	defer buffers[class].Put(buf)
 	if !e.Verify(*buf) {
-		p.discard(errDamaged)
+		p.readFailed(errDamaged)
 		return false
 	}
 	copy(dst, (*buf)[e.Offset+off-e.Start:])
 	return true
 }
 
-// discard deletes a chunk that could not be read.
-func (p place) discard(cause error) {
-	if p.segment == nil {
-		return
+// readFailed handles the error of a read, which its caller reports as a miss.
+func (p place) readFailed(cause error) {
+	switch {
+	case p.segment == nil, errors.Is(cause, fs.ErrClosed):
+		// The chunk is not on the drive yet, or has just been evicted.
+	case isDamage(cause):
+		p.discard(cause)
+	default:
+		p.drive.monitor.failed(cause)
+		p.drive.log.Warn("failed to read a chunk of the disk tier", "err", cause)
 	}
+}
+
+// discard deletes a damaged chunk.
+func (p place) discard(cause error) {
 	d := p.drive
 	d.mu.Lock()
 	existed := d.index.delete(p.segment, p.slot)
@@ -181,7 +196,7 @@ func (p place) discard(cause error) {
 	d.cache.corruptions.Add(1)
 	d.monitor.failed(cause)
 	d.log.Warn("discarded a damaged chunk of the disk tier",
-		"file", p.segment.path+dataSuffix, "offset", p.offset, "err", cause)
+		"file", p.segment.data.path, "offset", p.offset, "err", cause)
 }
 
 // read copies blocks of a chunk that is not written yet to buf.

@@ -48,7 +48,7 @@ func readSpans(spans []*span) {
 		rest = readAtOnce(open)
 	}
 	for _, s := range rest {
-		_, s.err = s.file.File.ReadAt(s.buf, s.offset)
+		s.err = s.file.readAt(s.buf, s.offset)
 	}
 	for _, s := range open {
 		s.file.release()
@@ -172,7 +172,7 @@ func (b *readBatch) wait(expired <-chan struct{}) {
 		r.Extent, err = r.extent()
 		r.Found = err == nil
 		if err != nil {
-			r.discard(err)
+			r.readFailed(err)
 		}
 	}
 	b.releaseBuffers()

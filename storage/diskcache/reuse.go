@@ -13,8 +13,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// An instant is a time in ticks since the Cache was opened. It wraps around, so instants that are
-// more than eight months apart may be misordered, which can only cause a poor choice of victim.
+// An instant is a time in ticks since the Cache was opened. It wraps around, so only instants that
+// are less than eight months apart can be compared. capAges keeps access times that close.
 type instant uint32
 
 const tick = 10 * time.Millisecond
@@ -29,6 +29,24 @@ func later(t, u instant) instant {
 		return u
 	}
 	return t
+}
+
+// capAges moves the access times that are older than obsoleteAge up to that age, about once a month.
+// A dataset that nobody reads would otherwise come to look as if it were in use, and never be evicted.
+func (d *drive) capAges() {
+	now := d.cache.now()
+	if now.since(d.agesCapped) < obsoleteAge/4 {
+		return
+	}
+	d.agesCapped = now
+	oldest := now - obsoleteAge
+	for s := range d.index.all() {
+		d.visit(s, func(slot int) {
+			e := &s.entries[slot]
+			e.accessed = later(e.accessed, oldest)
+			s.accessed = later(s.accessed, oldest)
+		})
+	}
 }
 
 const (
@@ -131,10 +149,10 @@ func (d *drive) saveGaps() error {
 }
 
 // loadGaps restores the estimates of the namespaces that have segments but no estimate.
-func (d *drive) loadGaps() {
+func (d *drive) loadGaps() error {
 	fs := d.cache.cfg.FS
 	d.savedGaps = nil
-	_ = d.monitor.call(func() error {
+	err := d.monitor.call(func() error {
 		f, err := fs.Open(fs.PathJoin(d.dir, gapsName))
 		if err != nil {
 			return err
@@ -142,6 +160,9 @@ func (d *drive) loadGaps() {
 		d.savedGaps, err = io.ReadAll(io.LimitReader(f, maxGapsSize))
 		return cmp.Or(err, f.Close())
 	})
+	if err != nil && !isDamage(err) {
+		return err
+	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for b := d.savedGaps; len(b) >= gapSize; b = b[gapSize:] {
@@ -149,4 +170,5 @@ func (d *drive) loadGaps() {
 			ns.reuse.gap = min(math.Exp2(float64(b[4])/4), maxReuseGap)
 		}
 	}
+	return nil
 }

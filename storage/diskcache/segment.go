@@ -3,12 +3,8 @@ package diskcache
 import (
 	"encoding/binary"
 	"slices"
-	"sync"
 	"unsafe"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
-
-	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -63,55 +59,6 @@ type header struct {
 
 func decodeHeader(b []byte) header {
 	return header{identity(b), binary.LittleEndian.Uint64(b[16:]), binary.LittleEndian.Uint64(b[24:])}
-}
-
-// A dataFile is a file that may be closed during reads, which vfs.File does not allow.
-type dataFile struct {
-	vfs.File
-	async bool // the file may be read with readAtOnce
-
-	mu      sync.Mutex
-	readers int
-	closed  bool
-}
-
-// init sets the file, which was opened in fsys, and turns on direct I/O.
-func (f *dataFile) init(fsys vfs.FS, file vfs.File) {
-	f.File = file
-	// Another FS may wrap the file's methods, which reading from its descriptor would bypass.
-	f.async = fsutil.SetDirect(file, true) && fsys == vfs.Default && canReadAtOnce()
-}
-
-// acquire keeps the file open until release is called. It returns false if the file is closed.
-func (f *dataFile) acquire() bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if !f.closed {
-		f.readers++
-	}
-	return !f.closed
-}
-
-func (f *dataFile) release() {
-	f.mu.Lock()
-	f.readers--
-	last := f.closed && f.readers == 0
-	f.mu.Unlock()
-	if last {
-		_ = f.File.Close()
-	}
-}
-
-// Close closes the file, or leaves that to the last read in flight.
-func (f *dataFile) Close() error {
-	f.mu.Lock()
-	f.closed = true
-	idle := f.readers == 0
-	f.mu.Unlock()
-	if !idle || f.File == nil {
-		return nil
-	}
-	return f.File.Close()
 }
 
 type segment struct {

@@ -20,9 +20,12 @@ const (
 	maxBatchSize = 2 << 20
 
 	defaultSegmentSize = 64 << 20
-	maxSegmentSize     = 1 << 30
-	minSegments        = 32   // keeps one eviction from taking much of a small cache
-	preferredSegments  = 4096 // each takes a file descriptor
+	maxSegmentSize     = 1 << 30 // offsets in a segment have 32 bits
+	minSegments        = 32      // keeps one eviction from taking much of a small cache
+	preferredSegments  = 4096    // each may take a file descriptor
+
+	// maxCapacity is what the index of a drive can address: just under 64 TiB.
+	maxCapacity = (maxSegments - spareSegments) * maxSegmentSize
 
 	// tidyInterval is how often the writer applies limits and saves deletions.
 	tidyInterval = time.Second
@@ -98,6 +101,7 @@ func (d *drive) serve() error {
 
 // tidy removes what is no longer wanted or no longer fits, and saves deletions.
 func (d *drive) tidy() error {
+	d.capAges()
 	var empty, unsaved []*segment
 	var limited []*namespace
 	d.mu.Lock()
@@ -164,8 +168,10 @@ func (d *drive) segmentLimits(ns *namespace) segmentLimits {
 	d.mu.Lock()
 	space := min(d.limit, d.quotaLocked(ns))
 	d.mu.Unlock()
+	// The preferred size does not depend on the quota, because all namespaces share maxSegments.
+	preferred := max(defaultSegmentSize, d.limit/preferredSegments)
 	return segmentLimits{
-		size:    min(max(defaultSegmentSize, space/preferredSegments), space/minSegments, maxSegmentSize),
+		size:    min(preferred, space/minSegments, maxSegmentSize),
 		entries: int(min(d.share(int64(d.cache.cfg.MaxEntries))/minSegments, maxSegmentEntries)),
 	}
 }
@@ -281,10 +287,7 @@ func (d *drive) append(ns *namespace, g generation, b batch, wanted func(i int) 
 	if err != nil {
 		return err
 	}
-	err = d.monitor.call(func() error {
-		_, err := s.data.WriteAt(padded, s.dataSize)
-		return err
-	})
+	err = d.monitor.call(func() error { return s.data.writeAt(padded, s.dataSize) })
 	if err != nil {
 		return err
 	}
@@ -314,11 +317,11 @@ func (d *drive) activeSegment(ns *namespace, g generation, size, entries int) (*
 	s := d.newSegment(ns.id, d.nextSegment)
 	d.nextSegment++
 	err := d.monitor.call(func() error {
-		data, err := d.cache.cfg.FS.Create(s.path+dataSuffix, vfs.WriteCategoryUnspecified)
-		if err == nil {
-			s.data.init(d.cache.cfg.FS, data)
+		data, err := d.cache.cfg.FS.Create(s.data.path, vfs.WriteCategoryUnspecified)
+		if err != nil {
+			return err
 		}
-		return err
+		return s.data.adopt(data)
 	})
 	if err != nil {
 		return nil, err
