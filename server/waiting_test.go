@@ -63,13 +63,17 @@ func TestSaveWaitsForUploadsToMakeRoom(t *testing.T) {
 	})
 }
 
-func TestHungDrivesLoseNothing(t *testing.T) {
+func TestHungDrivesLoseNothing(t *testing.T) { testDrivesLoseNothing(t, faultfs.Hung) }
+
+func TestUnknownErrorsLoseNothing(t *testing.T) { testDrivesLoseNothing(t, faultfs.Stale) }
+
+func testDrivesLoseNothing(t *testing.T, fault faultfs.Fault) {
 	withDrives(t, 2, func(t *testing.T, w placedFixture, drives []*faultfs.FS) {
 		value := randomValue(smallPiece)
 		w.refusal.Store(&origin.ErrUnavailable)
 		w.writeFrom(0, "data", value)
 		// The origin keeps refusing, because the uploader may already have the value in memory.
-		setFault(faultfs.Hung, drives...)
+		setFault(fault, drives...)
 		_, err := w.runs.Get(w.ctx, []byte("data"))
 		require.ErrorIs(t, err, client.ErrUnavailable)
 		w.awaitReason(health.LackingCopies)

@@ -30,4 +30,6 @@
 //     some chunks.
 //  5. No caller waits for a hung drive for longer than stallAfter (drive.go), so that the cluster
 //     can replace the drive's copies.
+//  6. A sealed copy counts as lost only on evidence ([IsLost]), because the cluster may roll back
+//     the writes that depend on it.
 package piece

@@ -26,6 +26,9 @@ const (
 	faultTime = 10 * time.Second
 )
 
+// DescriptorsPerDrive is the most file descriptors that a drive uses, besides one for each open copy.
+const DescriptorsPerDrive = maxCalls
+
 // ErrStalled means that a drive hangs. Its copies may well be intact.
 var ErrStalled = fmt.Errorf("a read or write has not returned for %v", stallAfter)
 
@@ -45,6 +48,11 @@ type drive struct {
 	free     atomic.Int64  // the bytes that were available when last measured
 
 	leftovers atomic.Pointer[[]Leftovers] // the other clusters' directories that the latest SweepLeftovers kept
+
+	// These fields are guarded by Store.mu. Every read and write takes that lock, so it must not be
+	// held for as long as it takes to count the copies of a large drive.
+	copies      int
+	sealedBytes int64
 
 	mu       sync.Mutex
 	overdue  int           // the number of running calls that have exceeded stallAfter

@@ -1,6 +1,7 @@
 package piece
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -74,6 +75,9 @@ func (s *Store) holding(c Chunk) (found []*entry) {
 // Has reports whether a sealed copy has a chunk. It does no I/O.
 func (s *Store) Has(c Chunk) bool { return len(s.holding(c)) > 0 }
 
+// This fails to compile unless entry.read has a bit for each chunk of a piece.
+const _ = uint64(1) << (layout.PieceChunks - 1)
+
 // MarkRead records that a chunk has been read, for WasRead. The record is kept only in memory.
 func (s *Store) MarkRead(c Chunk) {
 	for _, e := range s.holding(c) {
@@ -89,31 +93,37 @@ func (s *Store) WasRead(c Chunk) bool {
 
 // Read reads and verifies the checksum blocks that contain the n bytes at off of a chunk. buf must
 // have at least c.BufferSize(off, n) bytes. Use Lacks to tell whether an error is permanent.
-func (s *Store) Read(ctx context.Context, c Chunk, off, n int, buf Buffer) (b Blocks, err error) {
-	err = s.notFoundError()
+func (s *Store) Read(ctx context.Context, c Chunk, off, n int, buf Buffer) (Blocks, error) {
+	var failure error
 	for _, e := range s.holding(c) {
 		f := s.fileOf(e)
 		position := (c.Index - f.First) * int64(recordSize(f.ChunkSize))
-		b, err = s.readFile(ctx, e, e.drive.path(f), position, c, off, n, buf)
+		b, err := s.readFile(ctx, e, e.drive.path(f), position, c, off, n, buf)
 		// After a cancellation or a stall, the drive may still write to buf, so no other copy can
 		// be read into it.
 		if err == nil || ctx.Err() != nil || errors.Is(err, ErrStalled) {
-			break
+			return b, err
 		}
 		s.suspect(e, err)
+		// The Store lacks the chunk only if every copy does.
+		if failure == nil || Lacks(failure) {
+			failure = err
+		}
 	}
-	return b, err
+	return Blocks{}, cmp.Or(failure, s.notFoundError())
 }
 
 // notFoundError returns the error for a chunk that no known copy contains. That is ErrNotFound only
-// if all drives have been listed, since an unlisted drive may have the chunk.
+// if all drives have been listed, since an unlisted drive may have the chunk. It satisfies IsLost
+// only if the errors of all unlisted drives do.
 func (s *Store) notFoundError() error {
+	err := ErrNotFound
 	for _, d := range s.drives {
-		if !d.loaded.Load() {
-			return fmt.Errorf("list the copies in %s: %w", d.dir, d.problem())
+		if !d.loaded.Load() && IsLost(err) {
+			err = fmt.Errorf("list the copies in %s: %w", d.dir, d.problem())
 		}
 	}
-	return ErrNotFound
+	return err
 }
 
 // Load is like Read, but allocates the buffer and returns exactly the n bytes at off. Unless Load
@@ -183,13 +193,18 @@ func readFull(f io.ReaderAt, dst []byte, off int64) error {
 }
 
 // suspect records that a read of a copy has failed. It advances the Store's generation, so that the
-// piece's leader calls Confirm, which then verifies the whole file.
+// piece's leader calls Confirm, which then verifies the whole file. A shortage has nothing to do
+// with the copy, and would only make that verification fail too.
 func (s *Store) suspect(e *entry, cause error) {
+	if fsutil.IsShortage(cause) {
+		e.drive.log.Warn("failed to read written data; raise ulimit -n, or free some memory", "err", cause)
+		return
+	}
 	s.mu.Lock()
 	removed := errors.Is(e.failure, ErrNotFound)
 	s.mu.Unlock()
 	if !removed && !e.suspect.Swap(true) {
-		e.drive.log.Error("failed to read written data; another copy will replace it", "err", cause)
+		e.drive.log.Error("failed to read written data; will verify its copy", "err", cause)
 		s.changed()
 	}
 }
@@ -220,9 +235,9 @@ func (s *Store) verify(ctx context.Context, e *entry, contents Contents, pace fu
 }
 
 // Scrub verifies all sealed copies, and returns the number of damaged ones, for which Confirm fails
-// from then on. pace, if not nil, is called with the size in bytes of each read. Scrub returns an
-// error only if ctx is done.
-func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) (damaged int, err error) {
+// from then on. pace, if not nil, is called with the size in bytes of each read. Scrub continues
+// after an error that says nothing about a copy, and returns the first.
+func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) (damaged int, failure error) {
 	for _, f := range s.Files() {
 		e := s.entry(f.ID)
 		if e == nil || !f.Sealed() {
@@ -236,11 +251,15 @@ func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) (damaged int,
 			continue
 		}
 		s.suspect(e, err)
+		if !IsLost(err) {
+			failure = cmp.Or(failure, err)
+			continue
+		}
 		// A copy that was removed during the scrub is not marked as suspect, and does not count as
 		// damaged.
 		if e.suspect.Load() {
 			damaged++
 		}
 	}
-	return damaged, nil
+	return damaged, failure
 }

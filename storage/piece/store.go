@@ -16,6 +16,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -43,6 +44,10 @@ var (
 // Lacks reports whether an error of Read means that the Store has no intact copy of the chunk, so
 // that a retry cannot succeed.
 func Lacks(err error) bool { return errors.Is(err, ErrNotFound) || errors.Is(err, ErrDamaged) }
+
+// IsLost reports whether an error of Confirm is evidence that a copy is missing or damaged. After any
+// other error, a copy that was confirmed before may well be intact.
+func IsLost(err error) bool { return Lacks(err) || fsutil.IsDamage(err) }
 
 // Config configures a Store.
 type Config struct {
@@ -110,7 +115,8 @@ func Open(cfg Config) *Store {
 	_, _ = rand.Read(random[:]) // never fails
 	s.generation.Store(binary.LittleEndian.Uint64(random[:]))
 	dirs := cfg.Dirs
-	if old, _ := List(cfg.FS, cfg.OldDir); cfg.OldDir != "" && len(old) > 0 {
+	// A directory that cannot be listed may have copies.
+	if old, err := List(cfg.FS, cfg.OldDir); cfg.OldDir != "" && (len(old) > 0 || err != nil) {
 		dirs = append(slices.Clone(dirs), cfg.OldDir)
 	}
 	for _, dir := range dirs {
@@ -167,12 +173,14 @@ func (s *Store) load(ctx context.Context, d *drive) error {
 func (s *Store) addLocked(id ID, d *drive) *entry {
 	e := &entry{id: id, drive: d, busy: make(chan struct{}, 1)}
 	s.copies[id] = e
+	d.copies++
 	return e
 }
 
 // publishLocked lets a sealed copy be read.
 func (s *Store) publishLocked(e *entry, c Contents) {
 	e.contents = c
+	e.drive.sealedBytes += c.Size
 	s.sealed[e.id.span()] = append(s.sealed[e.id.span()], e)
 }
 
@@ -257,6 +265,8 @@ func (s *Store) forget(e *entry) {
 	defer s.mu.Unlock()
 	if s.copies[e.id] == e {
 		delete(s.copies, e.id)
+		e.drive.copies--
+		e.drive.sealedBytes -= e.contents.Size
 	}
 	key := e.id.span()
 	s.sealed[key] = slices.DeleteFunc(s.sealed[key], func(other *entry) bool { return other == e })
@@ -294,10 +304,9 @@ func (s *Store) Drives() []Drive {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, e := range s.copies {
-		d := &drives[slices.Index(s.drives, e.drive)]
-		d.Copies++
-		d.Bytes += e.contents.Size
+	for i, d := range s.drives {
+		drives[i].Copies = d.copies
+		drives[i].Bytes = d.sealedBytes
 	}
 	return drives
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/protoalias"
@@ -221,7 +222,42 @@ func TestDamage(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, intact, 0o600))
 		require.NoError(t, s.confirm(p), "a drive that has recovered")
 		require.NoError(t, os.Remove(path))
-		require.Error(t, s.confirm(p))
+		require.True(t, IsLost(s.confirm(p)))
+	}
+}
+
+func TestShortageLosesNothing(t *testing.T) {
+	seed := testutil.Seed(t)
+	rng := rand.New(rand.NewPCG(seed, 0))
+	fs := vfs.NewMem()
+	var stored []sample
+	for _, dir := range []string{"/old", "/a", "/b"} {
+		p := newSample(rng, 100, 200)
+		open(t, fs, dir).store(p)
+		stored = append(stored, p)
+	}
+	for shortage := range faultfs.Shortages(seed) {
+		s := &fixture{t: t, Store: Open(Config{
+			Dirs:   []string{"/a", "/b"},
+			OldDir: "/old",
+			FS:     errorfs.Wrap(fs, shortage),
+			Logger: slog.New(slog.DiscardHandler),
+		})}
+		damaged, _ := s.Scrub(t.Context(), nil)
+		require.Zero(t, damaged, "%v", shortage)
+		for _, p := range stored {
+			require.False(t, Lacks(s.read(p, 1, 0, 100)), "%v", shortage)
+			require.False(t, IsLost(s.confirm(p)), "%v", shortage)
+		}
+
+		shortage.End()
+		s.Refresh(t.Context())
+		for _, p := range stored {
+			require.NoError(t, s.confirm(p), "%v", shortage)
+			s.requireReadable(rng, p)
+		}
+		require.EqualValues(t, 600, s.Bytes())
+		s.Close()
 	}
 }
 

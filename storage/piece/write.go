@@ -355,7 +355,7 @@ func (e *entry) closeWriterLocked() {
 
 // Confirm returns nil if a copy has the given contents and is durable. It seals an open copy, which
 // then accepts no more chunks even if Confirm fails. It reads the whole file if an earlier process
-// has left it unsealed, or if a read has failed. ErrStalled says nothing about a sealed copy.
+// has left it unsealed, or if a read has failed. Use IsLost to interpret an error.
 func (s *Store) Confirm(ctx context.Context, id ID, c Contents) error {
 	if !c.valid() {
 		return fmt.Errorf("%w: a piece cannot have %d bytes in chunks of %d", ErrInvalid, c.Size, c.ChunkSize)

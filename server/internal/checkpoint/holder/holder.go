@@ -279,10 +279,12 @@ func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) 
 			// the request, because answering "not synced" would make the shard's leader treat the
 			// file as lost.
 			return nil, rpcerr.ErrShuttingDown
-		case errors.Is(err, piece.ErrStalled):
+		case err == nil, errors.Is(err, piece.ErrNotFound):
+		case piece.IsLost(err):
+			s.cfg.Logger.Warn("a copy of written data is damaged; another node will replace it", "err", err)
+		default:
+			s.cfg.Logger.Warn("cannot confirm a copy of written data", "err", err)
 			resp.Stalled = append(resp.Stalled, id.Copy)
-		case err != nil && !errors.Is(err, piece.ErrNotFound):
-			s.cfg.Logger.Warn("cannot confirm a copy of written data; another node will replace it", "err", err)
 		}
 		resp.Synced = append(resp.Synced, err == nil)
 	}

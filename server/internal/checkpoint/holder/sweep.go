@@ -17,9 +17,9 @@ const (
 	// shard's leader.
 	reportPage = 1024
 
-	// scrubRate limits the background reads that verify checksums, in bytes per second. It allows 5
-	// TiB per day.
-	scrubRate     = 64 << 20
+	// minScrubRate is the rate of the background reads that verify checksums, in bytes per second. A
+	// node with more than 5 TiB reads faster, so that a pass still takes about scrubInterval.
+	minScrubRate  = 64 << 20
 	scrubInterval = 24 * time.Hour
 )
 
@@ -61,13 +61,14 @@ func (s *Service) report(ctx context.Context, shard uint32, ids []piece.ID) erro
 // until ctx is done. The first pass begins immediately, because after a restart the node reports
 // its complete files as intact without reading them.
 func (s *Service) RunScrubber(ctx context.Context) {
-	pace := func(bytes int64) { syncutil.Sleep(ctx, time.Duration(bytes)*time.Second/scrubRate) }
 	for {
 		start := time.Now()
-		// The number of damaged copies is ignored, because the store logs each one and repair
-		// replaces it.
-		_, err := s.cfg.Store.Scrub(ctx, pace)
-		if err != nil || !syncutil.Sleep(ctx, scrubInterval-time.Since(start)) {
+		rate := max(minScrubRate, s.cfg.Store.Bytes()/int64(scrubInterval/time.Second))
+		pace := func(bytes int64) { syncutil.Sleep(ctx, time.Duration(bytes*int64(time.Second)/rate)) }
+		// The results are ignored, because the store logs each copy that it cannot read, and repair
+		// replaces the damaged ones.
+		_, _ = s.cfg.Store.Scrub(ctx, pace)
+		if ctx.Err() != nil || !syncutil.Sleep(ctx, scrubInterval-time.Since(start)) {
 			return
 		}
 	}

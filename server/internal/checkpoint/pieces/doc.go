@@ -66,9 +66,9 @@
 // origin has the affected value, the Monitor evicts it, so that readers go to the origin. Otherwise
 // it lists the value in its [Report], and the uploader holds back all later changes.
 //
-// A holder whose drive hangs cannot say whether it still has a copy. The record then calls the copy
-// stalled instead of synced. Repair replaces it if it can, but the piece does not count as lost for
-// as long as that holder answers.
+// A holder whose drive hangs, or returns an error that is no evidence of damage, cannot say whether
+// it still has a copy. The record then calls the copy stalled instead of synced. Repair replaces it
+// if it can, but the piece does not count as lost for as long as that holder answers.
 //
 // # Invariants
 //

@@ -113,8 +113,8 @@ const (
 	Degraded
 	// Unreachable means that all remaining copies are on members that do not answer.
 	Unreachable
-	// Stalled means that no copy can be read, but that a member that answers has one on a drive
-	// that hangs.
+	// Stalled means that no copy can be read, but that a member that answers has one that it
+	// cannot check.
 	Stalled
 	// Lost means that no member has a synced or stalled copy. The piece recovers only if a node
 	// later reports a copy's file.
@@ -131,8 +131,8 @@ func (v view) syncedMembers(p *kvdv1.Piece) (holders []*member) {
 	return holders
 }
 
-// stalledMembers returns the members that had a synced copy of a piece when their drives began to
-// hang. Such a copy does not count toward the required number, but it is not lost.
+// stalledMembers returns the members that had a synced copy of a piece when they could last check
+// it. Such a copy does not count toward the required number, but it is not lost.
 func (v view) stalledMembers(p *kvdv1.Piece) (holders []*member) {
 	for _, c := range p.GetCopies() {
 		if m := v.byID[c.GetNodeId()]; m != nil && c.GetStalled() {

@@ -29,7 +29,7 @@ func (m *Monitor) Scrub(ctx context.Context, _ *kvdv1.ScrubRequest) (*kvdv1.Scru
 		return nil, rpcerr.FromEngine(err)
 	}
 	damaged, err := m.cfg.Copies.Scrub(ctx)
-	if err != nil || damaged == 0 {
+	if damaged == 0 {
 		return &kvdv1.ScrubResponse{}, err
 	}
 	damage := fmt.Sprintf("damaged copies of pieces: %d; each is being replaced if another copy is intact", damaged)
