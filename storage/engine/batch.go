@@ -3,6 +3,8 @@ package engine
 import (
 	"bytes"
 	"errors"
+	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"unsafe"
@@ -187,17 +189,27 @@ func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
 	if at < 0 {
 		return vlog.Pointer{}, nil
 	}
+	entry, err := b.retainEntry(len(data))
+	if err != nil || entry.IsZero() {
+		return vlog.Pointer{}, err
+	}
+	p := entry.Slice(int(entry.Length)-len(src.rest)+at, data)
+	src.rest = src.rest[at+len(data):]
+	return p, nil
+}
+
+// retainEntry takes a reference on n bytes of the entry set by SetEntry, and returns the pointer to
+// the entry's data. That is zero unless the data is in the value log.
+func (b *Batch) retainEntry(n int) (vlog.Pointer, error) {
 	g := b.g.e.logGroup(b.g.id)
 	g.mu.RLock() // keeps a log truncation from releasing the entry's payload
 	defer g.mu.RUnlock()
-	i, ok := g.mu.payloads.search(src.index)
-	if !ok || g.mu.payloads[i].term != src.term {
+	i, ok := g.mu.payloads.search(b.entry.index)
+	if !ok || g.mu.payloads[i].term != b.entry.term {
 		return vlog.Pointer{}, nil
 	}
-	entry := g.mu.payloads[i].ptr
-	p := entry.Slice(int(entry.Length)-len(src.rest)+at, data)
-	src.rest = src.rest[at+len(data):]
-	return p, b.g.e.values.Retain(vlog.Refs{p.Segment: int64(p.Length)})
+	p := g.mu.payloads[i].ptr
+	return p, b.g.e.values.Retain(vlog.Refs{p.Segment: int64(n)})
 }
 
 // locate returns an offset at which whole contains part, or -1. A decoded value usually aliases its
@@ -235,6 +247,9 @@ func (b *Batch) encode(raw []byte, v Value) (record []byte, p vlog.Pointer, err 
 func (b *Batch) Put(namespace uint32, key []byte, v Value) error {
 	if err := b.usable(); err != nil {
 		return err
+	}
+	if len(v.Attributes) > math.MaxUint16 {
+		return fmt.Errorf("engine: put: the attributes have %d bytes, but the limit is %d", len(v.Attributes), math.MaxUint16)
 	}
 	raw := b.kvKey(namespace, key)
 	old, err := b.lookup(raw)

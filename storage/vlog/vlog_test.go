@@ -51,6 +51,14 @@ func TestPayloadSurvivesCrash(t *testing.T) {
 	}
 }
 
+func TestPayloadMustBeAddressable(t *testing.T) {
+	l, err := Open(vfs.NewMem(), "values", 1<<32-4)
+	require.NoError(t, err)
+	_, err = l.NewWriter().Append([]byte("four"))
+	require.Error(t, err)
+	write(t, l, "one")
+}
+
 func TestNumbersAreNotReused(t *testing.T) {
 	fs := vfs.NewMem()
 	first, refs := write(t, open(t, fs), "old")

@@ -3,7 +3,11 @@ package vlog
 import (
 	"cmp"
 	"errors"
+	"fmt"
+	"math"
 	"sync"
+
+	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/internal/fsutil"
 )
@@ -25,6 +29,12 @@ func (l *Log) NewWriter() *Writer { return &Writer{l: l} }
 // Append writes a non-empty payload and returns a pointer, for which the caller owns a reference.
 // The pointer must not be stored or read until Sync or CloseSegment has succeeded.
 func (w *Writer) Append(data []byte) (Pointer, error) {
+	// A payload starts before segmentBytes, and a Pointer must be able to address all of it.
+	if limit := math.MaxUint32 - w.l.segmentBytes; int64(len(data)) > limit {
+		return Pointer{}, fmt.Errorf("append to the value log: the payload has %d bytes, but the limit is %d",
+			len(data), limit)
+	}
+	sum := xxh3.Hash(data)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.file != nil && w.file.size >= w.l.segmentBytes {
@@ -36,7 +46,7 @@ func (w *Writer) Append(data []byte) (Pointer, error) {
 	if w.err != nil {
 		return Pointer{}, w.err
 	}
-	p := Pointer{Segment: w.number}.Slice(int(w.file.size), data)
+	p := Pointer{Segment: w.number, Offset: uint32(w.file.size), Length: uint32(len(data)), Sum: sum}
 	w.err = w.file.append(data)
 	w.l.mu.Lock()
 	defer w.l.mu.Unlock()
