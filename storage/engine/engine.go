@@ -31,6 +31,13 @@ var (
 	ErrFailed = errors.New("engine: stopped after a failed write")
 )
 
+const (
+	// MinOpenFiles is the number of files that Pebble may keep open regardless of Config.MaxOpenFiles.
+	MinOpenFiles = 150
+	// DefaultOpenFiles is the default of Config.MaxOpenFiles.
+	DefaultOpenFiles = 2000
+)
+
 // Config configures an Engine.
 type Config struct {
 	Dir        string // directory for the Raft logs, applied state and value log
@@ -43,6 +50,8 @@ type Config struct {
 	// MemTableBytes is the size of the state store's memtables. Those of the log store are half as
 	// large, up to 16 MiB. The default is 64 MiB.
 	MemTableBytes uint64
+	// MaxOpenFiles is the approximate limit on the files that the two stores keep open.
+	MaxOpenFiles int
 	// LogCacheBytes limits the recent entries cached across all groups. Older entries are read from
 	// disk. The default is 64 MiB.
 	LogCacheBytes int64
@@ -97,6 +106,7 @@ func (c Config) withDefaults() Config {
 	if c.LogCacheBytes == 0 {
 		c.LogCacheBytes = 64 << 20
 	}
+	c.MaxOpenFiles = cmp.Or(c.MaxOpenFiles, DefaultOpenFiles)
 	c.MinPayloadBytes = cmp.Or(c.MinPayloadBytes, 8<<10)
 	c.SegmentBytes = cmp.Or(c.SegmentBytes, 64<<20)
 	if c.DisableWALPrefill {

@@ -26,6 +26,7 @@ const (
 	stateDir         = "state"
 	valuesDir        = "values"
 	incomingDir      = "incoming"
+	formatMarker     = "format-version" // Pebble's name for the marker file that holds a store's format
 
 	// storeFormat fixes Pebble's format version. Pebble upgrades a store irreversibly on open, so a
 	// dependency update must not change this value. Raise formatVersion along with it.
@@ -39,7 +40,7 @@ var formatText = strings.Repeat(fmt.Sprintf("kvd-engine %d\n", formatVersion), 2
 // checkStoreFormat rejects a Pebble database with a newer format, which Pebble would report as
 // corrupt.
 func checkStoreFormat(f vfs.FS, dir string) error {
-	text, err := atomicfs.ReadMarker(f, dir, "format-version")
+	text, err := atomicfs.ReadMarker(f, dir, formatMarker)
 	if err != nil || text == "" {
 		return nil // the store is new, or Pebble will report the problem
 	}

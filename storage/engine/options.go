@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -95,6 +94,7 @@ func stateOptions(e *Engine, fs vfs.FS) *pebble.Options {
 func commonOptions(e *Engine, fs vfs.FS, store string) *pebble.Options {
 	o := &pebble.Options{
 		FS:                 fs,
+		MaxOpenFiles:       e.cfg.MaxOpenFiles / 2,
 		FormatMajorVersion: storeFormat,
 		Logger:             &storeLogger{e: e, store: store},
 		// Leave CPU for requests on small machines. Flushes do not count toward this limit.
@@ -129,36 +129,6 @@ func (e *Engine) healthFS() vfs.FS {
 	})
 	e.health = closer
 	return fs
-}
-
-// openStore opens one Pebble store. Damaged files may also make Pebble panic or call
-// Fatalf; both become errors here.
-func openStore(dir string, o *pebble.Options) (db *pebble.DB, err error) {
-	defer func() {
-		switch r := recover().(type) {
-		case nil:
-		case error:
-			db, err = nil, openStoreError(dir, r)
-		default:
-			db = nil
-			err = damaged(dir, fmt.Errorf("%v", r))
-		}
-	}()
-	db, err = pebble.Open(dir, o)
-	if err != nil {
-		return nil, openStoreError(dir, err)
-	}
-	return db, nil
-}
-
-// openStoreError classifies an error from pebble.Open. Pebble does not mark all corruption, such as
-// a wrong table size, so anything but a system call or lock error counts as corruption.
-func openStoreError(dir string, err error) error {
-	var errno syscall.Errno
-	if !pebble.IsCorruptionError(err) && !errors.As(err, &errno) && !strings.Contains(err.Error(), "lock held") {
-		return damaged(dir, err)
-	}
-	return storeError(dir, err)
 }
 
 // damaged wraps the first line of a Pebble error in ErrCorrupt.

@@ -109,7 +109,7 @@ func (e *Engine) RecoveredIncoming() []*Incoming {
 }
 
 // findIncoming recovers the partially received snapshots left by a previous process. It deletes
-// those that cannot be resumed; the leader will send them again.
+// those that are incomplete or damaged; the leader will send them again.
 func (e *Engine) findIncoming() error {
 	root := e.fs.PathJoin(e.cfg.Dir, incomingDir)
 	removed := func(path string) error {
@@ -137,12 +137,15 @@ func (e *Engine) findIncoming() error {
 			e.mu.nextIncoming = max(e.mu.nextIncoming, n)
 		}
 		s, err := e.reopenIncoming(dir)
-		if err != nil {
+		if errors.Is(err, ErrCorrupt) || errors.Is(err, vlog.ErrCorrupt) || fsutil.IsDamage(err) {
 			e.cfg.Logger.Info("engine: discarding partial snapshot that cannot be resumed", "dir", dir, "err", err)
 			if err := removed(dir); err != nil {
 				return err
 			}
 			continue
+		}
+		if err != nil {
+			return pathError(dir, err)
 		}
 		e.mu.recovered = append(e.mu.recovered, s)
 	}
@@ -158,7 +161,7 @@ func (e *Engine) reopenIncoming(dir string) (*Incoming, error) {
 	if c.Meta != nil {
 		m, err := decodeMeta(s.metaKey(), c.Meta)
 		if err != nil {
-			return nil, err
+			return nil, corrupt(dir, err)
 		}
 		s.meta = &m
 	}
@@ -169,7 +172,7 @@ func (e *Engine) reopenIncoming(dir string) (*Incoming, error) {
 			return nil, err
 		}
 		if info.Size() != size {
-			return nil, fmt.Errorf("incoming table %s has %d bytes, but the savepoint expects %d", path, info.Size(), size)
+			return nil, corrupt(path, fmt.Errorf("the table has %d bytes, but the savepoint expects %d", info.Size(), size))
 		}
 		s.tables = append(s.tables, path)
 	}
@@ -187,8 +190,11 @@ func readSavepoint(f vfs.FS, path string) (c savepoint, err error) {
 		return c, err
 	}
 	p, err := verifyChecksum([]byte(savepointFile), b)
-	if err != nil {
-		return c, fmt.Errorf("%s: %w", path, err)
+	if err == nil {
+		err = json.Unmarshal(p, &c)
 	}
-	return c, json.Unmarshal(p, &c)
+	if err != nil {
+		return c, corrupt(path, err)
+	}
+	return c, nil
 }

@@ -2,12 +2,14 @@ package engine
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"io/fs"
 	"math"
 	"slices"
-	"syscall"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/sstable"
@@ -115,17 +117,16 @@ func (e *Engine) scrubTables(ctx context.Context, db opaque, store string, pace 
 	}
 	for _, name := range names {
 		path := e.fs.PathJoin(e.cfg.Dir, store, name)
-		var errno syscall.Errno
-		switch err := e.scrubTable(ctx, path); {
+		switch err := tableError(path, e.scrubTable(ctx, path)); {
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case errors.As(err, &errno) && errno != syscall.ENOENT:
-			return pathError(path, err)
-		case err != nil:
+		case errors.Is(err, ErrCorrupt):
 			// A compaction may have deleted the table in the meantime.
 			if live, _ := liveTables(asDB(db)); slices.Contains(live, name) {
-				return e.report(damaged(path, err))
+				return e.report(err)
 			}
+		case err != nil:
+			return err
 		}
 		if info, err := e.fs.Stat(path); err == nil {
 			pace(info.Size())
@@ -135,17 +136,33 @@ func (e *Engine) scrubTables(ctx context.Context, db opaque, store string, pace 
 }
 
 func (e *Engine) scrubTable(ctx context.Context, path string) error {
-	f, err := e.fs.Open(path)
+	r, err := openTable(ctx, stateOptions(e, e.fs), path)
 	if err != nil {
 		return err
 	}
+	return cmp.Or(r.ValidateBlockChecksums(), r.Close())
+}
+
+func openTable(ctx context.Context, o *pebble.Options, path string) (*sstable.Reader, error) {
+	f, err := o.FS.Open(path)
+	if err != nil {
+		return nil, err
+	}
 	readable, err := sstable.NewSimpleReadable(f)
 	if err != nil {
-		return errors.Join(err, f.Close())
+		return nil, cmp.Or(err, f.Close())
 	}
-	r, err := sstable.NewReader(ctx, readable, stateOptions(e, e.fs).MakeReaderOptions())
+	r, err := sstable.NewReader(ctx, readable, o.MakeReaderOptions())
 	if err != nil {
-		return errors.Join(err, readable.Close())
+		return nil, cmp.Or(err, readable.Close())
 	}
-	return errors.Join(r.ValidateBlockChecksums(), r.Close())
+	return r, nil
+}
+
+// tableError is like storeError for a table that must exist, and must have the blocks that it lists.
+func tableError(path string, err error) error {
+	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, io.EOF) {
+		return damaged(path, err)
+	}
+	return storeError(path, err)
 }

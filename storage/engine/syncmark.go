@@ -255,9 +255,9 @@ func (f *trackedFile) Write(p []byte) (int, error) {
 	_, _ = f.hash.Write(p) // hash first, because File.Write may modify p
 	f.written += uint64(len(p))
 	n, err := f.File.Write(p)
-	// pebble.Open never returns after a failed MANIFEST write, so wait for space instead. Unlike a
-	// sync, a write is safe to retry.
-	for err != nil && vfs.IsNoSpaceError(err) && !f.w.opened.Load() {
+	// pebble.Open never returns after a failed MANIFEST write, so wait for space or memory instead.
+	// Unlike a sync, a write is safe to retry.
+	for err != nil && (vfs.IsNoSpaceError(err) || fsutil.IsShortage(err)) && !f.w.opened.Load() {
 		time.Sleep(tableBackoff)
 		var more int
 		more, err = f.File.Write(p[n:])
