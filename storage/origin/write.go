@@ -73,6 +73,9 @@ type Write struct {
 	// ConditionDropped, if set, is called when a bucket gets the object without a condition, because it
 	// rejects those. A change that another program made just before is then overwritten.
 	ConditionDropped func()
+	// PartsDeleted, if set, is called when a bucket has kept the parts of a completed upload as objects, so
+	// that kvd had to delete them. A bucket with soft delete goes on charging for those.
+	PartsDeleted func()
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can
@@ -102,6 +105,12 @@ type Writer interface {
 	CopyParts(ctx context.Context, u Upload, source Object, progress func()) ([]Part, error)
 	Complete(ctx context.Context, w Write, u Upload, parts []Part) (version string, err error)
 	Abort(ctx context.Context, u Upload) error
+}
+
+// An Assembler is a [Writer] whose Complete begins with requests that have no visible effect.
+type Assembler interface {
+	// Assemble makes those requests, so that a later Complete with the same parts need not.
+	Assemble(ctx context.Context, u Upload, parts []Part) error
 }
 
 type answer struct{ error }
@@ -240,6 +249,18 @@ func (o *Origin) putRequest(segments [][]byte) func(context.Context, Write) (str
 }
 
 func (w Write) made(_ Object, writeID string) bool { return writeID != "" && writeID == w.ID }
+
+// Assemble does as much of Complete as readers cannot see. It is optional: a writer that must wait for
+// earlier changes calls it first, so that later changes wait less. Complete must get the same parts.
+func (o *Origin) Assemble(ctx context.Context, u Upload, parts []Part) error {
+	assembler, ok := o.driver.(Assembler)
+	if !ok {
+		return nil
+	}
+	// An attempt continues where the previous one has ended, so the usual timeout suffices.
+	err := o.invisibleWrite(ctx, func(ctx context.Context) error { return assembler.Assemble(ctx, u, parts) })
+	return o.wrap("upload", u.Key, err)
+}
 
 // Complete is like Put for an object that consists of the parts of an upload, in order. If it succeeds,
 // the upload has ended.

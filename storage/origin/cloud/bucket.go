@@ -46,7 +46,10 @@ type download struct {
 // newBucket returns the driver for the keys that have a prefix, which is empty or ends in a slash.
 func newBucket(a api, prefix string, classifier *origin.Classifier) origin.Driver {
 	b := &bucket{api: a, prefix: prefix, classifier: classifier}
-	if writer, ok := a.(writeAPI); ok {
+	switch writer := a.(type) {
+	case assembleAPI:
+		return assemblingBucket{writableBucket{b, writer}, writer}
+	case writeAPI:
 		return writableBucket{b, writer}
 	}
 	return readOnlyBucket{bucket: b}

@@ -129,6 +129,21 @@ func (b writableBucket) Abort(ctx context.Context, u origin.Upload) error {
 	return uploadError(b.authorized(ctx, func() error { return b.writer.abort(ctx, b.absoluteUpload(u)) }))
 }
 
+// An assembleAPI is a writeAPI with the method of origin.Assembler.
+type assembleAPI interface {
+	writeAPI
+	assemble(ctx context.Context, u origin.Upload, parts []origin.Part) error
+}
+
+type assemblingBucket struct {
+	writableBucket
+	assembler assembleAPI
+}
+
+func (b assemblingBucket) Assemble(ctx context.Context, u origin.Upload, parts []origin.Part) error {
+	return b.authorized(ctx, func() error { return b.assembler.assemble(ctx, b.absoluteUpload(u), parts) })
+}
+
 // uploadError converts the error of a request in which only the upload can be missing.
 func uploadError(err error) error {
 	if errors.Is(err, origin.ErrNotFound) {

@@ -59,34 +59,85 @@ func TestGCS(t *testing.T) {
 	})
 }
 
-func TestGCSComposesInLevels(t *testing.T) {
-	bucket := startGCS(t)
-	o := openWritable(t, "gs://bucket")
-	w := origin.Write{Key: "key", ID: "id"}
+// putParts uploads n parts, and returns them with their concatenation.
+func putParts(t *testing.T, o *origin.Origin, w origin.Write, n int) (origin.Upload, []origin.Part, []byte) {
 	upload, err := o.CreateUpload(t.Context(), w)
 	require.NoError(t, err)
 	var parts []origin.Part
-	var want []byte
-	for i := range 2*maxComposeSources + 1 {
-		part, err := o.PutPart(t.Context(), upload, origin.Part{Number: i + 1, Offset: int64(i)}, []byte{byte(i)})
+	var whole []byte
+	for i := range n {
+		data := fmt.Appendln(nil, i)
+		part, err := o.PutPart(t.Context(), upload, origin.Part{Number: i + 1, Offset: int64(len(whole))}, data)
 		require.NoError(t, err)
 		parts = append(parts, part)
-		want = append(want, byte(i))
+		whole = append(whole, data...)
 	}
-	_, err = o.Complete(t.Context(), w, upload, parts)
+	return upload, parts, whole
+}
+
+func TestGCSDeletesNoParts(t *testing.T) {
+	for _, n := range []int{1, 32, 33, 102, 1060} {
+		bucket := startGCS(t)
+		o := openWritable(t, "gs://bucket")
+		w := origin.Write{Key: "key", ID: "id", PartsDeleted: func() { t.Error("needless warning") }}
+		upload, parts, want := putParts(t, o, w, n)
+		require.NoError(t, o.Assemble(t.Context(), upload, parts))
+		require.NotContains(t, bucket.objects, "key")
+
+		before := bucket.composes
+		_, err := openWritable(t, "gs://bucket").Complete(t.Context(), w, upload, parts)
+		require.NoError(t, err)
+		assert.Equal(t, 1, bucket.composes-before, "later files wait for one compose")
+		assert.Zero(t, bucket.deletes)
+		assert.Equal(t, want, readAll(t, o, "key"))
+		assert.Len(t, bucket.objects, 1)
+	}
+}
+
+func TestGCSLosesResponseToCompose(t *testing.T) {
+	for lost := 1; lost <= 3; lost++ {
+		bucket := startGCS(t)
+		bucket.lostCompose = lost
+		o := openWritable(t, "gs://bucket")
+		w := origin.Write{Key: "key", ID: "id"}
+		upload, parts, want := putParts(t, o, w, 2*maxComposeSources+1)
+		_, err := o.Complete(t.Context(), w, upload, parts)
+		require.NoError(t, err)
+		assert.Equal(t, 3, bucket.composes)
+		assert.Equal(t, want, readAll(t, o, "key"))
+		assert.Len(t, bucket.objects, 1)
+	}
+}
+
+func TestGCSKeepsSources(t *testing.T) {
+	bucket := startGCS(t)
+	bucket.keepsSources = true
+	bucket.noncurrent = map[string][]fakeObject{}
+	o := openWritable(t, "gs://bucket")
+	warned := false
+	w := origin.Write{Key: "key", ID: "id", PartsDeleted: func() { warned = true }}
+	upload, parts, want := putParts(t, o, w, 102)
+	require.NoError(t, o.Assemble(t.Context(), upload, parts))
+	assert.Len(t, bucket.objects, maxComposeSources)
+	_, err := o.Complete(t.Context(), w, upload, parts)
 	require.NoError(t, err)
+	assert.True(t, warned)
 	assert.Equal(t, want, readAll(t, o, "key"))
 	assert.Len(t, bucket.objects, 1)
+	assert.Empty(t, bucket.noncurrent)
 }
 
 // fakeGCS is one bucket behind the part of the JSON API that the driver uses.
 type fakeGCS struct {
 	requesterPays bool // requests must name the project "p"
+	keepsSources  bool // deleteSourceObjects is ignored
+	lostCompose   int  // the number of the compose that fails after it has taken effect
 
-	mu         sync.Mutex
-	objects    map[string]fakeObject
-	noncurrent map[string][]fakeObject // nil unless the bucket keeps versions
-	generation int
+	mu                sync.Mutex
+	objects           map[string]fakeObject
+	noncurrent        map[string][]fakeObject // nil unless the bucket keeps versions
+	generation        int
+	composes, deletes int
 }
 
 type fakeObject struct {
@@ -192,7 +243,12 @@ func (g *fakeGCS) object(w http.ResponseWriter, r *http.Request) {
 	case !g.holds(r, obj.Name):
 		w.WriteHeader(http.StatusPreconditionFailed)
 	case r.Method == http.MethodDelete:
-		g.retire(obj.Name)
+		g.deletes++
+		if r.URL.Query().Has("generation") {
+			delete(g.objects, obj.Name)
+		} else {
+			g.retire(obj.Name)
+		}
 		w.WriteHeader(http.StatusNoContent)
 	case r.URL.Query().Get("alt") == "media":
 		w.Header().Set("X-Goog-Generation", obj.Generation)
@@ -237,8 +293,9 @@ func (g *fakeGCS) insert(w http.ResponseWriter, r *http.Request) {
 
 func (g *fakeGCS) compose(w http.ResponseWriter, r *http.Request) {
 	var request struct {
-		Destination   gcsResource
-		SourceObjects []gcsSource
+		Destination         gcsResource
+		SourceObjects       []gcsSource
+		DeleteSourceObjects bool
 	}
 	if json.NewDecoder(r.Body).Decode(&request) != nil || len(request.SourceObjects) > maxComposeSources {
 		w.WriteHeader(http.StatusBadRequest)
@@ -252,6 +309,15 @@ func (g *fakeGCS) compose(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 		data = append(data, obj.data...)
+	}
+	if request.DeleteSourceObjects && !g.keepsSources && g.holds(r, request.Destination.Name) {
+		for _, source := range request.SourceObjects {
+			delete(g.objects, source.Name)
+		}
+	}
+	g.composes++
+	if g.composes == g.lostCompose {
+		w.WriteHeader(http.StatusInternalServerError)
 	}
 	g.store(w, r, request.Destination, data)
 }

@@ -583,6 +583,8 @@ func (n *node) RelayParts(ctx context.Context, u origin.Upload, source origin.Ob
 	return n.CopyParts(ctx, u, source)
 }
 
+func (*node) Assemble(context.Context, origin.Upload, []origin.Part) error { return nil }
+
 func (n *node) Complete(
 	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
 ) (origin.Object, error) {

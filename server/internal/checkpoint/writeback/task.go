@@ -236,13 +236,16 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	return item
 }
 
-// prepare uploads a value's parts, unless an earlier attempt has already completed the multipart
-// upload.
+// prepare uploads and assembles a value's parts, unless an earlier attempt has already completed the
+// multipart upload.
 func (t *task) prepare(ctx context.Context) error {
 	if version, err := t.completedVersion(ctx); version != "" || err != nil {
 		return err
 	}
-	return t.uploadParts(ctx)
+	if err := t.uploadParts(ctx); err != nil {
+		return err
+	}
+	return t.checkUpload(t.origin.Assemble(ctx, t.upload, t.parts))
 }
 
 // completedVersion returns the version of the origin's object if the queued write's multipart
@@ -295,6 +298,10 @@ func (t *task) write() origin.Write {
 		ConditionDropped: func() {
 			t.log.Warn("the origin rejects conditional writes, so kvd may overwrite a change that another program " +
 				"makes to an object at the same moment; let only kvd write to the origin")
+		},
+		PartsDeleted: func() {
+			t.log.Warn("the origin keeps the parts of uploads, so kvd deletes them; " +
+				"turn off the bucket's soft delete, which charges for deleted objects")
 		},
 	}
 }

@@ -89,6 +89,7 @@ type Origin interface {
 	CreateUpload(ctx context.Context, w origin.Write) (origin.Upload, error)
 	CopyParts(ctx context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error)
 	RelayParts(ctx context.Context, u origin.Upload, source origin.Object) ([]origin.Part, error)
+	Assemble(ctx context.Context, u origin.Upload, parts []origin.Part) error
 	Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (origin.Object, error)
 	Abort(ctx context.Context, u origin.Upload) error
 }
