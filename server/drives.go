@@ -37,8 +37,8 @@ func (c *Config) maxDriveCapacity(volume int64) int64 {
 }
 
 // DiskCacheCapacity returns the capacity in bytes that the cache on disk will have, so that memory
-// can be planned for that cache's index. A volume that does not answer within a second counts as
-// very large.
+// can be planned for that cache's index. A volume of unknown size counts as very large, because too
+// small an index would evict what is cached.
 func (c *Config) DiskCacheCapacity() (total uint64) {
 	for _, size := range c.volumeSizes(c.DiskCacheDirs, maxDriveBytes) {
 		total += uint64(c.driveCapacity(size))
@@ -59,15 +59,15 @@ func (c *Config) capacity() *kvdv1.NodeCapacity {
 }
 
 // volumeSizes returns the sizes of the volumes of dirs, or of DataDir if there are none, in any order.
-// A volume that does not answer within a second has the size ifHung.
-func (c *Config) volumeSizes(dirs []string, ifHung int64) (sizes []int64) {
+// A volume that fails or does not answer within a second has the size ifUnknown.
+func (c *Config) volumeSizes(dirs []string, ifUnknown int64) (sizes []int64) {
 	if len(dirs) == 0 {
 		dirs = []string{c.DataDir}
 	}
 	fsys := cmp.Or(c.FS, vfs.Default)
 	answers := make(chan int64, len(dirs))
 	for _, dir := range dirs {
-		go func() { answers <- volumeSize(fsys, dir) }()
+		go func() { answers <- volumeSize(fsys, dir, ifUnknown) }()
 	}
 	deadline := time.Now().Add(time.Second)
 	for range dirs {
@@ -75,17 +75,20 @@ func (c *Config) volumeSizes(dirs []string, ifHung int64) (sizes []int64) {
 		case size := <-answers:
 			sizes = append(sizes, size)
 		case <-time.After(time.Until(deadline)):
-			sizes = append(sizes, ifHung)
+			sizes = append(sizes, ifUnknown)
 		}
 	}
 	return sizes
 }
 
-// volumeSize returns the size of the volume on which a directory is or will be, or zero on error.
-func volumeSize(fsys vfs.FS, dir string) int64 {
+// volumeSize returns the size of the volume on which a directory is or will be, or ifUnknown on error.
+func volumeSize(fsys vfs.FS, dir string, ifUnknown int64) int64 {
 	usage, err := fsys.GetDiskUsage(dir)
 	if parent := filepath.Dir(dir); errors.Is(err, fs.ErrNotExist) && parent != dir {
-		return volumeSize(fsys, parent)
+		return volumeSize(fsys, parent, ifUnknown)
+	}
+	if err != nil {
+		return ifUnknown
 	}
 	return int64(min(usage.TotalBytes, maxDriveBytes))
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/repair"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/store/salvage"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // ErrRestart is returned by Stop if the node found its data damaged, or is a cache node whose
@@ -20,6 +21,12 @@ var ErrRestart = errors.New("the node must restart to join again")
 
 // IsDamage reports whether err means that a node's stored data cannot be trusted.
 func IsDamage(err error) bool { return repair.IsDamage(err) }
+
+// IsIncompatible reports whether err means that a node's data directory is in a format that this
+// version of kvd does not support.
+func IsIncompatible(err error) bool {
+	return errors.Is(err, datadir.ErrFormat) || errors.Is(err, engine.ErrFormat)
+}
 
 // RecoveryReport describes what Recover found.
 type RecoveryReport = salvage.Report
@@ -84,8 +91,12 @@ func (n *Node) markIfDamaged(cause error) error {
 // join joins or creates a cluster, which gives the node its identity. If the node has quarantined
 // damaged data, its health status remains damaged until it has joined.
 func (n *Node) join(ctx context.Context) error {
+	all, err := n.dir.Quarantined()
+	if err != nil {
+		return err
+	}
 	var previous *datadir.Quarantine
-	if all := n.dir.Quarantined(); len(all) > 0 {
+	if len(all) > 0 {
 		previous = &all[len(all)-1]
 		// The node restarted after it found corrupt data, which reset its metrics. Count the
 		// corruption again, so that monitoring still sees it.
@@ -97,6 +108,11 @@ func (n *Node) join(ctx context.Context) error {
 }
 
 func (n *Node) runCleaner(ctx context.Context) {
+	quarantined, err := n.dir.Quarantined()
+	if err != nil {
+		n.log.Warn("failed to look for damaged data to delete; will retry at the next start", "err", err)
+		return
+	}
 	repair.Cleaner{
 		Self:       n.cluster.Members.Self(),
 		Shards:     n.cluster.Members.Spec().GetShards(),
@@ -104,5 +120,5 @@ func (n *Node) runCleaner(ctx context.Context) {
 		Disk:       n.cluster.Disk,
 		Clock:      n.cfg.Clock,
 		Logger:     n.log,
-	}.Run(ctx, n.dir.Quarantined())
+	}.Run(ctx, quarantined)
 }

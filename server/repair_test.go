@@ -29,7 +29,8 @@ func (c *testCluster) awaitRebuilt(i int, old uint64) {
 	c.t.Helper()
 	n := c.nodes[i]
 	eventually(c.t, "the old ID is removed and its data deleted", func() bool {
-		return n.cluster.Registry.Find(old).GetState() == meta.Removed && len(n.dir.Quarantined()) == 0
+		quarantined, err := n.dir.Quarantined()
+		return n.cluster.Registry.Find(old).GetState() == meta.Removed && err == nil && len(quarantined) == 0
 	})
 	require.True(c.t, c.spread(c.cfgs[i].Shards, func(voters []uint64) bool {
 		return len(voters) == 3 && slices.Contains(voters, n.cluster.Members.NodeID())
@@ -110,7 +111,9 @@ func TestRecoverFromDataSetAside(t *testing.T) {
 		c.requireReadable()
 		require.NotEqual(t, old, c.nodes[1].ClusterID())
 		require.NotNil(t, c.nodes[1].cluster.Namespaces.ByName("kept"))
-		require.Len(t, c.nodes[1].dir.Quarantined(), 1)
+		quarantined, err := c.nodes[1].dir.Quarantined()
+		require.NoError(t, err)
+		require.Len(t, quarantined, 1)
 		c.stop()
 		_, err = Recover(t.Context(), []string{dirs[0], dirs[2]}, "")
 		require.ErrorIs(t, err, ErrDataDir, "the directories belong to different clusters")

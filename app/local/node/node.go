@@ -11,6 +11,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -18,11 +19,9 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/fsutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/storage/engine"
 )
 
 // The subdirectories of a node's directory.
@@ -90,7 +89,7 @@ func start(ctx context.Context, cfg server.Config) (*server.Node, error) {
 // clean scratch space delete some files and leave others.
 func startDisposable(ctx context.Context, dir *local.Dir, cfg server.Config) (*server.Node, error) {
 	n, err := start(ctx, cfg)
-	if !isDamage(err) {
+	if !isUnusable(err, cfg.DataDir) {
 		return n, err
 	}
 	cfg.Logger.Warn("discarding a cache that cannot be read", "err", err)
@@ -100,15 +99,17 @@ func startDisposable(ctx context.Context, dir *local.Dir, cfg server.Config) (*s
 	return start(ctx, cfg)
 }
 
-func isDamage(err error) bool {
-	for _, class := range []error{
-		server.ErrDataDir, server.ErrRefused, engine.ErrCorrupt, engine.ErrFormat, raft.ErrLogLost, os.ErrNotExist,
-	} {
-		if errors.Is(err, class) {
-			return !isFull(err)
-		}
+// isUnusable reports whether the error of a node's start is evidence against the data in dataDir. A node is refused if
+// it has quarantined its data, since it has no peer to rebuild that from.
+func isUnusable(err error, dataDir string) bool {
+	if isFull(err) || fsutil.IsShortage(err) {
+		return false
 	}
-	return false
+	file, ok := errors.AsType[*os.PathError](err)
+	if ok && strings.HasPrefix(file.Path, dataDir) && fsutil.IsDamage(file) {
+		return true
+	}
+	return server.IsDamage(err) || server.IsIncompatible(err) || errors.Is(err, server.ErrRefused)
 }
 
 func discardData(dir *local.Dir) error {

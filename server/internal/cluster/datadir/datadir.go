@@ -25,6 +25,9 @@ var (
 	// ErrDamaged indicates that the data directory may have lost acknowledged data, so the node must
 	// not continue under its current ID. It wraps ErrInvalid.
 	ErrDamaged = fmt.Errorf("%w: damaged", ErrInvalid)
+	// ErrFormat is the case of ErrInvalid in which the directory was written by another version of kvd,
+	// or by another program.
+	ErrFormat = fmt.Errorf("%w", ErrInvalid)
 )
 
 const lockFile = "LOCK"
@@ -70,6 +73,15 @@ func (d *Dir) Path() string { return d.path }
 // Close releases the lock.
 func (d *Dir) Close() error { return d.lock.Close() }
 
+// exists reports whether the named file exists, or returns an error if that is unknown.
+func (d *Dir) exists(name string) (bool, error) {
+	_, err := os.Stat(filepath.Join(d.path, name))
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	return err == nil, invalid(err)
+}
+
 // ReadJSON decodes the named file into v and reports whether the file exists.
 func (d *Dir) ReadJSON(name string, v any) (found bool, err error) {
 	path := filepath.Join(d.path, name)
@@ -105,7 +117,7 @@ func (d *Dir) Remove(name string) error {
 	return invalid(fsutil.SyncDir(vfs.Default, d.path))
 }
 
-// CheckFormat returns ErrInvalid if the JSON document b, read from path, declares a format version
+// CheckFormat returns ErrFormat if the JSON document b, read from path, declares a format version
 // other than the supported one. It decodes only the format field, because other versions may change
 // the rest. Detecting corruption, including a missing format field, is left to the caller.
 func CheckFormat(path string, b []byte, supported int) error {
@@ -116,7 +128,7 @@ func CheckFormat(path string, b []byte, supported int) error {
 		return nil
 	}
 	return fmt.Errorf("%w: %s has format %d, but this kvd supports format %d; run the version that wrote it",
-		ErrInvalid, path, header.Format, supported)
+		ErrFormat, path, header.Format, supported)
 }
 
 // invalid wraps a non-nil error in ErrInvalid.

@@ -2,14 +2,15 @@ package datadir
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 
 	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/encoding/protojson"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
 )
 
 const (
@@ -105,8 +106,10 @@ func (j identityJSON) checksum() string {
 func (d *Dir) LoadIdentity() (*Identity, error) {
 	var raw json.RawMessage
 	switch found, err := d.ReadJSON(IdentityFile, &raw); {
-	case err != nil:
+	case errors.Is(err, ErrDamaged), fsutil.IsDamage(err):
 		return nil, fmt.Errorf("%w; restore the file or replace this node", err)
+	case err != nil:
+		return nil, err
 	case !found:
 		return nil, d.checkEmpty()
 	}
@@ -119,7 +122,7 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 		return nil, fmt.Errorf("%w: %s is corrupt: %w", ErrDamaged, path, err)
 	}
 	if err := id.Validate(); err != nil {
-		return nil, fmt.Errorf("%w: validate identity file %s: %w", ErrInvalid, path, err)
+		return nil, fmt.Errorf("%w: validate identity file %s: %w", ErrFormat, path, err)
 	}
 	return id, nil
 }
@@ -156,13 +159,19 @@ func (d *Dir) checkEmpty() error {
 	// ErrDamaged makes the node move the directory's log and state aside and start empty, which
 	// must not happen to another program's files. It is therefore returned only if the directory
 	// has the file SYNCED, which kvd's storage engine writes.
-	if _, err := os.Stat(filepath.Join(d.path, "SYNCED")); err == nil {
+	switch found, err := d.exists("SYNCED"); {
+	case err != nil:
+		return err
+	case found:
 		return fmt.Errorf("%w: %s has Raft log or state data but no %s", ErrDamaged, d.path, IdentityFile)
 	}
 	for _, name := range []string{"log", "state"} {
-		if _, err := os.Stat(filepath.Join(d.path, name)); err == nil {
+		switch found, err := d.exists(name); {
+		case err != nil:
+			return err
+		case found:
 			return fmt.Errorf("%w: %s has a %s store but no %s; restore the file or use an empty directory",
-				ErrInvalid, d.path, name, IdentityFile)
+				ErrFormat, d.path, name, IdentityFile)
 		}
 	}
 	return nil

@@ -72,10 +72,10 @@ func (d *Dir) MarkDamaged(q Quarantine) error {
 // starts without data. If a crash interrupts it, the next call finishes the move. It does nothing
 // if the data is not marked.
 func (d *Dir) MoveToQuarantine() error {
-	pending := filepath.Join(d.path, pendingDir)
-	if _, err := os.Stat(pending); errors.Is(err, fs.ErrNotExist) {
-		return nil
+	if marked, err := d.exists(pendingDir); !marked {
+		return err
 	}
+	pending := filepath.Join(d.path, pendingDir)
 	for _, name := range NodeFiles {
 		err := os.Rename(filepath.Join(d.path, name), filepath.Join(pending, name))
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -85,8 +85,12 @@ func (d *Dir) MoveToQuarantine() error {
 	if err := d.sync(pendingDir, "."); err != nil {
 		return err
 	}
+	earlier, err := d.Quarantined()
+	if err != nil {
+		return err
+	}
 	last := 0
-	for _, q := range d.Quarantined() {
+	for _, q := range earlier {
 		last, _ = strconv.Atoi(filepath.Base(q.Path))
 	}
 	if err := os.Rename(pending, filepath.Join(d.path, quarantineDir, fmt.Sprintf("%06d", last+1))); err != nil {
@@ -102,10 +106,8 @@ func (d *Dir) MarkObsolete() error { return d.WriteJSON(obsoleteFile, true) }
 // DiscardObsolete deletes the NodeFiles if they are marked as obsolete. If a crash interrupts it,
 // the next call finishes the work.
 func (d *Dir) DiscardObsolete() error {
-	if _, err := os.Stat(filepath.Join(d.path, obsoleteFile)); errors.Is(err, fs.ErrNotExist) {
-		return nil
-	} else if err != nil {
-		return invalid(err)
+	if marked, err := d.exists(obsoleteFile); !marked {
+		return err
 	}
 	for _, name := range NodeFiles {
 		if err := os.RemoveAll(filepath.Join(d.path, name)); err != nil {
@@ -125,27 +127,41 @@ func (d *Dir) DiscardObsolete() error {
 
 // Quarantined returns the directories of damaged data that MoveToQuarantine has created, oldest
 // first.
-func (d *Dir) Quarantined() (all []Quarantine) {
-	names, _ := fs.Glob(os.DirFS(d.path), quarantineDir+"/[0-9]*") // Glob fails only for a malformed pattern
-	for _, name := range names {
+func (d *Dir) Quarantined() (all []Quarantine, _ error) {
+	entries, err := os.ReadDir(filepath.Join(d.path, quarantineDir))
+	if err != nil && !fsutil.IsDamage(err) {
+		return nil, invalid(err)
+	}
+	for _, entry := range entries {
+		if _, err := strconv.Atoi(entry.Name()); err != nil {
+			continue
+		}
+		name := filepath.Join(quarantineDir, entry.Name())
 		var q Quarantine
-		if _, err := d.ReadJSON(filepath.Join(name, quarantineFile), &q); err != nil {
+		switch _, err := d.ReadJSON(filepath.Join(name, quarantineFile), &q); {
+		case errors.Is(err, ErrDamaged), fsutil.IsDamage(err):
 			q = Quarantine{Reason: err.Error()}
+		case err != nil:
+			return nil, err
 		}
 		q.Path = filepath.Join(d.path, name)
 		all = append(all, q)
 	}
-	return all
+	return all, nil
 }
 
 // WithQuarantined returns the data directory path, followed by those of its subdirectories that
 // hold quarantined data. It does not need the directory's lock.
-func WithQuarantined(path string) []string {
+func WithQuarantined(path string) ([]string, error) {
+	quarantined, err := (&Dir{path: path}).Quarantined()
+	if err != nil {
+		return nil, err
+	}
 	copies := []string{path}
-	for _, q := range (&Dir{path: path}).Quarantined() {
+	for _, q := range quarantined {
 		copies = append(copies, q.Path)
 	}
-	return copies
+	return copies, nil
 }
 
 // KnownDamaged reports whether a node has found the data in path to be damaged or diverged.

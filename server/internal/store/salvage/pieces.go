@@ -83,12 +83,16 @@ func verifyCopies(ctx context.Context, dir string) (intact []piece.File, damaged
 		return nil, 0, err
 	}
 	for _, f := range files {
-		switch {
-		case !f.Sealed():
-		case store.Confirm(ctx, f.ID, f.Contents) == nil:
+		if !f.Sealed() {
+			continue
+		}
+		switch err := store.Confirm(ctx, f.ID, f.Contents); {
+		case err == nil:
 			intact = append(intact, f)
-		default:
+		case piece.IsLost(err):
 			damaged++
+		default:
+			return nil, 0, err
 		}
 	}
 	return intact, damaged, ctx.Err()

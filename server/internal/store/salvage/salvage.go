@@ -89,7 +89,10 @@ func (r *Report) note(format string, args ...any) {
 // destination, named by "into", must be empty or absent. If no destination is given, Run only
 // reports what it would recover.
 func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error) {
-	entries, _ := os.ReadDir(into)
+	entries, err := os.ReadDir(into)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return nil, fmt.Errorf("%w: %w", datadir.ErrInvalid, err)
+	}
 	if slices.ContainsFunc(entries, func(e os.DirEntry) bool { return e.Name() != "lost+found" }) {
 		return nil, fmt.Errorf("%w: %s is not empty; recover into a new directory", datadir.ErrInvalid, into)
 	}
@@ -102,9 +105,13 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	old := from.all[0].id.Spec
 	chosen := make([]*replica, old.GetShards()+1)
 	for group := range old.GetShards() + 1 {
-		chosen[group] = choose(group, from.replicas(group, report), report)
-		if ctx.Err() != nil {
-			return nil, ctx.Err()
+		replicas, err := from.replicas(group, report)
+		if err != nil {
+			return nil, err
+		}
+		chosen[group], err = choose(group, replicas, report)
+		if err := cmp.Or(err, ctx.Err()); err != nil {
+			return nil, err
 		}
 	}
 	if chosen[0] == nil || chosen[0].corrupt {
@@ -151,27 +158,30 @@ func lossCommand(spec *kvdv1.ClusterSpec, shards []uint32) *kvdv1.Command {
 }
 
 // choose returns the replica to recover a group from, or nil, and adds the outcome to the report.
-func choose(group uint32, replicas []*replica, report *Report) *replica {
+func choose(group uint32, replicas []*replica, report *Report) (*replica, error) {
 	if len(replicas) == 0 {
 		report.Lost = append(report.Lost, group)
-		return nil
+		return nil, nil
 	}
 	slices.SortStableFunc(replicas, newestFirst)
 	for _, r := range replicas {
-		if err := r.items(func(_, _ []byte) error { return nil }); err != nil {
+		switch err := r.items(func(_, _ []byte) error { return nil }); {
+		case isDamage(err):
 			report.note("%s: failed to read the data of shard %d: %v", r.path, group, err)
 			r.corrupt = true
 			continue
+		case err != nil:
+			return nil, fmt.Errorf("read shard %d from %s: %w", group, r.path, err)
 		}
 		if newestFirst(r, replicas[0]) == 0 && !r.reconfiguring && inEveryQuorum(replicas, r.meta.Conf.GetVoters()) {
 			report.Complete = append(report.Complete, group)
 		} else {
 			report.Uncertain = append(report.Uncertain, group)
 		}
-		return r
+		return r, nil
 	}
 	report.Partial = append(report.Partial, group)
-	return replicas[0]
+	return replicas[0], nil
 }
 
 // newestFirst orders replicas by how up to date their logs are, as a Raft election does: by last

@@ -5,10 +5,13 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/faultfs"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -78,11 +81,41 @@ func TestChoose(t *testing.T) {
 				from.all = append(from.all, &survivor{id: &datadir.Identity{NodeID: tc.nodes[i]}, engine: e, damaged: s.damaged})
 			}
 			var got Report
-			if r := choose(1, from.replicas(1, &Report{}), &got); tc.chosen != 0 {
+			replicas, err := from.replicas(1, &Report{})
+			require.NoError(t, err)
+			r, err := choose(1, replicas, &got)
+			require.NoError(t, err)
+			if tc.chosen != 0 {
 				require.Equal(t, tc.chosen, r.id.NodeID)
 			}
 			require.Equal(t, tc.want, got)
 		})
+	}
+}
+
+func TestShortageGivesUpNoData(t *testing.T) {
+	fs := vfs.NewMem()
+	e := openEngine(t, fs, "data")
+	replicaLog{terms: []uint64{1, 1}}.write(t, e, 1)
+	b := e.Group(1).NewBatch()
+	require.NoError(t, b.Put(1, []byte("large"), engine.Value{Data: make([]byte, 64<<10), Version: 1}))
+	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
+	require.NoError(t, errors.Join(b.Commit(), e.Close()))
+	for shortage := range faultfs.Shortages(testutil.Seed(t)) {
+		toggle := &errorfs.Toggle{Injector: shortage}
+		e := openEngine(t, errorfs.Wrap(fs, toggle), "data")
+		from := survivors{all: []*survivor{{id: &datadir.Identity{NodeID: 1}, engine: e}}}
+		toggle.On()
+		var report Report
+		replicas, err := from.replicas(1, &report)
+		if err == nil {
+			_, err = choose(1, replicas, &report)
+		}
+		toggle.Off()
+		if err == nil {
+			require.Equal(t, Report{Complete: []uint32{1}}, report, "%v", shortage)
+		}
+		require.NoError(t, e.Close())
 	}
 }
 

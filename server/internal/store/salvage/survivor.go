@@ -13,6 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -55,7 +56,11 @@ func (s *survivors) open(dirs []string, report *Report) error {
 		} else if err == nil {
 			s.cleanup = append(s.cleanup, dir.Close)
 		}
-		for _, data := range datadir.WithQuarantined(path) {
+		all, err := datadir.WithQuarantined(path)
+		if err != nil {
+			return err
+		}
+		for _, data := range all {
 			switch err := s.add(data, report); {
 			case errors.Is(err, errNoData) && hasPieces(data):
 			case errors.Is(err, errNoData), errors.Is(err, datadir.ErrDamaged), errors.Is(err, engine.ErrCorrupt):
@@ -72,6 +77,10 @@ func (s *survivors) open(dirs []string, report *Report) error {
 }
 
 var errNoData = errors.New("the directory contains no data")
+
+// isDamage reports whether recovery may go on without the data whose read has failed with err. After
+// any other error it stops, because another attempt may recover more.
+func isDamage(err error) bool { return errors.Is(err, engine.ErrCorrupt) || fsutil.IsDamage(err) }
 
 // add opens the data directory at path and adds it to the survivors. It works on a scratch clone,
 // because opening the storage engine modifies its files.
@@ -146,19 +155,24 @@ type replica struct {
 }
 
 // replicas returns the initialized replicas of a group.
-func (s *survivors) replicas(group uint32, report *Report) (all []*replica) {
+func (s *survivors) replicas(group uint32, report *Report) (all []*replica, _ error) {
 	for _, src := range s.all {
 		r := &replica{survivor: src, group: uint64(group)}
-		if err := r.load(); err != nil {
+		switch err := r.load(); {
+		case isDamage(err), errors.Is(err, errIncompleteLog), errors.Is(err, engine.ErrCompacted):
 			report.note("%s: failed to load the replica of shard %d: %v", src.path, group, err)
 			src.damaged = true
+		case err != nil:
+			return nil, fmt.Errorf("load shard %d from %s: %w", group, src.path, err)
 		}
 		if r.meta.Applied > 0 {
 			all = append(all, r)
 		}
 	}
-	return all
+	return all, nil
 }
+
+var errIncompleteLog = errors.New("the replica's Raft log is incomplete")
 
 // load reads the replica's metadata and finds the last index and term of its Raft log. After an
 // error, r describes the part of the log that is readable.
@@ -171,7 +185,7 @@ func (r *replica) load() (err error) {
 	r.reconfiguring = len(r.meta.Conf.GetVotersOutgoing()) > 0
 	log, err := r.engine.OpenLog(r.group)
 	if log.Hard == nil || log.Hard.GetCommit() > max(log.Last, r.last) {
-		err = cmp.Or(err, errors.New("the replica's Raft log is incomplete"))
+		err = cmp.Or(err, errIncompleteLog)
 	}
 	if err != nil || log.Last <= r.last {
 		return err

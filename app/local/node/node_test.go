@@ -1,0 +1,27 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+func TestOnlyEvidenceDiscardsTheCache(t *testing.T) {
+	failedOpen := func(path string, cause error) error {
+		return fmt.Errorf("%w: %w", server.ErrDataDir, &os.PathError{Op: "open", Path: path, Err: cause})
+	}
+	for _, cause := range []error{syscall.EMFILE, syscall.ENOMEM, syscall.ENOSPC, syscall.ESTALE, errors.New("unknown")} {
+		require.False(t, isUnusable(failedOpen("/data/LOCK", cause), "/data"), cause)
+	}
+	require.False(t, isUnusable(failedOpen("/elsewhere", syscall.ENOENT), "/data"))
+	for _, err := range []error{failedOpen("/data/log/MANIFEST", syscall.ENOENT), engine.ErrCorrupt, engine.ErrFormat} {
+		require.True(t, isUnusable(err, "/data"), err)
+	}
+}
