@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -160,6 +161,7 @@ func (n *Node) newStore(sim simulation) *store.Store {
 			Dir:               cfg.DataDir,
 			FS:                cfg.FS,
 			CacheBytes:        cfg.CacheBytes,
+			MaxOpenFiles:      cfg.engineOpenFiles(machine.Detect()),
 			MemTableBytes:     cfg.Memory.MemTable,
 			LogCacheBytes:     int64(cfg.Memory.LogCache()),
 			MinPayloadBytes:   sim.minPayloadBytes,
@@ -269,11 +271,12 @@ func (n *Node) openDiskTier() *diskcache.Cache {
 			Capacity: n.cfg.driveCapacity,
 			// Cached chunks are evicted well before the disk is so full that the node rejects
 			// writes.
-			MinFree:    4 * int64(n.cfg.MinFreeDisk),
-			Reserved:   n.drives.Reserved,
-			MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry),
-			QueueBytes: int(n.cfg.Memory.DiskCacheQueue()),
-			Logger:     n.log,
+			MinFree:      4 * int64(n.cfg.MinFreeDisk),
+			Reserved:     n.drives.Reserved,
+			MaxEntries:   int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry),
+			MaxOpenFiles: n.cfg.diskTierOpenFiles(machine.Detect()),
+			QueueBytes:   int(n.cfg.Memory.DiskCacheQueue()),
+			Logger:       n.log,
 		},
 		DataDir: n.cfg.DataDir,
 		ShareID: n.cfg.cacheID(),

@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
@@ -71,6 +72,9 @@ type Node struct {
 // startup.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	if err := cfg.withDefaults().checkLimits(machine.Detect()); err != nil {
 		return nil, err
 	}
 	n, err := start(ctx, cfg)

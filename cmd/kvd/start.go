@@ -276,6 +276,9 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	clearFixedDefaults(&cfg, fs)
+	if err := s.checkMemory(fs, cfg.Memory, machine.Detect(), log); err != nil {
+		return err
+	}
 	cfg.Prefault = s.prefaults(fs, cfg.Memory.Total, availableMemory(), log)
 	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
@@ -436,6 +439,27 @@ func plainErrors(_ []string, a slog.Attr) slog.Attr {
 		return slog.String(a.Key, err.Error())
 	}
 	return a
+}
+
+// checkMemory returns an error if the kernel would kill the node before it is full. A user who has turned
+// off prefaulting may know that it never will be, and gets only a warning.
+func (s *startSettings) checkMemory(fs *pflag.FlagSet, b memory.Budget, m machine.Size, log *slog.Logger) error {
+	if s.sizes.Total == 0 && b.Total == m.MaxDefaultMemory() {
+		log.Warn("using less memory than usual; raise ulimit -n or vm.max_map_count",
+			"memory", humanize.IBytes(b.Total), "open_files", m.OpenFiles, "max_map_count", m.Mappings)
+	}
+	// The reserve is left out, because hosts and cgroups report a little less than their nominal size.
+	if m.Memory == 0 || b.Total-b.Reserve <= m.Memory {
+		return nil
+	}
+	if fs.Changed("prefault") && !s.Prefault {
+		log.Warn("the node will run out of memory if it fills; lower --memory",
+			"memory", humanize.IBytes(b.Total), "limit", humanize.IBytes(m.Memory))
+		return nil
+	}
+	return fmt.Errorf("%w: the node needs %s of memory, but its host or cgroup has %s; raise that limit, "+
+		"lower --memory or --arena-size, or add --prefault=false to start anyway",
+		server.ErrConfig, humanize.IBytes(b.Total), humanize.IBytes(m.Memory))
 }
 
 // prefaults reports whether a node with the given budget takes its memory at startup. A budget that the

@@ -12,6 +12,7 @@ package machine
 
 import (
 	"cmp"
+	"math"
 	"runtime"
 	"sync"
 
@@ -35,6 +36,9 @@ const (
 type Size struct {
 	Cores  int
 	Memory uint64 // in bytes, or zero if unknown
+	// OpenFiles and Mappings are the limits on the process's file descriptors (ulimit -n) and memory
+	// mappings (vm.max_map_count). They are zero if unknown.
+	OpenFiles, Mappings int
 }
 
 // Detect returns the size of this machine, within the limits of the process's cgroup, its CPU
@@ -45,8 +49,22 @@ var detect = sync.OnceValue(func() Size {
 	// Both calls return 0 if there is no limit or the platform does not report one.
 	cgroup, _ := memlimit.FromCgroup()
 	host, _ := memlimit.FromSystem()
-	return Size{Cores: runtime.GOMAXPROCS(0), Memory: min(cmp.Or(cgroup, host), cmp.Or(host, cgroup))}
+	return Size{
+		Cores:     runtime.GOMAXPROCS(0),
+		Memory:    min(cmp.Or(cgroup, host), cmp.Or(host, cgroup)),
+		OpenFiles: openFilesLimit(),
+		Mappings:  mappingsLimit(),
+	}
 })
+
+// MaxDefaultMemory returns the most memory in bytes that a node takes unless it is told to. Each 64 MiB
+// of it need two file descriptors and three mappings. The result takes a quarter of the descriptors or
+// three quarters of the mappings, so that a default configuration starts under low limits too.
+func (s Size) MaxDefaultMemory() uint64 {
+	const regionBytes = 64 * mib
+	regions := min(cmp.Or(s.OpenFiles, math.MaxInt32)/8, cmp.Or(s.Mappings, math.MaxInt32)/4)
+	return uint64(regions) * regionBytes
+}
 
 // Requests returns the number of requests to an origin that fill the machine's link.
 func (s Size) Requests() int { return min(max(requestsPerCore*s.Cores, minRequests), MaxRequests) }

@@ -13,12 +13,12 @@ func TestWindows(t *testing.T) {
 		requests, client, snapshotRate int
 	}{
 		"unknown":                    {Size{}, 32, 128 * mib, 32 * mib},
-		"small host":                 {Size{2, 24 * gib}, 32, 128 * mib, 32 * mib},
-		"medium host":                {Size{64, 256 * gib}, 128, 512 * mib, 512 * mib},
-		"large host":                 {Size{192, 1024 * gib}, 384, 1536 * mib, gib},
-		"largest host":               {Size{1920, 32768 * gib}, MaxRequests, 4 * gib, gib},
-		"small job on a large host":  {Size{192, 16 * gib}, 384, 128 * mib, gib},
-		"tiny container on that one": {Size{192, 256 * mib}, 384, 32 * mib, gib},
+		"small host":                 {Size{Cores: 2, Memory: 24 * gib}, 32, 128 * mib, 32 * mib},
+		"medium host":                {Size{Cores: 64, Memory: 256 * gib}, 128, 512 * mib, 512 * mib},
+		"large host":                 {Size{Cores: 192, Memory: 1024 * gib}, 384, 1536 * mib, gib},
+		"largest host":               {Size{Cores: 1920, Memory: 32768 * gib}, MaxRequests, 4 * gib, gib},
+		"small job on a large host":  {Size{Cores: 192, Memory: 16 * gib}, 384, 128 * mib, gib},
+		"tiny container on that one": {Size{Cores: 192, Memory: 256 * mib}, 384, 32 * mib, gib},
 	} {
 		require.Equal(t, test.requests, test.size.Requests(), name)
 		require.Equal(t, test.client, test.size.ClientBytes(), name)

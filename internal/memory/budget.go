@@ -194,7 +194,8 @@ func Default(n int) uint64 {
 	// Both calls return 0 if there is no limit or the platform does not report one.
 	cgroup, _ := memlimit.FromCgroup()
 	host, _ := memlimit.FromSystem()
-	return defaultTotal(cgroup, host, uint64(n))
+	total := defaultTotal(cgroup, host, uint64(n))
+	return max(min(total, machine.Detect().MaxDefaultMemory()), Min)
 }
 
 // ToFillLink returns the smallest budget with which a node's reads from one origin can fill a machine's link.

@@ -64,7 +64,7 @@ func chooseMemory(chosen uint64, m machine.Size) (uint64, error) {
 	limit := m.Memory
 	switch {
 	case chosen == 0:
-		return max(min(limit/4, memory.ToFillLink(m)), memory.Min), nil
+		return max(min(limit/4, memory.ToFillLink(m), m.MaxDefaultMemory()), memory.Min), nil
 	case chosen < memory.Min:
 		return 0, fmt.Errorf("%w: %s must be at least %s",
 			client.ErrInvalid, local.MemoryVariable, humanize.IBytes(memory.Min))

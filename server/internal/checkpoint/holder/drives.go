@@ -26,6 +26,10 @@ const lowDataDisk = 1 << 30
 // maxLogShare limits the space that is kept for the Raft logs to an eighth of their volume.
 const maxLogShare = 8
 
+// DescriptorsPerDrive is the most file descriptors that a drive and its lock use, besides one for each
+// open copy.
+const DescriptorsPerDrive = piece.DescriptorsPerDrive + 1
+
 // DrivesConfig configures Drives.
 type DrivesConfig struct {
 	FS vfs.FS
