@@ -71,8 +71,8 @@ type Direct struct {
 	enforcesAbsence atomic.Bool // the store is known to refuse the creation of a key that exists
 	createdLast     atomic.Bool // the latest speculative put has found its key absent
 
-	waitWarning, conditionWarning rate.Sometimes
-	cleanups                      sync.WaitGroup
+	waitWarning, conditionWarning, partsWarning rate.Sometimes
+	cleanups                                    sync.WaitGroup
 }
 
 // OpenDirect returns a Direct for all of a store. It performs no I/O.
@@ -217,6 +217,12 @@ func (d *Direct) prepare(w Write) Write {
 		d.conditionWarning.Do(func() {
 			d.cfg.Logger.Warn("the bucket rejects conditional writes, so kvd may overwrite a change that another " +
 				"program makes to an object at the same moment")
+		})
+	}
+	w.PartsDeleted = func() {
+		d.partsWarning.Do(func() {
+			d.cfg.Logger.Warn("the bucket keeps the parts of uploads, so kvd deletes them; " +
+				"turn off its soft delete, which charges for deleted objects")
 		})
 	}
 	return w
