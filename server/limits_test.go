@@ -26,6 +26,8 @@ func TestHostLimitsThatErrorsNameSuffice(t *testing.T) {
 }
 
 func TestHostLimitsAdmitDefaults(t *testing.T) {
+	require.Equal(t, machine.Size{OpenFiles: 1024}.MaxDefaultMemory(), machine.Size{OpenFiles: 100}.MaxDefaultMemory(),
+		"raising a limit that is too low must not raise what the node needs")
 	for _, files := range []int{1024, 4096, 65536, 1 << 20} {
 		m := machine.Size{Memory: 8 << 40, OpenFiles: files, Mappings: 65530}
 		require.NoError(t, Config{ArenaBytes: m.MaxDefaultMemory()}.withDefaults().checkLimits(m))

@@ -63,7 +63,9 @@ var detect = sync.OnceValue(func() Size {
 func (s Size) MaxDefaultMemory() uint64 {
 	const regionBytes = 64 * mib
 	regions := min(cmp.Or(s.OpenFiles, math.MaxInt32)/8, cmp.Or(s.Mappings, math.MaxInt32)/4)
-	return uint64(regions) * regionBytes
+	// Below the usual 1,024 descriptors a node may not start. If its size followed the limit there, so
+	// would the limit that its error asks for.
+	return uint64(max(regions, 1024/8)) * regionBytes
 }
 
 // Requests returns the number of requests to an origin that fill the machine's link.
