@@ -42,7 +42,7 @@ func TestWriterInvalidatesItsKey(t *testing.T) {
 	for _, key := range []string{"p/data", "p/out/model", "p/out/removed"} {
 		b.Put(key, []byte("old"))
 	}
-	runLocal(t, kvctlBin, "warm", b.url(""))                     // so that the reader's keys have a prefix in its namespace
+	runLocal(t, kvctlBin, "warm", b.url(""))                     // gives the reader a prefix
 	t.Setenv("PATH", filepath.Dir(kvdBin)+":"+os.Getenv("PATH")) // the reader restarts the cache
 	handle, err := local.Open(t.Context(), b.url("/p"), local.Options{TTL: time.Hour})
 	require.NoError(t, err)
