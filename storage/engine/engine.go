@@ -113,7 +113,9 @@ func (c Config) withDefaults() Config {
 		c.walBytes = -1
 	}
 	if c.walBytes == 0 {
-		c.walBytes = walSegmentBytes
+		// A WAL segment can be slightly larger than its memtable, so add 10%, as Pebble does when it
+		// preallocates one.
+		c.walBytes = int64(c.logMemTableSize()) * 11 / 10
 	}
 	if c.DiskSlowAfter == 0 {
 		c.DiskSlowAfter = 2 * time.Second

@@ -14,12 +14,8 @@ import (
 )
 
 const (
-	// logMemTableBytes is the maximum memtable size of the log store. It also determines the
-	// approximate size of a WAL segment.
-	logMemTableBytes = 16 << 20
-	// A WAL segment can be slightly larger than its memtable, so add 10%, as Pebble does when it
-	// preallocates one.
-	walSegmentBytes    = logMemTableBytes + logMemTableBytes/10
+	// logMemTableBytes is the maximum memtable size of the log store.
+	logMemTableBytes   = 16 << 20
 	logCacheBytes      = 8 << 20
 	stateMemTableBytes = 64 << 20
 	// Pebble charges memtables to the block cache: one active, one flushing and one kept for reuse.
@@ -32,6 +28,8 @@ const (
 	incomingBytesPerSync = 512 << 10
 )
 
+func (c *Config) logMemTableSize() uint64 { return min(c.MemTableBytes/2, logMemTableBytes) }
+
 // logOptions tunes the log store for data that is written once, synced and soon truncated. It is
 // read only at startup and for lagging followers.
 func logOptions(e *Engine, fs *walFS) *pebble.Options {
@@ -42,7 +40,7 @@ func logOptions(e *Engine, fs *walFS) *pebble.Options {
 	o.Unsafe.AllowMissingWALDirs = true
 	// Entries that are truncated while still in the memtable are never written to a table. A larger
 	// memtable saves more such writes but costs memory and recovery time.
-	o.MemTableSize = min(e.cfg.MemTableBytes/2, logMemTableBytes)
+	o.MemTableSize = e.cfg.logMemTableSize()
 	// Absorb bursts during a flush without stalling writes. Pebble also keeps this many WAL files,
 	// plus one, for recycling.
 	o.MemTableStopWritesThreshold = 4
