@@ -1,3 +1,5 @@
+import contextlib
+import json
 import multiprocessing
 import os
 import pickle
@@ -217,6 +219,21 @@ def test_client_keeps_its_agent_if_variables_change(no_cluster, origin, key, wri
         monkeypatch.setenv("HF_HUB_OFFLINE", "1")
         with pickle.loads(pickle.dumps(client)) as worker:
             assert worker.stats().agent_pid == client.stats().agent_pid
+
+
+def test_each_client_runs_its_own_credential_process(no_cluster, tmp_path, monkeypatch):
+    keys = json.dumps({"Version": 1, "AccessKeyId": "$JOB", "SecretAccessKey": "x"})
+    (tmp_path / "keys").write_text(f"echo {json.dumps(keys)}")
+    (tmp_path / "config").write_text(f"[profile p]\ncredential_process = sh {tmp_path}/keys")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    with s3_server("-writable") as s3, contextlib.ExitStack() as clients:
+        url = s3.url.replace("anonymous=true", "profile=p")
+        s3.put("first", b"1", {})
+        s3.put("second", b"2", {})
+        for job, value in {"first": b"1", "second": b"2"}.items():
+            s3.set_faults(AccessKey=job)
+            monkeypatch.setenv("JOB", job)
+            assert clients.enter_context(kvd.Client(url, timeout=10)).get(job) == value
 
 
 def test_job_sees_only_marked_warnings(no_cluster, origin, key, write):

@@ -11,17 +11,15 @@ from pathlib import Path
 from ._errors import AgentError
 
 _EXECUTABLE = Path(__file__).with_name("kvd-agent")
-# The variables with which the agent finds buckets, their credentials and the local cache.
-_LOCAL_VARIABLES = (
-    *("AWS_", "AZURE_", "IDENTITY_", "MSI_", "GOOGLE_", "GCE_", "STORAGE_", "HF_", "HUGGING_FACE_"),
-    *("HOME", "XDG_", "KVD_CACHE_"),
-)
 _CREDENTIALS = struct.Struct("iII")  # struct ucred
 
 
 def local_environment() -> str:
-    """Return a digest of the variables with which a new agent would use the local cache."""
-    variables = sorted(item for item in os.environ.items() if item[0].startswith(_LOCAL_VARIABLES))
+    """Return a digest of the variables with which a new agent would reach a bucket.
+
+    All of them count, because a `credential_process` can read any.
+    """
+    variables = sorted(os.environ.items())
     return hashlib.sha256(repr(variables).encode()).hexdigest()
 
 
