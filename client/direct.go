@@ -96,7 +96,7 @@ func (d *directState) connect(ctx context.Context) (*Client, error) {
 func (d *directState) awaitCredentials() {
 	d.renewal.Enable()
 	if d.classifier != nil {
-		_ = d.classifier.Classify(nil) // the credentials may have worked only in an earlier process
+		d.classifier.AssumeWorked()
 	}
 	if cache := d.cache.Load(); cache != nil {
 		cache.AwaitCredentials()

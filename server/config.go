@@ -165,6 +165,9 @@ type Config struct {
 	FlushTimeout time.Duration
 	// StopTimeout limits the steps of [Node.Shutdown] that follow the flush. The default is 15 seconds.
 	StopTimeout time.Duration
+	// Requesters, if set, makes the node read origins through the store of the requester that a client
+	// names. Any client may name any requester, so it is only for a single node that has a single user.
+	Requesters *origin.Requesters
 	// OriginRequestLifetime is how long an origin may still apply an upload or deletion after the
 	// node's request has timed out. The node waits that long before it sends the key's next write,
 	// which the delayed request could otherwise overwrite. The default is one minute.

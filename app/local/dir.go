@@ -3,6 +3,7 @@ package local
 import (
 	"context"
 	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -206,8 +207,9 @@ func (d *Dir) Dial(ctx context.Context, name string) (net.Conn, error) {
 
 // A Record describes the node in a directory. It holds no secrets.
 type Record struct {
-	// Identities holds the identity of each of a cache's stores that is in use, by scheme.
-	Identities map[string]string `json:"identities,omitempty"`
+	// Service and View are those of the [Store] that was registered last.
+	Service string `json:"service,omitempty"`
+	View    View   `json:"view,omitzero"`
 	// Cached lists what a cache held when the record was written.
 	Cached []CachedURL `json:"cached,omitempty"`
 }
@@ -228,11 +230,8 @@ func ReadRecord(path string) (Record, error) {
 	return r, err
 }
 
-// The names of the directories in [Root] start with the kind of their node.
-const (
-	CachePrefix  = "cache-"
-	WriterPrefix = "writer-"
-)
+// CachePrefix starts the name of each cache's directory in [Root].
+const CachePrefix = "cache-"
 
 // Entries returns the paths of a directory's entries whose names have a prefix. It returns none if the directory
 // cannot be read.
@@ -248,8 +247,7 @@ func Entries(dir, prefix string) []string {
 }
 
 // ShortName returns a part of a file name that depends on all of its arguments.
-func ShortName(parts ...string) string { return digest(parts)[:12] }
-
-func digest(parts []string) string {
-	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%q", parts)))
+func ShortName(parts ...string) string {
+	digest := sha256.Sum256(fmt.Appendf(nil, "%q", parts))
+	return hex.EncodeToString(digest[:6])
 }

@@ -3,7 +3,8 @@
 //
 // # The local cache
 //
-// All reads of a user go through one process, "kvd cache", which is a cluster of one node. Nobody administers it:
+// All reads of a user go through one process, "kvd cache", which is a cluster of one node. A URL can name other objects
+// at another endpoint, so each [Store.Service] has its own. Nobody administers them:
 //
 //  1. [Open] connects to the control socket in the cache's directory. If nothing listens there, it takes the
 //     directory's lock, creates the socket, and passes both to a new process.
@@ -17,18 +18,19 @@
 //
 // # Credentials
 //
-// The process has no credentials of its own. It has one store for each URL scheme, and the first client to use a
-// scheme supplies that store's variables and the text of its files, which are kept only in memory. The SDK reads
-// those copies, so it does not notice if the user writes another role to a file. The directory records a digest of
-// them, the store's identity, for as long as it has data of that scheme. A client with another identity is refused,
-// and moves on to a second cache in the next directory. The providers' SDKs read the environment of the whole
-// process, so one process cannot keep two identities of a provider apart. It can serve different providers, because
-// their variables have different names.
+// What is cached belongs to the user, so hits need no credentials, and the process has none. It makes each request to
+// an origin on behalf of the client that caused it:
 //
-// The files are read again only if the provider reports the credentials as expired or unknown, since the cache's users
-// could not continue otherwise. Nothing tells renewed keys from those of another role, so the cache first records that
-// it admits no new client of that scheme. It does the same when a file changes that an SDK insists on reading itself,
-// such as the Azure CLI's.
+//  1. The client resolves its endpoint, proxy and CAs, and registers them under a random ID. Its requests to the node
+//     carry that ID, for which the node has an origin.Requester.
+//  2. On a miss, the cache sends a [CredentialsRequest] on that client's control connection. The client runs the
+//     provider's SDK, so files, variables and programs such as a credential_process are its own.
+//  3. The cache keeps the answer in memory until it expires or is rejected. It signs and sends the requests itself, and
+//     receives the data straight into shared memory.
+//
+// Clients that miss the same chunk share one request. Suppose that the first is suspended just as its keys expire. Its
+// request then waits in step 2, and after a second another client makes its own. That one does so at once if the first
+// is denied or ends.
 //
 // # Writes
 //
@@ -41,6 +43,5 @@
 //  1. A node's directory is accessible only to its user, which is all that protects its sockets. It is checked and
 //     then used through a descriptor, so whoever can rename or recreate a directory in /var/tmp gains nothing.
 //  2. Only the holder of a directory's lock changes or removes it.
-//  3. Names include the host's, so no directory is used from two hosts. A shared file system's locks may not
-//     exclude other hosts.
+//  3. No directory is used from two hosts. See hosts.go.
 package local

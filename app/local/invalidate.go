@@ -24,6 +24,9 @@ func (l Location) Invalidate(key string) error {
 	}
 	var errs []error
 	for _, path := range Entries(root, CachePrefix) {
+		if !OnThisHost(path) {
+			continue
+		}
 		if err := invalidateIn(path, l.Path+key); err != nil {
 			errs = append(errs, fmt.Errorf("invalidate %q in %s: %w", key, filepath.Join(path, invalidationsName), err))
 		}

@@ -2,7 +2,6 @@ package local
 
 import (
 	"cmp"
-	"net/url"
 	"path/filepath"
 	"strings"
 
@@ -12,8 +11,7 @@ import (
 // A Location is what a URL refers to, however it is spelled.
 type Location struct {
 	// Path is the canonical URL, without symbolic links. It ends in a slash.
-	Path     string `json:"path"`
-	Endpoint string `json:"endpoint,omitempty"`
+	Path string
 }
 
 // LocationOf returns the location of a URL in this process's environment.
@@ -24,15 +22,8 @@ func LocationOf(rawURL string) Location {
 	}
 	if u.Scheme == "file" {
 		u.Path = strings.TrimSuffix(resolveLinks(cmp.Or(u.Path, "/")), "/")
-		return Location{Path: u.Dir()}
 	}
-	query, _ := url.ParseQuery(u.Query)
-	endpoint := cmp.Or(query.Get("endpoint"), query.Get("account_name"))
-	if u.Scheme == "s3" {
-		store, _ := StoreOf(rawURL) // the URL is valid
-		endpoint = store.s3Endpoint()
-	}
-	return Location{Path: u.Dir(), Endpoint: strings.ToLower(strings.TrimRight(endpoint, "/"))}
+	return Location{Path: u.Dir()}
 }
 
 // resolveLinks follows the symbolic links in as much of a clean, absolute path as exists.

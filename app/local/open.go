@@ -3,13 +3,13 @@ package local
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
+	"iter"
 	"net"
-	"os"
 	"path/filepath"
-	"slices"
 	"sync"
 	"time"
 
@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 const (
@@ -32,12 +33,14 @@ const (
 	StartTimeout = 20 * time.Second
 	// answerTimeout limits the wait for a cache, which may have to stop and start first.
 	answerTimeout = StartTimeout + 5*time.Second
+	// credentialsTimeout limits the wait for a provider of credentials, which is then reloaded.
+	credentialsTimeout = time.Minute
 	// maxStarts limits the processes that one attempt to reach a cache starts, in case they crash.
 	maxStarts = 3
 )
 
 var (
-	errRefused = errors.New("the local cache now belongs to other credentials")
+	errRefused = errors.New("the local cache now runs in another container")
 	errDeleted = errors.New("the local cache has been deleted")
 )
 
@@ -56,6 +59,7 @@ type Options struct {
 // A Handle keeps a cache running for one URL.
 type Handle struct {
 	namespace string
+	requester string
 	ttl       time.Duration
 	dial      func(context.Context, string) (net.Conn, error)
 	release   func()
@@ -69,6 +73,7 @@ func (h *Handle) Configure(cfg client.Config) client.Config {
 	cfg.Endpoints = []string{Endpoint}
 	cfg.Dialer = h.dial
 	cfg.Namespace = h.namespace
+	tuning.Of(&cfg).Requester = h.requester
 	tuning.Of(&cfg).OriginTTL = h.ttl
 	tuning.Of(&cfg).Invalidations = h.invalidations
 	return cfg
@@ -108,19 +113,17 @@ func MayBeOutage(err error) bool {
 // Open returns a Handle for reading a URL through the local cache, which it starts if necessary. It does not contact
 // the origin.
 func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
-	store, err := StoreOf(rawURL)
+	store, credentials, err := resolveStore(rawURL, opts.Confined)
 	if err != nil {
 		return nil, err
-	}
-	if opts.Confined {
-		store = store.confine(rawURL)
 	}
 	root, err := Root()
 	if err != nil {
 		return nil, NewFailure(err)
 	}
 	lost, lose := context.WithCancelCause(context.Background())
-	u := &cacheUser{request: Request{Store: &store, User: opts.User, Files: FileView()}, lose: lose}
+	request := Request{Store: &store, ID: rand.Text(), User: opts.User}
+	u := &cacheUser{request: request, credentials: credentials, lose: lose}
 	for path := range candidates(root, store) {
 		u.path = path
 		err = u.register(ctx)
@@ -142,6 +145,7 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	}
 	return &Handle{
 		namespace: withoutQuery(rawURL),
+		requester: u.request.ID,
 		ttl:       ttl,
 		dial:      u.dial,
 		release:   release,
@@ -151,26 +155,21 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	}, nil
 }
 
-// candidates yields the directories of the caches that may serve a store: first those that do already, and then the
-// others, in an order that is the same for all clients and has no end.
-func candidates(root string, store Store) func(yield func(string) bool) {
-	// A process cannot serve two homes, where SDKs find credentials, or the clients of two memory layouts.
-	prefix := CachePrefix + ShortName(os.Getenv("HOME"), fmt.Sprint(layout.Version)) + "-"
+// candidates yields the directories of the caches that may serve a store. The first does, unless the store needs a
+// [View] and that cache is in use with another. The order is the same for all clients of a View, and has no end.
+func candidates(root string, store Store) iter.Seq[string] {
+	// A process cannot serve the clients of two memory layouts.
+	prefix := CachePrefix + ShortName(store.Service, fmt.Sprint(layout.Version)) + "-"
 	return func(yield func(string) bool) {
-		var taken []string
 		for _, path := range Entries(root, prefix) {
 			record, _ := ReadRecord(path) // the cache decides
-			identity := record.Identities[store.Scheme]
-			if identity == store.Identity && !yield(path) {
+			usedBefore := store.View != View{} && store.View == record.View
+			if usedBefore && OnThisHost(path) && !yield(path) {
 				return
-			}
-			if identity != "" {
-				taken = append(taken, path)
 			}
 		}
 		for n := 1; ; n++ {
-			path := filepath.Join(root, fmt.Sprint(prefix, n))
-			if !slices.Contains(taken, path) && !yield(path) {
+			if !yield(filepath.Join(root, fmt.Sprint(prefix, n, hostSuffix(root)))) {
 				return
 			}
 		}
@@ -179,9 +178,10 @@ func candidates(root string, store Store) func(yield func(string) bool) {
 
 // A cacheUser is a process's registration with a cache. It is safe for concurrent use once it has registered.
 type cacheUser struct {
-	path    string
-	request Request
-	lose    context.CancelCauseFunc
+	path        string
+	request     Request
+	credentials cloud.CredentialSource
+	lose        context.CancelCauseFunc
 
 	mu        sync.Mutex
 	closed    bool
@@ -191,7 +191,7 @@ type cacheUser struct {
 }
 
 // dial connects to the node. It registers first, because the process may be gone, or be a new one that lacks the
-// credentials.
+// store.
 func (u *cacheUser) dial(ctx context.Context, _ string) (net.Conn, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -242,11 +242,12 @@ func (u *cacheUser) tryRegister(ctx context.Context) (answered bool, err error) 
 	if err != nil {
 		return false, err
 	}
-	control, err := dir.Dial(ctx, controlSocket)
+	conn, err := dir.Dial(ctx, controlSocket)
 	if err != nil {
 		return false, errors.Join(err, dir.Close())
 	}
-	resp, err := exchange(ctx, control, u.request)
+	control := newControlConn(conn)
+	resp, err := control.exchange(ctx, u.request)
 	answered = err == nil
 	switch {
 	case resp.Failure != nil:
@@ -261,6 +262,7 @@ func (u *cacheUser) tryRegister(ctx context.Context) (answered bool, err error) 
 		_ = dir.Close()
 		return answered, err
 	}
+	go control.serveCredentials(u.credentials)
 	u.disconnect()
 	u.dir = dir
 	u.control = control

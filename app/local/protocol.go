@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 // CacheCommand is the hidden command of kvd that runs a cache.
@@ -25,17 +26,17 @@ const (
 	lockFD
 )
 
-// A Request is the only message that a client sends on a cache's control socket. Without a Store, it asks only for
+// A Request is the first message that a client sends on a cache's control socket. Without a Store, it asks only for
 // the cache's status.
 type Request struct {
 	// Store, if set, makes the client a user of the cache until it closes the connection.
 	Store *Store
+	// ID is unique to the user, and accompanies its requests to the node.
+	ID string
 	// Returning means that the client has been a user of the cache before, and is reconnecting.
 	Returning bool
 	// User names the client in the cache's status.
 	User string
-	// Files is the client's [FileView].
-	Files string
 	// Stop asks the process to exit, unless it has users.
 	Stop bool
 }
@@ -43,11 +44,18 @@ type Request struct {
 // A Response answers a [Request].
 type Response struct {
 	Failure *Failure
-	// Refused means that the cache holds another identity's data, or sees other files.
+	// Refused means that the cache's process has another [View], and is in use.
 	Refused bool
 	// ClusterID changes if the cache loses its data.
 	ClusterID string
 	Status    Status
+}
+
+// A CredentialsRequest is what a cache sends to a user after the [Response], whenever it needs credentials. The user
+// answers with [cloud.Credentials], or with null if it has none.
+type CredentialsRequest struct {
+	// Rejected means that the origin has denied a request since the previous answer.
+	Rejected bool
 }
 
 // Status describes a running cache.
@@ -91,13 +99,6 @@ func (f *Failure) Unwrap() error {
 	return nil
 }
 
-// FileView is equal for two processes of a user only if a path leads both to the same file, with the same rights.
-func FileView() string {
-	mounts, _ := os.Readlink("/proc/self/ns/mnt")
-	groups, _ := os.Getgroups()
-	return fmt.Sprint(mounts, os.Getegid(), groups)
-}
-
 // Ask sends a request to the cache in a directory. It fails if none is running.
 func Ask(ctx context.Context, d *Dir, req Request) (Response, error) {
 	c, err := d.Dial(ctx, controlSocket)
@@ -105,7 +106,7 @@ func Ask(ctx context.Context, d *Dir, req Request) (Response, error) {
 		return Response{}, err
 	}
 	defer func() { _ = c.Close() }()
-	return exchange(ctx, c, req)
+	return newControlConn(c).exchange(ctx, req)
 }
 
 // Serve calls handle concurrently for each connection to l, which it then closes, until l is closed.
@@ -126,14 +127,47 @@ func Serve(l net.Listener, handle func(net.Conn)) {
 	}
 }
 
-func exchange(ctx context.Context, c net.Conn, req Request) (Response, error) {
+// A controlConn is a client's connection to a control socket.
+type controlConn struct {
+	net.Conn
+	in  *json.Decoder
+	out *json.Encoder
+}
+
+func newControlConn(c net.Conn) controlConn {
+	return controlConn{Conn: c, in: json.NewDecoder(c), out: json.NewEncoder(c)}
+}
+
+func (c controlConn) exchange(ctx context.Context, req Request) (Response, error) {
 	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
 	var resp Response
-	err := json.NewEncoder(c).Encode(req)
+	err := c.out.Encode(req)
 	if err == nil {
-		err = json.NewDecoder(c).Decode(&resp)
+		err = c.in.Decode(&resp)
 	}
 	return resp, err
+}
+
+// serveCredentials answers each [CredentialsRequest] until the connection ends.
+func (c controlConn) serveCredentials(source cloud.CredentialSource) {
+	for {
+		var req CredentialsRequest
+		if c.in.Decode(&req) != nil {
+			return
+		}
+		if req.Rejected {
+			source.Reload()
+		}
+		var answer *cloud.Credentials
+		ctx, cancel := context.WithTimeout(context.Background(), credentialsTimeout)
+		if credentials, err := source.Get(ctx); err == nil {
+			answer = &credentials
+		}
+		cancel()
+		if c.out.Encode(answer) != nil {
+			return
+		}
+	}
 }
 
 // startCache starts a process for the cache in a directory that the caller has locked. The process inherits the lock,
@@ -161,7 +195,7 @@ func startCache(d *Dir) error {
 
 	cmd := exec.Command(program, CacheCommand, d.Path)
 	cmd.Dir = "/"
-	cmd.Env = withoutProviders(os.Environ())
+	cmd.Env = append(os.Environ(), cloud.CertFileVariable+"=", cloud.CertDirVariable+"=") // each user brings its own
 	cmd.Stderr = log
 	cmd.ExtraFiles = []*os.File{listener, d.file, d.lock}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}

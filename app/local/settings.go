@@ -19,9 +19,9 @@ const (
 // DirRemedy is the remedy for a problem with [Root].
 const DirRemedy = "set " + DirVariable + " to a directory on a local disk with free space"
 
-// Root creates and returns the directory that holds this user's caches and logs on this host. Everything in it
-// is disposable. It does not depend on the home, which may be shared or small, or on TMPDIR, which schedulers
-// give each job its own of.
+// Root creates and returns the directory that holds this user's caches and logs. Everything in it is disposable. It
+// depends neither on the home, which may be shared or small, nor on TMPDIR or the host's name, of which each job
+// or container may have its own.
 func Root() (string, error) {
 	parents := []string{"/var/tmp", "/tmp"}
 	if dir := os.Getenv(DirVariable); dir != "" {
@@ -42,7 +42,7 @@ func createRoot(parent string) (string, error) {
 	if !filepath.IsAbs(parent) { // the cache's users have different working directories
 		return "", fmt.Errorf("%s is not an absolute path", parent)
 	}
-	dir, err := CreateDir(filepath.Join(parent, fmt.Sprintf("kvd-%d-%s", os.Geteuid(), Host())))
+	dir, err := CreateDir(filepath.Join(parent, fmt.Sprintf("kvd-cache-%d", os.Geteuid())))
 	if err != nil {
 		return "", err
 	}

@@ -57,9 +57,10 @@ func (s *settings) printResult(cmd *cobra.Command, v any, format string, args ..
 
 func sizeText(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 
-// explainJob adds to the error of a command whose job is still running.
-func explainJob(j client.Job, err error) error {
-	if err != nil && j.ID != "" && j.Finished.IsZero() {
+// explainJob adds to the error of a command whose job is still running. In the local cache, a job ends
+// soon after its command, whose credentials it uses.
+func (s *settings) explainJob(j client.Job, err error) error {
+	if err != nil && j.ID != "" && j.Finished.IsZero() && !s.isLocal() {
 		return fmt.Errorf("%w; the job continues in the cluster: see kvctl jobs, or stop it with kvctl jobs --cancel %s",
 			err, j.ID)
 	}
@@ -87,7 +88,7 @@ func newWarm(s *settings) *cobra.Command {
 		Short: "Fetch objects into the cache",
 		Long: `Make all nodes fetch their share of the objects under URL. Afterwards, they can be listed and
 read without the bucket. Cached objects are skipped, and objects that cannot be read are counted.
-The job continues if the command is interrupted; see kvctl jobs.
+In a cluster, the job continues if the command is interrupted; see kvctl jobs.
 
 The bucket is listed only once; run kvctl refresh first to include later changes. The command
 exits with code 8 if the objects do not all fit in the cache.`,
@@ -134,7 +135,7 @@ func (s *settings) warm(
 		return fmt.Errorf("failed to fetch %d of %s, and warmed %s of %s; the first failure: %w",
 			j.Failed, plural(uint64(j.TotalObjects), "object"), sizeText(j.Bytes), sizeText(j.TotalBytes), err)
 	case err != nil:
-		return explainJob(j, err)
+		return s.explainJob(j, err)
 	case j.TotalObjects == 0:
 		return fmt.Errorf("warm: %w: %s has no objects with prefix %q; %s",
 			client.ErrNotFound, c.Origin(), c.Prefix()+string(prefix), s.refreshHint())
@@ -178,7 +179,7 @@ fails if one cannot be. With a namespace's name, only that one is.`,
 				o.URL, o.Job.Prefix, o.Namespace, changesText(o.Job))
 		}
 		if err != nil {
-			return explainJob(j, err)
+			return s.explainJob(j, err)
 		}
 		warnSkipped(cmd, j.Skipped, j.SkippedExample)
 		if j.Objects == 0 && j.Removed == 0 {
@@ -218,7 +219,7 @@ With a URL, the objects are also evicted from every read-only namespace that ove
 				plural(uint64(o.Job.Objects), "object"), o.URL, o.Job.Prefix, o.Namespace)
 		}
 		if err != nil {
-			return explainJob(r, err)
+			return s.explainJob(r, err)
 		}
 		if total == 0 {
 			fmt.Fprintf(cmd.ErrOrStderr(), "no listed object starts with %q; to evict objects that were read "+

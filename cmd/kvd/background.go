@@ -113,24 +113,48 @@ func copyWarnings(out io.Writer, logFile string, offset int64) int64 {
 // openLog opens the named file, or by default one that is named after the mount point.
 func openLog(name, dir string) (*os.File, error) {
 	if name == "" {
-		root, err := local.Root()
-		if err != nil {
-			return nil, err
-		}
-		abs, err := filepath.Abs(dir)
-		if err != nil {
-			return nil, err
-		}
-		name = defaultLog(root, abs)
-		if err := os.MkdirAll(filepath.Dir(name), 0o700); err != nil {
-			return nil, fmt.Errorf("open the log: %w; %s", err, local.DirRemedy)
-		}
+		return openDefaultLog(dir)
 	}
 	log, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
 		return nil, fmt.Errorf("open the log: %w; choose another file with --log-file", err)
 	}
 	return log, nil
+}
+
+// openDefaultLog opens the log for a mount point with a shared lock. The mount inherits that, which shows kvd clean in
+// any container that the log is in use.
+func openDefaultLog(dir string) (*os.File, error) {
+	root, err := local.Root()
+	if err != nil {
+		return nil, err
+	}
+	abs, err := filepath.Abs(dir)
+	if err != nil {
+		return nil, err
+	}
+	if err := os.MkdirAll(local.LogDir(root), 0o700); err != nil {
+		return nil, fmt.Errorf("open the log: %w; %s", err, local.DirRemedy)
+	}
+	log, err := os.OpenFile(defaultLog(root, abs), os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o600)
+	if err != nil {
+		return nil, fmt.Errorf("open the log: %w; choose another file with --log-file", err)
+	}
+	_ = syscall.Flock(int(log.Fd()), syscall.LOCK_SH) // a mount also works without its log
+	return log, nil
+}
+
+// removeUnusedLog deletes a default log, unless a mount has it open.
+func removeUnusedLog(path string) error {
+	log, err := os.OpenFile(path, os.O_RDWR, 0)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = log.Close() }()
+	if errors.Is(syscall.Flock(int(log.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
+		return nil
+	}
+	return os.Remove(path)
 }
 
 // defaultLog returns the log of a background mount on an absolute path. The name of a long path keeps its end.

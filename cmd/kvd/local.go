@@ -51,7 +51,7 @@ Without a cluster, your mounts, Python jobs and kvctl share the local cache. The
 and it stops a minute after the last. It takes its settings from the program that starts it:
 
   KVD_CACHE_DIR     a directory on a local disk (default: /var/tmp)
-  KVD_CACHE_SIZE    the limit on cached bytes on disk (default: a quarter of the volume, at most 100GiB)
+  KVD_CACHE_SIZE    the limit on all of its files (default: a quarter of the volume, at most 100GiB)
   KVD_CACHE_MEMORY  the limit on memory (default: a quarter of the cgroup's or the host's, from 512MiB to 2GiB,
                     or to 128MiB per core if that is more)`,
 		Args: noArgs,
@@ -105,16 +105,25 @@ func askCache(ctx context.Context, path string, req local.Request) (local.Status
 }
 
 func describeCache(ctx context.Context, path string) []string {
+	record, _ := local.ReadRecord(path) // a cache without one is empty
 	status, err := askCache(ctx, path, local.Request{})
-	state := fmt.Sprintf("process %d, limited to %s of memory and %s of disk",
-		status.PID, humanize.IBytes(status.MemoryBytes), humanize.IBytes(status.DiskBytes))
 	if err != nil {
-		record, _ := local.ReadRecord(path) // a cache without one is empty
 		status.Cached = record.Cached
-		state = "not running"
 	}
-	if err != nil && local.IsLocked(path) {
+	var state string
+	switch {
+	case err == nil:
+		state = fmt.Sprintf("process %d, limited to %s of memory and %s of disk",
+			status.PID, humanize.IBytes(status.MemoryBytes), humanize.IBytes(status.DiskBytes))
+	case !local.IsRunning(path):
+		state = "not running"
+	case local.OnThisHost(path):
 		state = "not answering; see its log in " + path
+	default:
+		state = "running on another host"
+	}
+	if record.Service != "" {
+		state = "for " + record.Service + ", " + state
 	}
 	lines := []string{state}
 	for _, cached := range status.Cached {
@@ -150,10 +159,7 @@ func clean(ctx context.Context, out io.Writer) error {
 		errs = append(errs, removeCache(ctx, path))
 	}
 	for _, log := range local.Entries(local.LogDir(root), "") {
-		isLogOf := func(m mount.Entry) bool { return defaultLog(root, m.Path) == log }
-		if !slices.ContainsFunc(ownMounts(), isLogOf) {
-			errs = append(errs, os.Remove(log))
-		}
+		errs = append(errs, removeUnusedLog(log))
 	}
 	fmt.Fprintf(out, "freed %s in %s\n", humanize.IBytes(before-min(node.Size(root), before)), root)
 	return errors.Join(errs...)
@@ -161,6 +167,10 @@ func clean(ctx context.Context, out io.Writer) error {
 
 // removeCache stops the cache in the directory at path and deletes it, unless it has users.
 func removeCache(ctx context.Context, path string) error {
+	if !local.OnThisHost(path) && local.IsRunning(path) {
+		return fmt.Errorf("%s is used by another host; run kvd clean there, or here once that has been down for %v",
+			path, local.HeartbeatTimeout)
+	}
 	deadline := time.Now().Add(leaveTimeout)
 	for {
 		status, _ := askCache(ctx, path, local.Request{Stop: true}) // the lock shows whether it runs

@@ -84,6 +84,16 @@ func (m *monitor) fault() *Fault {
 	return m.losses.fault(time.Now())
 }
 
+// silence returns how long the origin has been asked without answering.
+func (m *monitor) silence() time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.inFlight == 0 && m.failure == nil {
+		return 0
+	}
+	return time.Since(m.silentSince)
+}
+
 // outage returns the cause of the current outage, if there is one, and then adopts the probe.
 // Failures that are not retried, such as ErrDenied, cost callers no time and are not an outage.
 func (m *monitor) outage(probe operation) error {

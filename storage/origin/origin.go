@@ -56,15 +56,19 @@ func Open(stores []Store, url string, memory *Memory) (*Origin, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%.256s: %w: %w", url, ErrMisconfigured, err)
 	}
+	return newOrigin(url, Locate(stores, url), driver, memory), nil
+}
+
+func newOrigin(url string, location Location, driver Driver, memory *Memory) *Origin {
 	return &Origin{
 		url:           url,
-		location:      Locate(stores, url),
+		location:      location,
 		driver:        driver,
 		memory:        newShare(memory),
 		throttle:      newThrottle(),
 		writeThrottle: newThrottle(),
 		monitor:       newMonitor(),
-	}, nil
+	}
 }
 
 // Locate returns the location of the origin at a canonical URL, or zero if it is not in a bucket.

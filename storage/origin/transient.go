@@ -35,13 +35,11 @@ func BadCredentials(err error) error { return MaybeTransient(badCredentials{err}
 // A Classifier remembers whether a configuration has worked since the process began. It is safe for
 // concurrent use, and its zero value has seen no request.
 type Classifier struct {
-	// Renewed, if set before the first request, is called for each error that is marked with
-	// [MaybeTransient]. It reports whether the credentials are being replaced, which makes the error
-	// transient even if they have never worked.
-	Renewed func() bool
-
 	worked atomic.Bool
 }
+
+// AssumeWorked records that the configuration has worked, although c has not seen that.
+func (c *Classifier) AssumeWorked() { c.worked.Store(true) }
 
 // Classify takes the outcome of a request, which may be nil. It returns [ErrTransient] for an error that
 // is marked with [MaybeTransient] if an earlier request was served, and otherwise returns err.
@@ -53,8 +51,7 @@ func (c *Classifier) Classify(err error) error {
 	if _, marked := errors.AsType[maybeTransient](err); !marked {
 		return err
 	}
-	renewed := c.Renewed != nil && c.Renewed()
-	if !renewed && !c.worked.Load() {
+	if !c.worked.Load() {
 		return err
 	}
 	transient := Answered(fmt.Errorf("%w: it worked before, but now reports %v", ErrTransient, err))

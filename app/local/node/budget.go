@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -26,10 +25,10 @@ const (
 	maxDefaultDisk = 100 << 30
 	// startBytes is the free space that a node needs to start, mostly for its logs.
 	startBytes = 64 << 20
+	// minChunkBytes is the space for chunks that a node has even if metadata uses up the budget.
+	minChunkBytes = 4 << 20
 	// balanceInterval is the time between a node's looks at the others.
-	balanceInterval = 5 * time.Second
-	// writerRetention is how long the directory of a writer that has ended is kept for the next job.
-	writerRetention = 24 * time.Hour
+	balanceInterval = time.Second
 )
 
 // sizeFrom returns the size in a variable, or zero if that is not set.
@@ -45,10 +44,12 @@ func sizeFrom(variable string) (uint64, error) {
 	return size, nil
 }
 
-// A diskShare is a node's part of the disk budget, which covers the cached bytes of all nodes in local.Root.
+// A diskShare is a node's part of the disk budget, which covers all files in local.Root. Those are chunks, which can be
+// fetched again, and metadata: listings, tags and logs.
 //
-// The nodes do not communicate. Each looks at the directories of the others, takes what the running ones leave but
-// at least an equal share, and evicts the stopped ones if the total exceeds the budget.
+// The nodes do not communicate. Each looks at the directories of the others. Of the space that the metadata leaves, it
+// takes what the running ones do not use, but at least an equal share. While the total exceeds the budget, it deletes
+// the chunks of the stopped ones. It deletes their metadata only if space is short and metadata takes half of it.
 type diskShare struct {
 	dir    *local.Dir // the node's own, which it has locked
 	budget uint64
@@ -79,7 +80,7 @@ func (s *diskShare) makeRoom() error {
 		if checkSpace(s.dir) == nil {
 			return nil
 		}
-		other.evict()
+		other.evict(deleteChunks)
 	}
 	if checkSpace(s.dir) == nil {
 		return nil
@@ -116,45 +117,71 @@ func isFull(err error) bool { return errors.Is(err, syscall.ENOSPC) || errors.Is
 
 // run keeps the share up to date until ctx is done.
 func (s *diskShare) run(ctx context.Context) {
-	for syncutil.Sleep(ctx, balanceInterval) {
+	for pause := balanceInterval; syncutil.Sleep(ctx, pause); {
+		start := time.Now()
 		s.balance()
+		pause = max(balanceInterval, 50*time.Since(start)) // the directory may be large, or on a slow file system
 	}
 }
 
 func (s *diskShare) balance() {
 	others := s.others()
-	total := Size(s.dir.Entry(chunksName))
-	for _, other := range others {
-		total += other.bytes
-	}
+	own := measure(s.dir.Entry(""))
+	chunks := own.chunks
+	metadata := own.metadata + Size(local.LogDir(filepath.Dir(s.dir.Path)))
 	running := uint64(1)
-	var runningBytes uint64
+	var taken uint64 // by the chunks of the others that are running
 	for _, other := range others {
-		expired := isWriter(other.path) && time.Since(other.used) > writerRetention
-		switch {
-		case local.IsLocked(other.path):
+		chunks += other.chunks
+		metadata += other.metadata
+		if other.running {
 			running++
-			runningBytes += other.bytes
-		case total > s.budget || expired:
-			other.evict()
-			total -= other.bytes
+			taken += other.chunks
 		}
 	}
-	s.limit.Store(max(s.budget-min(runningBytes, s.budget), s.budget/running))
+	for _, other := range others {
+		if chunks+metadata > s.budget && other.chunks > 0 && other.evict(deleteChunks) {
+			chunks -= other.chunks
+		}
+	}
+	for _, other := range others {
+		nearlyFull := chunks+metadata > s.budget-s.budget/4
+		if nearlyFull && metadata > s.budget/2 && other.evict((*local.Dir).Remove) {
+			metadata -= other.metadata
+		}
+	}
+	// The margin is for the metadata that is written before the next look.
+	margin := s.budget / 64
+	space := s.budget - min(metadata+margin, s.budget)
+	s.limit.Store(max(space-min(taken, space), space/running, minChunkBytes))
 }
 
 // otherNodes returns the paths of the nodes' directories beside dir.
 func otherNodes(dir *local.Dir) []string {
-	root := filepath.Dir(dir.Path)
-	all := slices.Concat(local.Entries(root, local.CachePrefix), local.Entries(root, local.WriterPrefix))
+	all := local.Entries(filepath.Dir(dir.Path), local.CachePrefix)
 	return slices.DeleteFunc(all, func(path string) bool { return path == dir.Path })
+}
+
+// diskUsage is the size of a node's directory, in bytes.
+type diskUsage struct{ chunks, metadata uint64 }
+
+func measure(dir string) (u diskUsage) {
+	for _, path := range local.Entries(dir, "") {
+		if filepath.Base(path) == chunksName {
+			u.chunks = Size(path)
+		} else {
+			u.metadata += Size(path)
+		}
+	}
+	return u
 }
 
 // A neighbor is the directory of another node.
 type neighbor struct {
-	path  string
-	bytes uint64    // cached
-	used  time.Time // when its node last started or wrote its record
+	diskUsage
+	path    string
+	running bool
+	used    time.Time // when its node last started or wrote its record
 }
 
 // others returns the directories of the other nodes, the least recently used first.
@@ -162,37 +189,38 @@ func (s *diskShare) others() []neighbor {
 	var others []neighbor
 	for _, path := range otherNodes(s.dir) {
 		if info, err := os.Stat(path); err == nil {
-			others = append(others, neighbor{path: path, bytes: Size(filepath.Join(path, chunksName)), used: info.ModTime()})
+			others = append(others, neighbor{measure(path), path, local.IsRunning(path), info.ModTime()})
 		}
 	}
 	slices.SortFunc(others, func(a, b neighbor) int { return a.used.Compare(b.used) })
 	return others
 }
 
-func isWriter(path string) bool { return strings.HasPrefix(filepath.Base(path), local.WriterPrefix) }
-
-// evict deletes the cached bytes of a node, unless it is running. A cache keeps its tags.
-func (n neighbor) evict() {
+// evict calls remove with the locked directory, unless its node is running, and reports whether that has succeeded.
+func (n neighbor) evict(remove func(*local.Dir) error) bool {
+	if n.running {
+		return false
+	}
 	dir, err := local.OpenDir(n.path)
 	if err != nil {
-		return
+		return false
 	}
 	defer func() { _ = dir.Close() }()
-	if dir.TryLock() != nil {
-		return
+	return dir.TryLock() == nil && remove(dir) == nil
+}
+
+// deleteChunks deletes the cached bytes of a stopped node, which keeps its tags.
+func deleteChunks(dir *local.Dir) error {
+	if err := os.RemoveAll(dir.Entry(chunksName)); err != nil {
+		return err
 	}
-	// What cannot be deleted now is tried again later.
-	if isWriter(n.path) {
-		_ = dir.Remove()
-		return
-	}
-	_ = os.RemoveAll(dir.Entry(chunksName))
-	if record, err := local.ReadRecord(dir.Entry("")); err == nil && n.bytes > 0 {
+	if record, err := local.ReadRecord(dir.Entry("")); err == nil {
 		for i := range record.Cached {
 			record.Cached[i].DiskBytes = 0
 		}
-		_ = writeRecord(dir, record)
+		_ = writeRecord(dir, record) // only kvd status shows the sizes
 	}
+	return nil
 }
 
 // Size returns the disk space in bytes of the files under a path, as far as they can be read.

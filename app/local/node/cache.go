@@ -1,18 +1,17 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
+	"io/fs"
 	"log/slog"
-	"maps"
 	"net"
 	"os"
-	"slices"
+	"reflect"
 	"strconv"
-	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -20,6 +19,8 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 const (
@@ -31,30 +32,46 @@ const (
 
 // A call is a client's connection to the control socket.
 type call struct {
-	conn    net.Conn
-	request local.Request
+	conn      net.Conn
+	request   local.Request
+	responded chan struct{}
+	// credentials delivers the client's answers. It is closed with the connection.
+	credentials chan *cloud.Credentials
 }
 
 func (c *call) respond(resp local.Response) {
 	_ = json.NewEncoder(c.conn).Encode(resp) // the client may be gone
+	close(c.responded)
+}
+
+// askCredentials returns the client's credentials, or nil if it has none or is gone. Calls must not overlap.
+func (c *call) askCredentials(req local.CredentialsRequest) *cloud.Credentials {
+	<-c.responded
+	if json.NewEncoder(c.conn).Encode(req) != nil {
+		return nil
+	}
+	return <-c.credentials
 }
 
 // A cache is the state of the process "kvd cache". Only the goroutine of [ServeCache] uses it, so no user can arrive
-// between the decision to release a store or to exit, and the act.
+// between the decision to exit and the act.
 type cache struct {
 	dir    *local.Dir
 	log    *slog.Logger
-	stores *storeSet
 	record local.Record // as it is on disk
+	// empty means that the cache is known to have neither URLs nor users, as after a misspelled URL.
+	empty bool
 
-	node      *server.Node
-	admin     *admin.Client
-	memory    *memoryShare
-	diskBytes uint64
+	node   *server.Node
+	admin  *admin.Client
+	memory *memoryShare
+	disk   *diskShare
 
 	calls  chan *call // have sent their request
 	hangUp chan *call // have been closed
-	users  map[*call]struct{}
+	users  userSet
+	// lastUse is when a user last left. It is zero until then.
+	lastUse time.Time
 }
 
 // ServeCache runs the cache that package local has started this process for, until it is idle or ctx is done. The
@@ -70,8 +87,10 @@ func ServeCache(ctx context.Context, path string) error {
 		log:    newLogger(os.Stderr),
 		calls:  make(chan *call),
 		hangUp: make(chan *call),
-		users:  map[*call]struct{}{},
+		users:  userSet{byID: map[string]*user{}},
 	}
+	_, err = os.Stat(dir.Entry(dataName))
+	c.empty = errors.Is(err, fs.ErrNotExist)
 	go local.Serve(listener, c.receive)
 	var first *call
 	select {
@@ -79,7 +98,7 @@ func ServeCache(ctx context.Context, path string) error {
 	case <-time.After(firstCallTimeout):
 		return c.removeIfEmpty()
 	}
-	if err := c.start(ctx, first.request); err != nil {
+	if err := c.start(ctx); err != nil {
 		err = fmt.Errorf("start the local cache: %w", err)
 		_ = c.removeIfEmpty()
 		// The other clients that are waiting each start a process, with their own settings.
@@ -95,7 +114,9 @@ func ServeCache(ctx context.Context, path string) error {
 		c.update(context.WithoutCancel(ctx))
 	}
 	_ = c.admin.Close()
-	return errors.Join(err, stop(c.node), c.removeIfEmpty())
+	err = errors.Join(err, stop(c.node))
+	c.disk.balance()
+	return errors.Join(err, dir.SetHeartbeat(false), c.removeIfEmpty())
 }
 
 // closeInherited closes the descriptors that a shell has left open in the program that started this process. Whoever
@@ -113,47 +134,45 @@ func closeInherited() {
 
 // receive passes a connection's request, and later its end, to the goroutine that owns the cache.
 func (c *cache) receive(conn net.Conn) {
-	received := &call{conn: conn}
-	if json.NewDecoder(conn).Decode(&received.request) != nil {
+	received := &call{conn: conn, responded: make(chan struct{}), credentials: make(chan *cloud.Credentials, 1)}
+	in := json.NewDecoder(conn)
+	if in.Decode(&received.request) != nil {
 		return
 	}
 	c.calls <- received
-	_, _ = io.Copy(io.Discard, conn)
+	for {
+		var answer *cloud.Credentials
+		if in.Decode(&answer) != nil {
+			break
+		}
+		received.credentials <- answer
+	}
+	close(received.credentials)
 	c.hangUp <- received
 }
 
-// start starts the node. The store of the request, if any, is supplied first, because the node resumes the jobs of
-// a process that was killed.
-func (c *cache) start(ctx context.Context, first local.Request) (err error) {
-	c.record, err = local.ReadRecord(c.dir.Entry(""))
-	if err != nil { // any data has an unknown identity
-		c.record = local.Record{}
-		if err := discardData(c.dir); err != nil {
-			return err
-		}
-	}
-	c.stores = newStoreSet(c.record.Identities)
-	if first.Store != nil && c.record.Identities[first.Store.Scheme] != "" {
-		_ = c.stores.supply(first) // the answer to the request reports a failure
-	}
-	disk, err := newDiskShare(c.dir)
+// start starts the node.
+func (c *cache) start(ctx context.Context) (err error) {
+	c.sendHeartbeat()
+	c.record, _ = local.ReadRecord(c.dir.Entry("")) // the next update replaces one that cannot be read
+	c.disk, err = newDiskShare(c.dir)
 	if err != nil {
 		return err
 	}
-	c.diskBytes = disk.budget
-	c.memory, err = newMemoryShare(c.dir, disk.budget)
+	c.memory, err = newMemoryShare(c.dir, c.disk.budget)
 	if err != nil {
 		return err
 	}
-	cfg := newConfig(c.dir, disk, c.memory, c.log)
-	cfg.Stores = c.stores.standIns()
+	cfg := newConfig(c.dir, c.disk, c.memory, c.log)
+	cfg.Stores = origin.RequesterStores()
+	cfg.Requesters = &c.users.requesters
 	cfg.OriginTTL = local.DefaultTTL
 	c.node, err = startDisposable(ctx, c.dir, cfg)
 	if err != nil {
 		return fmt.Errorf("%s: %w; run kvd clean to start afresh, or %s", c.dir.Path, err, local.DirRemedy)
 	}
 	c.memory.enforce(ctx, c.node.ShedLoad)
-	go disk.run(ctx)
+	go c.disk.run(ctx)
 	c.admin, err = admin.Dial(clientConfig(c.dir))
 	if err != nil {
 		return err
@@ -169,98 +188,68 @@ func (c *cache) start(ctx context.Context, first local.Request) (err error) {
 func (c *cache) serve(ctx context.Context, first *call) error {
 	ticker := time.NewTicker(checkInterval)
 	defer ticker.Stop()
-	lastUse := time.Now()
+	started := time.Now()
 	stopping := c.answer(ctx, first)
 	for !stopping {
 		select {
 		case received := <-c.calls:
 			stopping = c.answer(ctx, received)
 		case ended := <-c.hangUp:
-			if _, isUser := c.users[ended]; isUser {
-				delete(c.users, ended)
-				lastUse = time.Now()
+			if c.users.hangUp(ended) {
+				c.lastUse = time.Now()
 				c.update(ctx)
 			}
 		case <-ticker.C:
-			c.renewCredentials()
-			stopping = c.dir.Removed() || (len(c.users) == 0 && time.Since(lastUse) > idleTimeout)
+			c.users.expire()
+			c.sendHeartbeat()
+			unused := time.Since(cmp.Or(c.lastUse, started))
+			stopping = c.dir.Removed() || (c.users.idle() && unused > idleTimeout)
 		case err := <-c.node.Fatal():
 			return err
 		case <-ctx.Done():
 			return nil
 		}
-		isEmpty := len(c.users) == 0 && len(c.record.Identities) == 0
-		stopping = stopping || isEmpty
+		stopping = stopping || c.empty
 	}
 	return nil
+}
+
+func (c *cache) sendHeartbeat() {
+	_ = c.dir.SetHeartbeat(true) // another follows soon
 }
 
 // answer responds to a call, and reports whether that has stopped the cache.
 func (c *cache) answer(ctx context.Context, received *call) (stopping bool) {
-	if received.request.Store == nil {
+	store := received.request.Store
+	switch {
+	case store == nil:
 		c.update(ctx)
 		received.respond(local.Response{Status: c.status()})
-		return received.request.Stop && len(c.users) == 0
-	}
-	err := c.admit(received)
-	switch {
-	case errors.Is(err, errOtherIdentity):
-		received.respond(local.Response{Refused: true})
-	case err != nil:
-		c.update(ctx)
-		received.respond(local.Response{Failure: local.NewFailure(err)})
-	default:
-		c.users[received] = struct{}{}
+		return received.request.Stop && c.users.idle()
+	case store.View.IsCurrent():
+		c.users.register(received)
+		c.empty = false
+		c.save(local.Record{Service: store.Service, View: store.View, Cached: c.record.Cached})
 		received.respond(local.Response{ClusterID: c.node.ClusterID()})
+	case c.users.idle() && !c.lastUse.IsZero():
+		return true // the client then starts a process with its own view
+	default:
+		received.respond(local.Response{Refused: true})
 	}
 	return false
 }
 
-// admit supplies the store of a call. The store's identity is on disk before any data is cached under it.
-func (c *cache) admit(received *call) error {
-	if received.request.Store.Scheme == "file" && received.request.Files != local.FileView() {
-		return errOtherIdentity
-	}
-	if err := c.stores.supply(received.request); err != nil {
-		return err
-	}
-	if err := c.save(c.stores.snapshot(), c.record.Cached); err != nil {
-		return fmt.Errorf("write to the local cache in %s: %w; %s", c.dir.Path, err, local.DirRemedy)
-	}
-	return nil
-}
-
-func (c *cache) renewCredentials() {
-	save := func(identities map[string]string) error { return c.save(identities, c.record.Cached) }
-	if err := c.stores.renew(save); err != nil {
-		c.log.Warn("failed to renew the credentials", "err", err)
-	}
-}
-
-// update records what is cached, and releases the stores that have neither data nor users, such as that of a
-// misspelled URL.
+// update records what is cached.
 func (c *cache) update(ctx context.Context) {
 	cached, err := c.listCached(ctx)
 	if err != nil {
 		c.log.Warn("failed to list the cached URLs", "err", err)
 		return
 	}
-	needed := map[string]bool{}
-	for user := range c.users {
-		needed[user.request.Store.Scheme] = true
-	}
-	for _, u := range cached {
-		scheme, _, _ := strings.Cut(u.URL, "://")
-		needed[scheme] = true
-	}
-	for scheme := range c.stores.snapshot() {
-		if !needed[scheme] {
-			c.stores.release(scheme)
-		}
-	}
-	if err := c.save(c.stores.snapshot(), cached); err != nil {
-		c.log.Warn("failed to record the cached URLs", "err", err)
-	}
+	c.empty = len(cached) == 0 && c.users.idle()
+	record := c.record
+	record.Cached = cached
+	c.save(record)
 }
 
 func (c *cache) listCached(ctx context.Context) ([]local.CachedURL, error) {
@@ -282,36 +271,30 @@ func (c *cache) listCached(ctx context.Context) ([]local.CachedURL, error) {
 }
 
 // save writes the record if it has changed.
-func (c *cache) save(identities map[string]string, cached []local.CachedURL) error {
-	record := local.Record{Identities: identities, Cached: cached}
-	if maps.Equal(record.Identities, c.record.Identities) && slices.Equal(record.Cached, c.record.Cached) {
-		return nil
+func (c *cache) save(record local.Record) {
+	if reflect.DeepEqual(record, c.record) {
+		return
 	}
 	if err := writeRecord(c.dir, record); err != nil {
-		return err
+		c.log.Warn("failed to record the cached URLs", "err", err)
+		return
 	}
 	c.record = record
-	return nil
 }
 
 func (c *cache) status() local.Status {
-	status := local.Status{
+	return local.Status{
 		PID:         os.Getpid(),
 		MemoryBytes: c.memory.balance(),
-		DiskBytes:   c.diskBytes,
+		DiskBytes:   c.disk.budget,
+		Users:       c.users.names(),
 		Cached:      c.record.Cached,
 	}
-	for user := range c.users {
-		status.Users = append(status.Users, user.request.User)
-	}
-	slices.Sort(status.Users)
-	status.Users = slices.Compact(status.Users)
-	return status
 }
 
 // removeIfEmpty removes the directory of a stopped cache that has no data.
 func (c *cache) removeIfEmpty() error {
-	if record, _ := local.ReadRecord(c.dir.Entry("")); len(record.Identities) > 0 {
+	if !c.empty {
 		return nil
 	}
 	return c.dir.Remove()

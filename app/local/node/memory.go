@@ -14,14 +14,10 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-const (
-	// writerMemory is all that a writer can use, since it keeps its files on disk.
-	writerMemory = memory.Min
-	// minShare is what a node needs to work at all. It exceeds the budget if there are too many.
-	minShare = 128 << 20
-)
+// minShare is what a node needs to work at all. It exceeds the budget if there are too many.
+const minShare = 128 << 20
 
-// A memoryShare is a node's part of the memory budget, which covers all nodes that are running in local.Root.
+// A memoryShare is a node's part of the memory budget, which covers this host's running nodes in local.Root.
 //
 // As with a diskShare, the nodes do not communicate, but count each other's locks. A node is planned for the most that
 // it can get, and its arena and heap then shrink and grow with its share.
@@ -38,14 +34,13 @@ func newMemoryShare(dir *local.Dir, diskBytes uint64) (*memoryShare, error) {
 	if err != nil {
 		return nil, err
 	}
-	most := budget
-	if isWriter(dir.Path) {
-		most = writerMemory
-	}
-	plan, err := memory.Plan(memory.Settings{Total: most, DiskCache: diskBytes, Machine: machine.Detect()}, memory.Min)
+	plan, err := memory.Plan(memory.Settings{Total: budget, DiskCache: diskBytes, Machine: machine.Detect()}, memory.Min)
 	if err != nil {
 		return nil, err
 	}
+	// The engine preallocates several files in proportion to its memtables, which would use up a small disk budget.
+	const minMemTable = 2 << 20
+	plan.MemTable = min(plan.MemTable, max(diskBytes/64, minMemTable))
 	s := &memoryShare{dir: dir, budget: budget, plan: plan}
 	s.balance()
 	return s, nil
@@ -77,24 +72,13 @@ func chooseMemory(chosen uint64, m machine.Size) (uint64, error) {
 
 // balance updates the share, and returns it in bytes.
 func (s *memoryShare) balance() uint64 {
-	running := []string{s.dir.Path}
+	running := uint64(1)
 	for _, path := range otherNodes(s.dir) {
-		if local.IsLocked(path) {
-			running = append(running, path)
+		if local.OnThisHost(path) && local.IsLocked(path) {
+			running++
 		}
 	}
-	var writers uint64
-	for _, path := range running {
-		if isWriter(path) {
-			writers++
-		}
-	}
-	caches := uint64(len(running)) - writers
-	share := min(s.budget/(caches+writers), writerMemory)
-	if !isWriter(s.dir.Path) {
-		share = (s.budget - writers*share) / caches
-	}
-	share = max(share, minShare)
+	share := max(s.budget/running, minShare)
 	s.bytes.Store(share)
 	return share
 }

@@ -39,8 +39,7 @@ const (
 	maxSocketPath = 100
 )
 
-// newConfig returns the settings that all local nodes have. The node's sockets are in home, and its cached bytes are
-// in the directory of disk.
+// newConfig returns the settings of the node whose directory is home.
 func newConfig(home *local.Dir, disk *diskShare, mem *memoryShare, log *slog.Logger) server.Config {
 	shmSocket := filepath.Join(home.Path, "shm")
 	if len(shmSocket) > maxSocketPath { // only clients in this PID namespace can use the shorter path
@@ -48,7 +47,7 @@ func newConfig(home *local.Dir, disk *diskShare, mem *memoryShare, log *slog.Log
 	}
 	return server.Config{
 		DataDir:        home.Entry(dataName),
-		DiskCacheDirs:  []string{disk.dir.Entry(chunksName)},
+		DiskCacheDirs:  []string{home.Entry(chunksName)},
 		DiskCacheBytes: disk.budget,
 		DiskCacheLimit: disk.limit.Load,
 		Memory:         mem.plan,

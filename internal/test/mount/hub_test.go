@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"regexp"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -55,6 +56,17 @@ func TestHubURL(t *testing.T) {
 	out, err := writable.CombinedOutput()
 	require.Error(t, err)
 	require.Contains(t, string(out), "can only read")
+}
+
+func TestHubCommitIsListedWithItsReadersToken(t *testing.T) {
+	hub, _ := startHub(t, "org/model")
+	url := "hf://org/model@" + hub.Commit("main", map[string][]byte{"config.json": []byte("text")})
+	require.Equal(t, "text", runLocal(t, kvctlBin, "-n", url, "get", "config.json"))
+	t.Setenv("HF_TOKEN", "")
+	revision := regexp.MustCompile(`\b[0-9a-f]{16}\b`)
+	testutil.Eventually(t, "the commit is listed", func() bool {
+		return revision.MatchString(runLocal(t, kvctlBin, "revisions", url))
+	})
 }
 
 // The limit lasts longer than a node retries, and longer than it takes to check an origin.

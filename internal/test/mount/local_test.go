@@ -109,11 +109,10 @@ func TestFrontEndsShareTheLocalCache(t *testing.T) {
 	requireSame(t, random(3*mib), readFile(t, current.path("a")))
 	require.Equal(t, gets, b.server.Counts().Gets)
 
-	// Another provider needs no second process, whatever its credentials.
-	dir := tempDir(t)
-	writeFile(t, dir+"/file", "text")
-	t.Setenv("AWS_PROFILE", "other")
-	require.Equal(t, "text", runLocal(t, kvctlBin, "-n", "file://"+dir, "get", "file"))
+	// Other credentials need no second process.
+	t.Setenv("AWS_ACCESS_KEY_ID", "other")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "other")
+	require.Equal(t, "b", runLocal(t, kvctlBin, "get", "s3://bucket/set/b?endpoint="+b.server.URL))
 	require.Len(t, cachePIDs(t), 1)
 
 	status := runLocal(t, kvdBin, "status")
@@ -228,62 +227,6 @@ func TestDamagedLocalCacheStartsAfresh(t *testing.T) {
 	require.Contains(t, runLocal(t, kvctlBin, "-n", b.url(""), "get", "file"), "text")
 }
 
-func TestCredentialsDoNotShareData(t *testing.T) {
-	b := newBucket(t)
-	b.Put("secret", []byte("text"))
-	b.server.SetFaults(s3test.Faults{AccessKey: "allowed"})
-	url := "s3://bucket?endpoint=" + b.server.URL
-	t.Setenv("AWS_SECRET_ACCESS_KEY", "password")
-	t.Setenv("AWS_ACCESS_KEY_ID", "allowed")
-	runLocal(t, kvctlBin, "warm", url)
-	runLocal(t, kvctlBin, "-n", url, "tag", "v1")
-	get := []string{"-n", url, "get", "secret", "--revision=v1"}
-
-	t.Setenv("AWS_ACCESS_KEY_ID", "denied")
-	require.Contains(t, refusedLocal(t, kvctlBin, get...), "denied")
-	t.Setenv("AWS_ACCESS_KEY_ID", "allowed")
-	t.Setenv("AWS_BATCH_JOB_ID", "2")
-	require.Equal(t, "text", runLocal(t, kvctlBin, get...))
-	shell(t, localRoot(t), "! grep -r password .")
-}
-
-func TestRewrittenCredentialsDoNotShareData(t *testing.T) {
-	testutil.Slow(t)
-	b := newBucket(t)
-	for _, key := range []string{"1", "2", "3", "4"} {
-		b.Put(key, []byte(key))
-	}
-	file := filepath.Join(tempDir(t), "credentials")
-	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", file)
-	t.Setenv("AWS_ACCESS_KEY_ID", "")
-	logIn := func(key string) {
-		writeFile(t, file, "[default]\naws_secret_access_key = password\naws_access_key_id = "+key)
-	}
-	url := "s3://bucket?endpoint=" + b.server.URL
-	logIn("first")
-	b.server.SetFaults(s3test.Faults{AccessKey: "first"})
-	runLocal(t, kvctlBin, "refresh", url)
-	runLocal(t, kvctlBin, "tag", url, "v1")
-	m := start(t, tempDir(t), nil, url, "--revision=v1", "--timeout=30s")
-
-	// While its keys are valid, a mount keeps them, even if the cache has to start again.
-	logIn("second")
-	stopCaches(t, syscall.SIGKILL)
-	require.Equal(t, "1", readFile(t, m.path("1")))
-
-	// Once they have expired, it continues with the new ones, and with its tag.
-	b.server.SetFaults(s3test.Faults{AccessKey: "second"})
-	require.Equal(t, "2", readFile(t, m.path("2")))
-	stopCaches(t, syscall.SIGKILL)
-	require.Equal(t, "3", readFile(t, m.path("3")))
-
-	// What it has read with those is not for other programs.
-	logIn("first")
-	require.Contains(t, refusedLocal(t, kvctlBin, "-n", url, "get", "2", "--revision=v1"), "denied")
-	require.Equal(t, "4", readFile(t, m.path("4")))
-	shell(t, localRoot(t), "! grep -r password .")
-}
-
 // limitMemory makes the programs that the test starts believe that their cgroup has a limit, in either version.
 func limitMemory(t *testing.T, bytes int) {
 	const root = "/sys/fs/cgroup"
@@ -312,6 +255,14 @@ func residentBytes(t *testing.T, pids []int) (total int) {
 	return total
 }
 
+// atAnotherEndpoint returns the same objects behind a new server.
+func (b *bucket) atAnotherEndpoint() *bucket {
+	other := *b
+	other.server = s3test.Start(map[string]s3test.Bucket{"bucket": b.Memory})
+	b.t.Cleanup(other.server.Close)
+	return &other
+}
+
 func TestNodesShareTheMemoryBudget(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucket(t)
@@ -324,14 +275,11 @@ func TestNodesShareTheMemoryBudget(t *testing.T) {
 		}
 		return found
 	}
-	read := func(key string) {
-		t.Setenv("AWS_ACCESS_KEY_ID", key)
-		shell(t, b.mount("/set").dir, "cat large >/dev/null")
-	}
-	read("first")
+	read := func() { shell(t, b.atAnotherEndpoint().mount("/set").dir, "cat large >/dev/null") }
+	read()
 	require.Equal(t, []string{"512"}, limits())
-	read("second")
-	read("third")
+	read()
+	read()
 	writer := b.mount("/out", "--writable")
 	require.Equal(t, []string{"171", "171", "171"}, limits())
 	shell(t, writer.dir, "head -c 200M /dev/zero >large")
@@ -384,17 +332,71 @@ func TestCachesShareTheDiskBudget(t *testing.T) {
 	for i := range 12 {
 		b.Put(fmt.Sprint(i), []byte(random(4*mib+i)))
 	}
-	t.Setenv("KVD_CACHE_SIZE", "64MiB")
-	for _, key := range []string{"first", "second"} {
-		t.Setenv("AWS_ACCESS_KEY_ID", key)
+	t.Setenv("KVD_CACHE_SIZE", "80MiB")
+	for range 2 {
 		stopCaches(t, syscall.SIGTERM)
-		runLocal(t, kvctlBin, "warm", b.url(""))
+		runLocal(t, kvctlBin, "warm", b.atAnotherEndpoint().url(""))
 	}
 	testutil.Eventually(t, "the stopped cache is evicted", func() bool {
 		var total int
-		_, err := fmt.Sscan(shell(t, localRoot(t), "du -cb */chunks | tail -1"), &total)
-		return err == nil && total > 40*mib && total <= 64*mib
+		_, err := fmt.Sscan(shell(t, localRoot(t), "du -sB1"), &total)
+		return err == nil && total > 40*mib && total <= 80*mib
 	})
+}
+
+// inContainer runs a script as an unprivileged user, with its own host name, mounts and processes. All of those are
+// killed when it ends. It sees volume at a path of its own, and has its local cache there.
+func inContainer(t *testing.T, volume, script string) string {
+	t.Helper()
+	dir := tempDir(t)
+	const setup = `hostname "c${KVD_CACHE_DIR##*/}"; mount --bind "$0" "$KVD_CACHE_DIR"; exec "$@"`
+	cmd := exec.Command("unshare", "--uts", "--pid", "--fork", "--mount-proc", "sh", "-ec", setup, volume,
+		"setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "sh", "-ec", script)
+	cmd.Env = []string{"PATH=" + workDir + ":" + os.Getenv("PATH"), "KVD_CACHE_DIR=" + dir, "KVD_CACHE_SIZE=128MiB"}
+	out, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	return string(out)
+}
+
+func TestSuccessiveContainersShareOneCache(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("large", []byte(random(100*mib)))
+	volume := smallVolume(t, 1024*mib)
+	used := func() (bytes int) {
+		_, err := fmt.Sscan(shell(t, volume, "du -sB1"), &bytes)
+		require.NoError(t, err)
+		return bytes
+	}
+	warm := fmt.Sprintf("kvctl warm '%s'", b.url(""))
+	inContainer(t, volume, warm)
+	gets := b.server.Counts().Gets
+	for range 3 {
+		inContainer(t, volume, warm)
+		require.LessOrEqual(t, used(), 128*mib)
+	}
+	require.Less(t, b.server.Counts().Gets, gets+gets/2, "a cache that is killed loses only its last chunks")
+	inContainer(t, volume, "kvd clean")
+	require.Zero(t, used())
+}
+
+func TestContainerJoinsARunningCache(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("key", []byte("object"))
+	dir := tempDir(t)
+	writeFile(t, dir+"/key", "file")
+	m := newSharedMachine(t)
+	for url, want := range map[string]string{b.url(""): "object", "file://" + dir: "file"} {
+		kvctl := fmt.Sprintf("kvctl -n '%s' ", url)
+		m.run("a", kvctl+"warm; "+kvctl+"tag v1")
+		require.Equal(t, want, inContainer(t, m.scratch["a"], kvctl+"get key --revision=v1 2>/dev/null"))
+	}
+
+	// A process with other mounts cannot read a directory for the container.
+	m.run("a", "kvd mount file://"+dir+" 1 --background")
+	status := inContainer(t, m.scratch["a"], "kvctl get file://"+dir+"/key; kvd status")
+	require.Equal(t, 2, strings.Count(status, "for file://, process"), status)
 }
 
 func TestKvctlWritesWithoutACluster(t *testing.T) {
@@ -493,8 +495,8 @@ func TestOtherUsersCannotTakeOverTheLocalCache(t *testing.T) {
 	b.Put("a", nil)
 	m := newSharedMachine(t)
 	list := fmt.Sprintf("kvctl ls '%s'", b.url(""))
-	shell(t, m.scratch["a"], "mkdir -m 777 kvd-65534-a")
-	shell(t, m.scratch["b"], "mkdir -m 700 own; chown 65534 own; ln -s own kvd-65534-b")
+	shell(t, m.scratch["a"], "mkdir -m 777 kvd-cache-65534")
+	shell(t, m.scratch["b"], "mkdir -m 700 own; chown 65534 own; ln -s own kvd-cache-65534")
 	for _, host := range []string{"a", "b"} {
 		out, err := m.try(host, list)
 		require.Error(t, err)

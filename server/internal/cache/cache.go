@@ -44,6 +44,8 @@ type Config struct {
 	Archive catalog.Archive
 
 	Stores []origin.Store
+	// Requesters is nil unless the node reads origins with the credentials of its clients.
+	Requesters *origin.Requesters
 	// Providers lists the transports over which this node reads the memory of others, best first.
 	Providers []rdma.Provider
 	// FollowsOrigins means that clients read what an origin has now instead of a stored listing of
@@ -149,6 +151,7 @@ func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.P
 		Capacity:       cfg.Cluster.Members.Capacity,
 		ScratchDir:     cfg.DataDir,
 		FollowsOrigins: cfg.FollowsOrigins,
+		Requesters:     cfg.Requesters,
 		Namespaces:     cfg.Cluster.Namespaces,
 		Directory:      cfg.Cluster.Meta,
 		Catalogs:       c.Catalogs,

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // Limits for callers that have not been authenticated.
@@ -116,6 +117,7 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 		return context.WithValue(ctx, arrivedKey{}, func() { timer.Stop() }), nil
 	}
 	connOf(ctx).markAuthenticated()
+	ctx = s.withRequester(ctx)
 	if r.sheddable {
 		ctx, cancel := context.WithCancel(ctx)
 		disarm := context.AfterFunc(s.cfg.Limiter.Overload(), cancel)
@@ -129,6 +131,18 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 		return onArrival(ctx, release), nil
 	}
 	return ctx, nil
+}
+
+// withRequester adds the requester that an RPC names to its context, if the node has requesters.
+func (s *Server) withRequester(ctx context.Context) context.Context {
+	if s.cfg.Requesters == nil {
+		return ctx
+	}
+	ids := metadata.ValueFromIncomingContext(ctx, kvdv1.RequesterHeader)
+	if len(ids) == 0 {
+		return ctx
+	}
+	return origin.WithRequester(ctx, s.cfg.Requesters.Get(ids[0]))
 }
 
 // rejectedKey is the context key of the error with which checkHeaders rejected an RPC.

@@ -56,6 +56,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/server/internal/store/snapshot"
 	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -75,6 +76,8 @@ const (
 type Config struct {
 	Auth    *auth.Authenticator
 	Limiter *admission.Limiter
+	// Requesters is nil unless the node reads origins with the credentials of its clients.
+	Requesters *origin.Requesters
 
 	Activity *activity.Recorder
 	Members  *membership.Manager

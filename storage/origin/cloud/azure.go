@@ -22,7 +22,6 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blob"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 	"golang.org/x/oauth2"
-	"golang.org/x/sync/singleflight"
 
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -43,17 +42,17 @@ var errNoAzureCredentials = origin.BadCredentials(fmt.Errorf("%w: failed to obta
 	"managed identity, run az login there, set AZURE_STORAGE_CONNECTION_STRING, or add ?anonymous=true to the URL of "+
 	"a public container", origin.ErrDenied))
 
-// newAzureStore also accepts Hadoop's spelling, CONTAINER@ACCOUNT.dfs.core.windows.net/PREFIX.
-func newAzureStore(u objecturl.URL, query url.Values) (origin.Store, error) {
+// normalizeAzure converts Hadoop's spelling, CONTAINER@ACCOUNT.dfs.core.windows.net/PREFIX.
+func normalizeAzure(u objecturl.URL, query url.Values) (objecturl.URL, url.Values, error) {
 	authority, prefix, _ := strings.Cut(u.Path, "/")
 	container, host, hasHost := strings.Cut(authority, "@")
 	if !hasHost {
-		return bucketStore(newAzure)(u, query)
+		return u, query, nil
 	}
 	account, domain, _ := strings.Cut(host, ".")
 	service, suffix, _ := strings.Cut(domain, ".")
 	if (service != "blob" && service != "dfs") || query.Has("account_name") {
-		return origin.Store{}, errors.New("invalid URL; use az://CONTAINER/PREFIX?account_name=ACCOUNT or " +
+		return u, nil, errors.New("invalid URL; use az://CONTAINER/PREFIX?account_name=ACCOUNT or " +
 			"abfs://CONTAINER@ACCOUNT.dfs.core.windows.net/PREFIX")
 	}
 	query.Set("account_name", account)
@@ -61,15 +60,15 @@ func newAzureStore(u objecturl.URL, query url.Values) (origin.Store, error) {
 		query.Set("endpoint", "https://"+account+".blob."+suffix)
 	}
 	u.Path = path.Join(container, prefix)
-	return bucketStore(newAzure)(u, query)
+	return u, query, nil
 }
 
 // azureSettings describe a storage account. Any field may be empty.
 type azureSettings struct {
-	account   string
-	endpoint  string
-	key       string
-	signature string // a shared access signature
+	Account   string
+	Endpoint  string
+	Key       string
+	Signature string // a shared access signature
 }
 
 // azureEnvironment reads the variables of fsspec and of the Azure CLI.
@@ -78,9 +77,9 @@ func azureEnvironment() azureSettings {
 		return parseConnectionString(text)
 	}
 	return azureSettings{
-		account:   cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT_NAME"), os.Getenv("AZURE_STORAGE_ACCOUNT")),
-		key:       cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT_KEY"), os.Getenv("AZURE_STORAGE_KEY")),
-		signature: os.Getenv("AZURE_STORAGE_SAS_TOKEN"),
+		Account:   cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT_NAME"), os.Getenv("AZURE_STORAGE_ACCOUNT")),
+		Key:       cmp.Or(os.Getenv("AZURE_STORAGE_ACCOUNT_KEY"), os.Getenv("AZURE_STORAGE_KEY")),
+		Signature: os.Getenv("AZURE_STORAGE_SAS_TOKEN"),
 	}
 }
 
@@ -91,21 +90,33 @@ func parseConnectionString(text string) azureSettings {
 		fields[strings.ToLower(name)] = value
 	}
 	s := azureSettings{
-		account:   fields["accountname"],
-		endpoint:  fields["blobendpoint"],
-		key:       fields["accountkey"],
-		signature: fields["sharedaccesssignature"],
+		Account:   fields["accountname"],
+		Endpoint:  fields["blobendpoint"],
+		Key:       fields["accountkey"],
+		Signature: fields["sharedaccesssignature"],
 	}
-	if u, err := url.Parse(s.endpoint); err == nil && s.account == "" {
-		s.account, _, _ = strings.Cut(u.Hostname(), ".")
+	if u, err := url.Parse(s.Endpoint); err == nil && s.Account == "" {
+		s.Account, _, _ = strings.Cut(u.Hostname(), ".")
 	}
-	if suffix := fields["endpointsuffix"]; suffix != "" && s.endpoint == "" {
-		s.endpoint = cmp.Or(fields["defaultendpointsprotocol"], "https") + "://" + s.account + ".blob." + suffix
+	if suffix := fields["endpointsuffix"]; suffix != "" && s.Endpoint == "" {
+		s.Endpoint = cmp.Or(fields["defaultendpointsprotocol"], "https") + "://" + s.Account + ".blob." + suffix
 	}
 	return s
 }
 
-func newAzure(query url.Values) (func(name string) api, error) {
+func resolveAzure(query url.Values) (Settings, CredentialSource, error) {
+	s := azureEnvironment()
+	account := cmp.Or(query.Get("account_name"), s.Account)
+	if s.Account != "" && s.Account != account {
+		s = azureSettings{} // another account's endpoint has other data, and its secrets must stay there
+	}
+	s.Account = account
+	usual := "https://" + s.Account + ".blob.core.windows.net"
+	endpoint := cmp.Or(query.Get("endpoint"), s.Endpoint, usual)
+	return Settings{Endpoint: endpoint, Azure: s}, newOAuthTokens(loadAzureTokens), nil
+}
+
+func newAzure(query url.Values, a Access) (func(name string) api, error) {
 	if err := checkParameters(query, "account_name", "endpoint", "anonymous"); err != nil {
 		return nil, err
 	}
@@ -113,24 +124,17 @@ func newAzure(query url.Values) (func(name string) api, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := azureEnvironment()
-	account := cmp.Or(query.Get("account_name"), s.account)
-	if s.account != "" && s.account != account {
-		s = azureSettings{} // another account's endpoint has other data, and its secrets must stay there
-	}
-	s.account = account
-	if !validAccount.MatchString(s.account) {
+	if !validAccount.MatchString(a.Azure.Account) {
 		return nil, errors.New("no valid storage account is named; add ?account_name=ACCOUNT to the URL, or set " +
 			"AZURE_STORAGE_ACCOUNT_NAME or AZURE_STORAGE_CONNECTION_STRING")
 	}
-	usual := "https://" + s.account + ".blob.core.windows.net"
-	endpoint, err := parseEndpoint(cmp.Or(query.Get("endpoint"), s.endpoint, usual))
+	endpoint, err := parseEndpoint(a.Endpoint)
 	if err != nil {
 		return nil, err
 	}
 	var credential azureCredential = azureSignature(nil)
 	if !anonymous {
-		if credential, err = s.credential(endpoint); err != nil {
+		if credential, err = a.Azure.credential(endpoint, a.Credentials); err != nil {
 			return nil, err
 		}
 	}
@@ -138,21 +142,21 @@ func newAzure(query url.Values) (func(name string) api, error) {
 		return &azureContainer{
 			address:    endpoint.String() + "/" + name,
 			credential: credential,
-			http:       newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
+			http:       a.newHTTPClient(),
 		}
 	}, nil
 }
 
-func (s azureSettings) credential(endpoint *url.URL) (azureCredential, error) {
+func (s azureSettings) credential(endpoint *url.URL, tokens CredentialSource) (azureCredential, error) {
 	switch {
-	case s.key != "":
-		key, err := container.NewSharedKeyCredential(s.account, s.key)
+	case s.Key != "":
+		key, err := container.NewSharedKeyCredential(s.Account, s.Key)
 		if err != nil {
 			return nil, errors.New("the account key in the environment is not Base64; copy it again")
 		}
 		return azureKey{key}, nil
-	case s.signature != "":
-		signature, err := url.ParseQuery(strings.TrimPrefix(s.signature, "?"))
+	case s.Signature != "":
+		signature, err := url.ParseQuery(strings.TrimPrefix(s.Signature, "?"))
 		if err != nil || !signature.Has("sig") {
 			return nil, errors.New("the shared access signature in the environment is incomplete; copy it again")
 		}
@@ -161,7 +165,7 @@ func (s azureSettings) credential(endpoint *url.URL) (azureCredential, error) {
 		return nil, errors.New("a token must not be sent without TLS; use an https:// endpoint, an account key or " +
 			"?anonymous=true")
 	}
-	return &azureIdentity{tokens: reloadable[oauth2.TokenSource]{load: loadAzureTokens}}, nil
+	return &azureIdentity{tokens}, nil
 }
 
 // An azureCredential is shared by the origins of a store.
@@ -198,11 +202,10 @@ func (k azureKey) newClient(
 
 // An azureIdentity gets tokens from DefaultAzureCredential.
 type azureIdentity struct {
-	tokens  reloadable[oauth2.TokenSource]
-	renewal singleflight.Group
+	tokens CredentialSource
 }
 
-func (i *azureIdentity) reload() { i.tokens.reload() }
+func (i *azureIdentity) reload() { i.tokens.Reload() }
 
 // newClient does not use the SDK's policy for tokens, which repeats a request that is challenged.
 func (i *azureIdentity) newClient(
@@ -214,30 +217,12 @@ func (i *azureIdentity) newClient(
 
 // Do implements policy.Policy. It adds a token to the request.
 func (i *azureIdentity) Do(req *policy.Request) (*http.Response, error) {
-	ctx := req.Raw().Context()
-	// A slow renewal outlasts the request that began it, so that a later one can use its token.
-	select {
-	case result := <-i.renewal.DoChan("", i.token):
-		if result.Err != nil {
-			return nil, result.Err
-		}
-		req.Raw().Header.Set("Authorization", "Bearer "+result.Val.(*oauth2.Token).AccessToken)
-		return req.Next()
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
-}
-
-func (i *azureIdentity) token() (any, error) {
-	var token *oauth2.Token
-	source, err := i.tokens.get()
-	if err == nil {
-		token, err = source.Token()
-	}
+	credentials, err := obtain(req.Raw().Context(), i.tokens, errNoAzureCredentials)
 	if err != nil {
-		return nil, errNoAzureCredentials
+		return nil, err
 	}
-	return token, nil
+	req.Raw().Header.Set("Authorization", "Bearer "+credentials.Token)
+	return req.Next()
 }
 
 // loadAzureTokens adds a cache, which the SDK has for some sources only.
@@ -319,7 +304,7 @@ func convertAzureError(err error) error {
 		return azureError(response.StatusCode, response.ErrorCode)
 	}
 	switch {
-	case err == nil, errors.Is(err, errNoAzureCredentials):
+	case err == nil, origin.IsFault(err):
 		return err
 	case err == context.Canceled, err == context.DeadlineExceeded:
 		// Once the context is done, the SDK returns its error in place of the transport's.

@@ -13,25 +13,33 @@ import (
 	"fmt"
 	"maps"
 	"net/url"
-	"os"
 	"path"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 
+	"golang.org/x/net/http/httpproxy"
+
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A scheme returns the store at a URL with the given parameters. It need not set the store's URL.
-type scheme = func(u objecturl.URL, query url.Values) (origin.Store, error)
+// A scheme is a provider of stores. Both functions take the parameters of a URL.
+type scheme struct {
+	// resolve reads this process's environment.
+	resolve func(query url.Values) (Settings, CredentialSource, error)
+	// newStore does not. It need not set the store's URL.
+	newStore storeFunc
+}
+
+type storeFunc = func(u objecturl.URL, query url.Values, a Access) (origin.Store, error)
 
 var schemes = map[string]scheme{
-	"az": newAzureStore,
-	"gs": bucketStore(newGCS),
-	"hf": newHubStore,
-	"s3": bucketStore(newS3),
+	"az": {resolveAzure, bucketStore(newAzure)},
+	"gs": {resolveGCS, bucketStore(newGCS)},
+	"hf": {resolveHub, newHubStore},
+	"s3": {resolveS3, bucketStore(newS3)},
 }
 
 // Schemes names the ways in which the URL of a store can start, for use in a sentence.
@@ -54,6 +62,47 @@ func Schemes() string {
 // its credentials can read. Credentials come from the provider's default chain. Errors never quote
 // rawURL, in case it contains a secret.
 func NewStore(rawURL string) (origin.Store, error) {
+	a, err := resolve(rawURL)
+	if err != nil {
+		return origin.Store{}, err
+	}
+	return a.NewStore(rawURL)
+}
+
+// resolve is like [Resolve], but leaves it to package x509 to find the system's certificates. A directory
+// needs no Access.
+func resolve(rawURL string) (Access, error) {
+	u, err := objecturl.Parse(rawURL)
+	if err != nil || u.Scheme == "file" {
+		return Access{}, err
+	}
+	_, query, err := normalize(u)
+	if err != nil {
+		return Access{}, err
+	}
+	settings, credentials, err := schemes[u.Scheme].resolve(query)
+	if err != nil {
+		return Access{}, err
+	}
+	settings.Proxy = *httpproxy.FromEnvironment()
+	return Access{Settings: settings, Credentials: credentials, Classifier: &origin.Classifier{}}, nil
+}
+
+// normalize returns a URL in the spelling that its scheme expects, and its parameters.
+func normalize(u objecturl.URL) (objecturl.URL, url.Values, error) {
+	if _, ok := schemes[u.Scheme]; !ok {
+		return u, nil, fmt.Errorf("invalid URL; it must start with %s", Schemes())
+	}
+	query, _ := url.ParseQuery(u.Query) // Parse has checked it
+	if u.Scheme == "az" {
+		return normalizeAzure(u, query)
+	}
+	return u, query, nil
+}
+
+// NewStore is like the function [NewStore], but ignores this process's environment. The URL must have the
+// scheme and the parameters for which the Access was resolved.
+func (a Access) NewStore(rawURL string) (origin.Store, error) {
 	u, err := objecturl.Parse(rawURL)
 	if err != nil {
 		return origin.Store{}, err
@@ -64,20 +113,20 @@ func NewStore(rawURL string) (origin.Store, error) {
 	if u.Scheme == "file" {
 		return origin.DirStore(u.Path + "/"), nil
 	}
-	newStore := schemes[u.Scheme]
-	if newStore == nil {
-		return origin.Store{}, fmt.Errorf("invalid URL; it must start with %s", Schemes())
+	normal, query, err := normalize(u)
+	if err != nil {
+		return origin.Store{}, err
 	}
-	query, _ := url.ParseQuery(u.Query) // Parse has checked it
-	store, err := newStore(u, query)
+	store, err := schemes[u.Scheme].newStore(normal, query, a)
 	store.URL = u.Dir()
+	store.Classifier = a.Classifier
 	return store, err
 }
 
-// bucketStore returns the scheme of URLs that start with a bucket. configure takes a URL's parameters, and
+// bucketStore returns the storeFunc of URLs that start with a bucket. configure takes a URL's parameters, and
 // returns a function that connects to a bucket.
-func bucketStore(configure func(url.Values) (func(bucket string) api, error)) scheme {
-	return func(u objecturl.URL, query url.Values) (origin.Store, error) {
+func bucketStore(configure func(url.Values, Access) (func(bucket string) api, error)) storeFunc {
+	return func(u objecturl.URL, query url.Values, a Access) (origin.Store, error) {
 		root := u.Path
 		switch bucketName, _ := splitBucket(root); {
 		case strings.Contains(bucketName, "@"):
@@ -85,23 +134,18 @@ func bucketStore(configure func(url.Values) (func(bucket string) api, error)) sc
 		case root != "" && (!validBucket.MatchString(bucketName) || origin.CheckKey(root) != nil):
 			return origin.Store{}, errURL
 		}
-		connect, err := configure(query)
+		connect, err := configure(query, a)
 		if err != nil {
 			return origin.Store{}, err
 		}
-		service := u.Dir() + "?" + query.Encode()
-		for _, variable := range endpointVariables {
-			service += " " + os.Getenv(variable)
-		}
-		classifier := &origin.Classifier{} // the buckets of a store have the same credentials
+		service := u.Dir() + "?" + query.Encode() + " " + a.Service()
 		return origin.Store{
-			Classifier: classifier,
 			Open: func(inside string) (origin.Driver, error) {
 				bucketName, prefix := splitBucket(path.Join(root, inside))
 				if !validBucket.MatchString(bucketName) {
 					return nil, fmt.Errorf("the URL names no valid bucket; write it as %s://BUCKET/PREFIX", u.Scheme)
 				}
-				return newBucket(connect(bucketName), prefix, classifier), nil
+				return newBucket(connect(bucketName), prefix, a.Classifier), nil
 			},
 			Locate: func(inside string) origin.Location {
 				bucketName, prefix := splitBucket(path.Join(root, inside))
@@ -119,9 +163,6 @@ func splitBucket(path string) (bucketName, prefix string) {
 	}
 	return bucketName, prefix
 }
-
-// endpointVariables are the environment variables that can lead the same URL to another server.
-var endpointVariables = []string{"AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE", "STORAGE_EMULATOR_HOST"}
 
 // validBucket excludes ARNs and anything else that could make a request go to another endpoint.
 var validBucket = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,254}$`)

@@ -2,6 +2,7 @@ package cloud
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -22,35 +23,39 @@ import (
 
 const gcsScope = "https://www.googleapis.com/auth/devstorage.read_write"
 
-func newGCS(query url.Values) (func(bucket string) api, error) {
+func resolveGCS(url.Values) (Settings, CredentialSource, error) {
+	emulator := strings.TrimSuffix(os.Getenv("STORAGE_EMULATOR_HOST"), "/")
+	if emulator != "" && !strings.Contains(emulator, "://") {
+		emulator = "http://" + emulator
+	}
+	return Settings{Endpoint: emulator}, newOAuthTokens(loadGoogleTokens), nil
+}
+
+func loadGoogleTokens() (oauth2.TokenSource, error) {
+	// Requests for tokens ignore the context of the read that triggers them, so they need their
+	// own timeout.
+	ctx := context.WithValue(context.Background(), oauth2.HTTPClient, &http.Client{Timeout: credentialsTimeout})
+	return google.DefaultTokenSource(ctx, gcsScope)
+}
+
+func newGCS(query url.Values, a Access) (func(bucket string) api, error) {
 	if err := checkParameters(query, "anonymous", "user_project"); err != nil {
 		return nil, err
 	}
-	endpoint := "https://storage.googleapis.com"
-	emulator := os.Getenv("STORAGE_EMULATOR_HOST")
-	if strings.Contains(emulator, "://") {
-		endpoint = strings.TrimSuffix(emulator, "/")
-	} else if emulator != "" {
-		endpoint = "http://" + emulator
-	}
-	anonymous, err := boolParameter(query, "anonymous", emulator != "")
+	endpoint := cmp.Or(a.Endpoint, "https://storage.googleapis.com")
+	isEmulator := a.Endpoint != ""
+	anonymous, err := boolParameter(query, "anonymous", isEmulator)
 	if err != nil {
 		return nil, err
 	}
-	tokens := &reloadable[oauth2.TokenSource]{load: func() (oauth2.TokenSource, error) {
-		// Requests for tokens ignore the context of the read that triggers them, so they need their
-		// own timeout.
-		ctx := context.WithValue(context.Background(), oauth2.HTTPClient, &http.Client{Timeout: credentialsTimeout})
-		return google.DefaultTokenSource(ctx, gcsScope)
-	}}
 	return func(bucket string) api {
 		return &gcsBucket{
 			bucket:    endpoint + "/storage/v1/b/" + bucket,
 			uploads:   endpoint + "/upload/storage/v1/b/" + bucket + "/o",
 			anonymous: anonymous,
 			project:   query.Get("user_project"),
-			tokens:    tokens,
-			http:      newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
+			tokens:    a.Credentials,
+			http:      a.newHTTPClient(),
 		}
 	}, nil
 }
@@ -62,26 +67,22 @@ type gcsBucket struct {
 	uploads   string // the URL to which objects are sent
 	anonymous bool
 	project   string // the one that pays for requests, if not the bucket's
-	tokens    *reloadable[oauth2.TokenSource]
+	tokens    CredentialSource
 	http      httpClient
 }
 
 func (b *gcsBucket) close()             { b.http.close() }
-func (b *gcsBucket) reloadCredentials() { b.tokens.reload() }
+func (b *gcsBucket) reloadCredentials() { b.tokens.Reload() }
 
 func (b *gcsBucket) authorize(req *http.Request) error {
 	if b.anonymous {
 		return nil
 	}
-	source, err := b.tokens.get()
+	credentials, err := obtain(req.Context(), b.tokens, errNoCredentials)
 	if err != nil {
-		return errNoCredentials
+		return err
 	}
-	token, err := source.Token()
-	if err != nil {
-		return errNoCredentials
-	}
-	token.SetAuthHeader(req)
+	req.Header.Set("Authorization", "Bearer "+credentials.Token)
 	return nil
 }
 

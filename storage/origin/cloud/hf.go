@@ -70,16 +70,15 @@ var (
 
 // A hub is the state that the origins of one store share.
 type hub struct {
-	endpoint *url.URL
-	domains  []string // to which a redirect may lead
-	token    *reloadable[string]
-	hadToken atomic.Bool // whether any request has had one
-	limits   rateLimits
-
-	classifier origin.Classifier
+	endpoint  *url.URL
+	domains   []string // to which a redirect may lead
+	access    Access
+	anonymous bool
+	hadToken  atomic.Bool // whether any request has had one
+	limits    rateLimits
 }
 
-func newHubStore(u objecturl.URL, query url.Values) (origin.Store, error) {
+func newHubStore(u objecturl.URL, query url.Values, a Access) (origin.Store, error) {
 	root := u.Path
 	if owner, _, _ := strings.Cut(root, "/"); strings.Contains(owner, "@") {
 		return origin.Store{}, errCredentials
@@ -87,15 +86,15 @@ func newHubStore(u objecturl.URL, query url.Values) (origin.Store, error) {
 	if root != "" && origin.CheckKey(root) != nil {
 		return origin.Store{}, errURL
 	}
-	h, err := newHub(query)
+	h, err := newHub(query, a)
 	if err != nil {
 		return origin.Store{}, err
 	}
 	open := func(inside string) (origin.Driver, error) { return h.open(path.Join(root, inside)) }
-	return origin.Store{Open: open, Classifier: &h.classifier}, nil
+	return origin.Store{Open: open}, nil
 }
 
-func newHub(query url.Values) (*hub, error) {
+func newHub(query url.Values, a Access) (*hub, error) {
 	if err := checkParameters(query, "endpoint", "cdn", "anonymous"); err != nil {
 		return nil, err
 	}
@@ -103,19 +102,29 @@ func newHub(query url.Values) (*hub, error) {
 	if err != nil {
 		return nil, err
 	}
-	endpoint, err := parseEndpoint(cmp.Or(query.Get("endpoint"), os.Getenv("HF_ENDPOINT"), "https://huggingface.co"))
+	endpoint, err := parseEndpoint(cmp.Or(a.Endpoint, "https://huggingface.co"))
 	if err != nil {
 		return nil, fmt.Errorf("%w; check HF_ENDPOINT and the parameter endpoint", err)
 	}
-	load := loadHubToken
-	if anonymous {
-		load = func() (string, error) { return "", nil }
-	}
 	return &hub{
-		endpoint: endpoint,
-		domains:  slices.Concat(hubDomains, []string{endpoint.Hostname()}, query["cdn"]),
-		token:    &reloadable[string]{load: load},
+		endpoint:  endpoint,
+		domains:   slices.Concat(hubDomains, []string{endpoint.Hostname()}, query["cdn"]),
+		access:    a,
+		anonymous: anonymous,
 	}, nil
+}
+
+func resolveHub(query url.Values) (Settings, CredentialSource, error) {
+	endpoint := cmp.Or(query.Get("endpoint"), os.Getenv("HF_ENDPOINT"))
+	return Settings{Endpoint: endpoint}, &hubToken{reloadable[string]{load: loadHubToken}}, nil
+}
+
+// A hubToken is the CredentialSource of the Hub.
+type hubToken struct{ reloadable[string] }
+
+func (t *hubToken) Get(context.Context) (Credentials, error) {
+	token, err := t.get()
+	return Credentials{Token: token}, err
 }
 
 // loadHubToken looks where huggingface_hub does. It returns "" if there is no token.
@@ -159,19 +168,32 @@ func (h *hub) open(location string) (origin.Driver, error) {
 	}
 	r := &hubRepository{
 		hub:      h,
-		http:     newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
+		http:     h.access.newHTTPClient(),
 		api:      h.endpoint.String() + "/api/" + kind + "/" + name,
 		resolver: h.endpoint.String() + "/" + strings.TrimPrefix(kind+"/", "models/") + name + "/resolve",
 		revision: revision,
 		commits:  newMemo[hubCommit](),
 		files:    newMemo[hubFile](),
 	}
-	return newBucket(r, prefix, &h.classifier), nil
+	return newBucket(r, prefix, h.access.Classifier), nil
 }
 
 // owns reports whether u is on the configured endpoint, which alone may see the token.
 func (h *hub) owns(u *url.URL) bool {
 	return u.Scheme == h.endpoint.Scheme && u.Host == h.endpoint.Host
+}
+
+// authorize adds the token to a request, if there is one and the request may have it.
+func (h *hub) authorize(req *http.Request) error {
+	if h.anonymous || !h.owns(req.URL) {
+		return nil
+	}
+	credentials, err := obtain(req.Context(), h.access.Credentials, errNoCredentials)
+	if credentials.Token != "" {
+		req.Header.Set("Authorization", "Bearer "+credentials.Token)
+		h.hadToken.Store(true)
+	}
+	return err
 }
 
 // redirectTarget returns where a response leads, provided that a node may go there.
@@ -254,7 +276,7 @@ type hubRepository struct {
 }
 
 func (r *hubRepository) close()             { r.http.close() }
-func (r *hubRepository) reloadCredentials() { r.hub.token.reload() }
+func (r *hubRepository) reloadCredentials() { r.hub.access.Credentials.Reload() }
 
 // HasSnapshots implements origin.Snapshotter.
 func (*hubRepository) HasSnapshots() bool { return true }
@@ -277,9 +299,8 @@ func (r *hubRepository) send(ctx context.Context, method, address, byteRange str
 	if byteRange != "" {
 		req.Header.Set("Range", byteRange)
 	}
-	if token, _ := r.hub.token.get(); token != "" && r.hub.owns(req.URL) { // loading cannot fail
-		req.Header.Set("Authorization", "Bearer "+token)
-		r.hub.hadToken.Store(true)
+	if err := r.hub.authorize(req); err != nil {
+		return nil, err
 	}
 	resp, err := r.http.Do(req)
 	if err != nil {

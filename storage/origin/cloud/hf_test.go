@@ -177,7 +177,8 @@ func TestHubToken(t *testing.T) {
 
 func TestHubRedirectTargets(t *testing.T) {
 	isolate(t)
-	h, err := newHub(map[string][]string{"endpoint": {"https://mirror.example/hub"}, "cdn": {"files.example"}})
+	mirror := Access{Settings: Settings{Endpoint: "https://mirror.example/hub"}}
+	h, err := newHub(map[string][]string{"cdn": {"files.example"}}, mirror)
 	require.NoError(t, err)
 	type outcome int
 	const (

@@ -119,7 +119,7 @@ func (r *reloadable[T]) get() (T, error) {
 	return r.source, r.err
 }
 
-func (r *reloadable[T]) reload() {
+func (r *reloadable[T]) Reload() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.stale = time.Since(r.loaded) >= reloadInterval

@@ -1,7 +1,6 @@
 package cloud
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,41 +13,28 @@ import (
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
-	"github.com/aws/aws-sdk-go-v2/config"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
-	"github.com/aws/smithy-go/logging"
 	smithyhttp "github.com/aws/smithy-go/transport/http"
 
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-func newS3(query url.Values) (func(bucket string) api, error) {
+func newS3(query url.Values, a Access) (func(bucket string) api, error) {
 	options, err := parseS3Options(query)
 	if err != nil {
 		return nil, err
 	}
-	configs := &reloadable[aws.Config]{load: func() (aws.Config, error) {
-		return config.LoadDefaultConfig(context.Background(), config.WithLogger(logging.Nop{}),
-			config.WithRegion(options.region), config.WithSharedConfigProfile(options.profile))
-	}}
-	cfg, err := configs.get()
-	if err != nil {
-		return nil, fmt.Errorf("load the AWS configuration: %w", err)
-	}
-	base, ok := cfg.HTTPClient.(*awshttp.BuildableClient) // this client trusts the CAs in AWS_CA_BUNDLE
-	if !ok {
-		base = awshttp.NewBuildableClient()
-	}
 	return func(bucket string) api {
-		b := &s3Bucket{name: bucket, options: options, configs: configs, http: newHTTPClient(base.GetTransport())}
-		b.client.Store(s3.NewFromConfig(cfg, func(o *s3.Options) {
-			if options.endpoint != "" {
-				o.BaseEndpoint = &options.endpoint
-			}
+		b := &s3Bucket{name: bucket, options: options, keys: a.Credentials, http: a.newHTTPClient()}
+		b.client.Store(s3.New(s3.Options{}, func(o *s3.Options) {
+			o.BaseEndpoint = optional(a.Endpoint)
 			// Self-hosted stores rarely have a DNS name for each bucket.
 			o.UsePathStyle = options.pathStyle && o.BaseEndpoint != nil
-			o.Region = cmp.Or(o.Region, "us-east-1")
+			o.Region = a.S3.Region
+			o.EndpointOptions.UseFIPSEndpoint = a.S3.FIPS
+			o.EndpointOptions.UseDualStackEndpoint = a.S3.DualStack
+			o.DisableS3ExpressSessionAuth = &a.S3.NoExpressSessions
 			o.HTTPClient = b.http
 			o.Retryer = aws.NopRetryer{} // origin.Origin does the retrying
 			o.RequestChecksumCalculation = aws.RequestChecksumCalculationWhenRequired
@@ -69,7 +55,7 @@ func newS3(query url.Values) (func(bucket string) api, error) {
 type s3Bucket struct {
 	name    string
 	options s3Options
-	configs *reloadable[aws.Config]
+	keys    CredentialSource
 	http    httpClient
 	client  atomic.Pointer[s3.Client]
 	getter  atomic.Pointer[s3Getter] // of the latest client that was used to read
@@ -78,21 +64,11 @@ type s3Bucket struct {
 }
 
 func (b *s3Bucket) close()             { b.http.close() }
-func (b *s3Bucket) reloadCredentials() { b.configs.reload() }
+func (b *s3Bucket) reloadCredentials() { b.keys.Reload() }
 
 func (b *s3Bucket) credentials(ctx context.Context) (aws.Credentials, error) {
-	cfg, err := b.configs.get()
-	if err != nil || cfg.Credentials == nil {
-		return aws.Credentials{}, errNoCredentials
-	}
-	creds, err := cfg.Credentials.Retrieve(ctx)
-	if ctx.Err() != nil {
-		return aws.Credentials{}, ctx.Err()
-	}
-	if err != nil {
-		return aws.Credentials{}, errNoCredentials
-	}
-	return creds, nil
+	keys, err := obtain(ctx, b.keys, errNoCredentials)
+	return aws.Credentials{AccessKeyID: keys.ID, SecretAccessKey: keys.Secret, SessionToken: keys.Token}, err
 }
 
 var validRegion = regexp.MustCompile(`^[a-z0-9-]{1,32}$`)

@@ -131,10 +131,11 @@ func TestReadOnlyAPI(t *testing.T) {
 	url, _, bucket := startSignedS3(t, s3test.Faults{})
 	s3Scheme := schemes["s3"]
 	defer func() { schemes["s3"] = s3Scheme }()
-	schemes["s3"] = bucketStore(func(query neturl.Values) (func(string) api, error) {
-		connect, err := newS3(query)
+	readOnly := bucketStore(func(query neturl.Values, a Access) (func(string) api, error) {
+		connect, err := newS3(query, a)
 		return func(bucket string) api { return struct{ api }{connect(bucket)} }, err
 	})
+	schemes["s3"] = scheme{resolveS3, readOnly}
 	s := memorySubject(bucket, false)
 	s.url = url
 	s.readOnly = true

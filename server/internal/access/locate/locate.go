@@ -205,7 +205,9 @@ func (f *Finder) resolveLinks(
 // client has just created a suitable one, it uses that.
 func (f *Finder) create(ctx context.Context, root, url string, r request) (Location, error) {
 	name := meta.DerivedName(root, r.writable)
-	result := f.creating.DoChan(name, func() (any, error) {
+	// A creation checks the origin with its requester's credentials, so others cannot share its outcome.
+	key := name + " " + origin.RequesterOf(ctx).ID()
+	result := f.creating.DoChan(key, func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), createTimeout)
 		defer cancel()
 		return nil, f.Creator.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Origin: root, Writable: r.writable})

@@ -24,7 +24,7 @@ type Scanner interface {
 // An Origin is the part of origin.Origin that listing jobs use.
 type Origin interface {
 	Scanner
-	origin.Snapshotter
+	HasSnapshots(context.Context) bool
 }
 
 // Origin returns the origin of a cache namespace, or a status error. It performs no authorization.

@@ -156,7 +156,7 @@ func (s *Service) describe(
 	invalidations := st.invalidations.Load()
 	id := st.lookupID(key.GetKey(), invalidations)
 	for {
-		f, started := st.ownerFlights.join(id)
+		f, started := st.ownerFlights.join(ctx, id)
 		if started {
 			defer f.leave()
 			defer st.ownerFlights.end(id, f)
@@ -164,7 +164,7 @@ func (s *Service) describe(
 			f.publish(ctx, blocks{}, err)
 			return d, err
 		}
-		_, err := f.wait(ctx)
+		_, err := st.ownerFlights.wait(ctx, id, f)
 		f.leave()
 		// This caller waited for another caller's request to the origin, which may have begun
 		// before the key was created. A caller that demands a fresh answer must therefore ask again

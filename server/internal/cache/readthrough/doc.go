@@ -55,7 +55,8 @@
 // # Invariants
 //
 //  1. Only a node's configuration defines stores. Requests supply a key, never an endpoint.
-//     Otherwise a client could make the node send its credentials to any server.
+//     Otherwise a client could make the node send its credentials to any server. The local cache
+//     has no credentials, and uses the store of the origin.Requester that a request names.
 //  2. The node derives a chunk's key from everything that determines the chunk's contents. A key
 //     therefore never names two byte strings, any cached chunk that passes its checksum is correct,
 //     and caches need no coherence protocol.

@@ -4,8 +4,18 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// maxSilence is how long a caller waits for another requester's read while the origin does not answer
+	// that requester. A mistake costs only a duplicate read.
+	maxSilence = time.Second
+	// silenceInterval is the time between a waiting caller's checks of that.
+	silenceInterval = maxSilence / 4
 )
 
 // flights lets concurrent requests for a chunk or an object's size and version share one read.
@@ -23,6 +33,8 @@ type flight struct {
 	chunk blocks // holds a reference to its buffer, if any, until the last user leaves
 	err   error
 	users atomic.Int32
+	// requester, if set, is the one whose credentials and proxy the read uses.
+	requester *origin.Requester
 
 	// Only the caller that started the flight uses published and ended, so they need no lock.
 	published, ended bool
@@ -31,7 +43,7 @@ type flight struct {
 // join returns the flight (read in progress) for a key, and starts one if there is none. A caller
 // that has started the flight must perform the read and call end. Every caller must finally call
 // leave.
-func (g *flights) join(key layout.CacheKey) (f *flight, started bool) {
+func (g *flights) join(ctx context.Context, key layout.CacheKey) (f *flight, started bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	f = g.active[key]
@@ -39,7 +51,7 @@ func (g *flights) join(key layout.CacheKey) (f *flight, started bool) {
 		if g.active == nil {
 			g.active = map[layout.CacheKey]*flight{}
 		}
-		f = &flight{done: make(chan struct{})}
+		f = &flight{done: make(chan struct{}), requester: origin.RequesterOf(ctx)}
 		g.active[key] = f
 		started = true
 	}
@@ -69,22 +81,47 @@ func (g *flights) end(key layout.CacheKey, f *flight) {
 		return
 	}
 	f.ended = true
-	g.mu.Lock()
-	delete(g.active, key)
-	g.mu.Unlock()
+	g.remove(key, f)
 	if !f.published {
 		close(f.done)
 	}
 }
 
+// remove keeps further callers from joining a flight.
+func (g *flights) remove(key layout.CacheKey, f *flight) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.active[key] == f {
+		delete(g.active, key)
+	}
+}
+
 // wait returns the shared read's outcome once there is one. The blocks are valid until the caller
 // calls leave.
-func (f *flight) wait(ctx context.Context) (blocks, error) {
-	select {
-	case <-f.done:
-		return f.chunk, f.err
-	case <-ctx.Done():
-		return blocks{}, ctx.Err()
+//
+// The read of another requester may fail or hang because of its credentials or its proxy. wait then
+// returns no outcome, so that the caller tries again with its own.
+func (g *flights) wait(ctx context.Context, key layout.CacheKey, f *flight) (blocks, error) {
+	foreign := f.requester != origin.RequesterOf(ctx)
+	var check <-chan time.Time
+	if foreign && f.requester != nil {
+		check = time.Tick(silenceInterval)
+	}
+	for {
+		select {
+		case <-f.done:
+			if !foreign || f.err == nil {
+				return f.chunk, f.err
+			}
+		case <-check:
+			if f.requester.Silence() < maxSilence {
+				continue
+			}
+		case <-ctx.Done():
+			return blocks{}, ctx.Err()
+		}
+		g.remove(key, f)
+		return blocks{}, nil
 	}
 }
 

@@ -173,13 +173,13 @@ func (st *store) noncurrentAttributes(ctx context.Context, obj origin.Object) (s
 
 func (s *meteredOrigin) findVersion(ctx context.Context, obj origin.Object) (origin.Object, error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	obj, err := s.raw.FindVersion(ctx, obj)
+	obj, err := s.raw.For(ctx).FindVersion(ctx, obj)
 	return obj, s.recordFailure(ctx, err)
 }
 
 func (s *meteredOrigin) statVersion(ctx context.Context, obj origin.Object) (origin.Object, error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	obj, err := s.raw.StatVersion(ctx, obj)
+	obj, err := s.raw.For(ctx).StatVersion(ctx, obj)
 	return obj, s.recordFailure(ctx, err)
 }
 
@@ -261,7 +261,7 @@ func (s *Service) GetVersioning(req *kvdv1.GetVersioningRequest, stream kvdv1.Ca
 	ctx, cancel := context.WithTimeout(stream.Context(), versioningTimeout)
 	defer cancel()
 	resp := &kvdv1.GetVersioningResponse{Done: true}
-	WithHeartbeats(stream, nil, func() { resp.Enabled, err = st.origin.raw.KeepsVersions(ctx) })
+	WithHeartbeats(stream, nil, func() { resp.Enabled, err = st.origin.raw.For(ctx).KeepsVersions(ctx) })
 	if err != nil {
 		resp.Doubt = ItemError(err).GetMessage()
 	}

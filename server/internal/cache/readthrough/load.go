@@ -208,7 +208,7 @@ func (l loader) loadRun(
 	flights := make(map[*chunk]*flight, len(run))
 	var own, shared []*chunk
 	for _, c := range run {
-		f, started := l.flights.join(c.key)
+		f, started := l.flights.join(ctx, c.key)
 		defer f.leave()
 		flights[c] = f
 		if !started {
@@ -249,7 +249,7 @@ func (l loader) loadRun(
 		l.flights.end(c.key, flights[c])
 	}
 	for _, c := range shared {
-		b, err := flights[c].wait(ctx)
+		b, err := l.flights.wait(ctx, c.key, flights[c])
 		// This request waited for another request's read, which fails if the object has changed in
 		// the origin. If this request names a revision (dataset version), it may be entitled to the
 		// object's old version, which the other request may not have looked for. It therefore tries
@@ -333,7 +333,7 @@ func (st *store) addPrefetched(ctx context.Context, o origin.Object, buf *buffer
 	if !st.identify(c, wanted) || c.size != len(buf.data) || st.locate(c) != kvdv1.Tier_TIER_ORIGIN {
 		return
 	}
-	f, started := st.ownerFlights.join(c.key)
+	f, started := st.ownerFlights.join(ctx, c.key)
 	if !started {
 		f.leave()
 		return

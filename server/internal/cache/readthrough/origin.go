@@ -43,12 +43,12 @@ type meteredOrigin struct {
 // reserve waits until the origin may have n more bytes in flight.
 func (s *meteredOrigin) reserve(ctx context.Context, n int) (release func(), err error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	return s.raw.Reserve(ctx, n)
+	return s.raw.For(ctx).Reserve(ctx, n)
 }
 
 func (s *meteredOrigin) stat(ctx context.Context, key string) (origin.Object, error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	obj, err := s.raw.Stat(ctx, key)
+	obj, err := s.raw.For(ctx).Stat(ctx, key)
 	return obj, s.recordFailure(ctx, err)
 }
 
@@ -57,7 +57,7 @@ func (s *meteredOrigin) readRange(
 ) error {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
-	if err := s.raw.ReadRange(ctx, obj, off, n, alloc); err != nil {
+	if err := s.raw.For(ctx).ReadRange(ctx, obj, off, n, alloc); err != nil {
 		return s.recordFailure(ctx, err)
 	}
 	s.countRead(start, n)
@@ -69,7 +69,7 @@ func (s *meteredOrigin) readFirst(
 ) (origin.Object, []byte, error) {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
-	obj, data, err := s.raw.ReadFirst(ctx, key, n, alloc)
+	obj, data, err := s.raw.For(ctx).ReadFirst(ctx, key, n, alloc)
 	if err != nil {
 		return origin.Object{}, nil, s.recordFailure(ctx, err)
 	}
@@ -79,18 +79,18 @@ func (s *meteredOrigin) readFirst(
 
 // Scan implements Scanner.
 func (s *meteredOrigin) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error] {
-	return s.observe(ctx, s.raw.Scan(ctx, prefix, shallow))
+	return s.observe(ctx, s.raw.For(ctx).Scan(ctx, prefix, shallow))
 }
 
-// HasSnapshots implements origin.Snapshotter.
-func (s *meteredOrigin) HasSnapshots() bool { return s.raw.HasSnapshots() }
+// HasSnapshots implements Origin.
+func (s *meteredOrigin) HasSnapshots(ctx context.Context) bool { return s.raw.For(ctx).HasSnapshots() }
 
 func (s *meteredOrigin) list(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return s.observe(ctx, s.raw.List(ctx, prefix, after))
+	return s.observe(ctx, s.raw.For(ctx).List(ctx, prefix, after))
 }
 
 func (s *meteredOrigin) listDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return s.observe(ctx, s.raw.ListDir(ctx, prefix, after))
+	return s.observe(ctx, s.raw.For(ctx).ListDir(ctx, prefix, after))
 }
 
 // observe wraps a listing so that its waits and failures appear in the metrics and the log.
@@ -145,7 +145,7 @@ func (s *Service) check(
 	timeout := checkTime(ctx, ns)
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	err = f(ctx, o)
+	err = f(ctx, o.For(ctx))
 	node := fmt.Sprintf("node %d: ", s.cfg.NodeID)
 	if s.cfg.FollowsOrigins { // the user of a local cache knows of no nodes
 		node = ""

@@ -42,6 +42,10 @@
 // Running all jobs on the leader was rejected. It would make heartbeats unnecessary, but every
 // change of leader would restart the jobs, and Raft leaders move for many harmless reasons.
 //
+// In the local cache, a job has the credentials of its origin.Requester. No other requester joins it,
+// and it stops when that one is removed. After a restart, it resumes when its client repeats the
+// request. The leader has no credentials with which to take a job over, so it deletes the job instead.
+//
 // This package also serves catalogs to clients that find no quorum (mirror.go). The
 // overview of that protocol is in package catalog, in mirror.go.
 //

@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -80,7 +81,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 		return nil, err
 	}
 	lists := want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_REFRESH
-	if lists && store.HasSnapshots() {
+	if lists && store.HasSnapshots(ctx) {
 		want = proto.CloneOf(want)
 		// An origin with snapshots, such as a repository with commits, is listed as a whole, so
 		// that a revision never mixes two snapshots.
@@ -90,13 +91,18 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 	if err != nil {
 		return nil, err
 	}
+	requester := origin.RequesterOf(ctx)
 	attempt := newID()
 	var j *kvdv1.Job
 	// The update ignores the client's cancellation. A canceled update might still record the job in
 	// the catalog, and then no node would run the job until its missing heartbeats were noticed.
 	_, err = s.cfg.Catalogs.Update(context.WithoutCancel(ctx), ns.GetId(), func(c catalog.Catalog) error {
-		j = s.existing(c, want)
+		j = s.existing(c, want, requester)
 		if j != nil {
+			// A job that has lost its requester in a restart of the node resumes here.
+			if requester != nil && j.FinishedUnixMs == 0 && s.requesterOf(j) == nil {
+				j.Attempt = attempt
+			}
 			return nil
 		}
 		sameRight := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return rightFor(j) != rightFor(want) })
@@ -111,7 +117,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 		return nil, err
 	}
 	if j.Attempt == attempt {
-		s.launch(ns, j)
+		s.launch(ns, j, requester)
 	}
 	return j, nil
 }
@@ -121,7 +127,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 // prefix that is already listed, it makes up a finished job. Otherwise it looks for an equivalent
 // running job, except for a refresh or an eviction: a job that began before such a request could
 // miss recent changes.
-func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
+func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job, requester *origin.Requester) *kvdv1.Job {
 	if j := c.Job(want.Id); j != nil {
 		return j
 	}
@@ -143,9 +149,19 @@ func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 		sameRevision := cmp.Or(warmedRevision(j), c.Head.Revision) == cmp.Or(warmedRevision(want), c.Head.Revision)
 		same := j.Kind == want.Kind && j.BytesPerSecond == want.BytesPerSecond && sameRevision
 		lists := j.Kind == kvdv1.Job_KIND_REFRESH && want.Kind == kvdv1.Job_KIND_LIST
-		if (same || lists) && bytes.Equal(j.Prefix, want.Prefix) {
+		if (same || lists) && bytes.Equal(j.Prefix, want.Prefix) && s.requesterOf(j) == requester {
 			return j
 		}
+	}
+	return nil
+}
+
+// requesterOf returns the requester for which this node runs a job, or nil.
+func (s *Service) requesterOf(j *kvdv1.Job) *origin.Requester {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if r := s.mu.runs[j.Attempt]; r != nil {
+		return r.requester
 	}
 	return nil
 }
@@ -210,6 +226,8 @@ type run struct {
 	job  *kvdv1.Job // as it was when the attempt began
 	stop context.CancelFunc
 	done chan struct{}
+	// requester is nil unless the job uses a client's credentials.
+	requester *origin.Requester
 
 	mu       sync.Mutex
 	progress *kvdv1.JobProgress
@@ -241,18 +259,22 @@ func (r *run) currentJob(c catalog.Catalog) (*kvdv1.Job, error) {
 
 // launch runs a job that the catalog assigns to this node. If the node stops first, the job stays
 // in the catalog for another node to take over.
-func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job) {
+func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job, requester *origin.Requester) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.stopped {
 		return
 	}
-	ctx, stop := context.WithCancel(s.cfg.Life.Context())
+	ctx, stop := context.WithCancel(origin.WithRequester(s.cfg.Life.Context(), requester))
 	r := &run{ns: ns, job: proto.CloneOf(j), stop: stop, done: make(chan struct{}), progress: &kvdv1.JobProgress{}}
 	r.progress.Revision = warmedRevision(j)
+	r.requester = requester
 	s.mu.runs[j.Attempt] = r
 	s.running.Go(func() {
 		defer stop()
+		if requester != nil {
+			defer context.AfterFunc(requester.Context(), stop)()
+		}
 		s.execute(ctx, r)
 		s.mu.Lock()
 		defer s.mu.Unlock()

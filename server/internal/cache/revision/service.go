@@ -63,7 +63,7 @@ type Directory interface {
 	ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, error)
 }
 
-// Config configures a Service. All fields except Metrics are required.
+// Config configures a Service. All fields except Requesters and Metrics are required.
 type Config struct {
 	NodeID uint64
 	// ScratchDir holds the unnamed files in which listings are sorted.
@@ -75,6 +75,8 @@ type Config struct {
 	// FollowsOrigins means that reads see what the origin has now instead of a stored listing of
 	// it.
 	FollowsOrigins bool
+	// Requesters is nil unless the node reads origins with the credentials of its clients.
+	Requesters *origin.Requesters
 
 	Namespaces *meta.Namespaces
 	Directory  Directory

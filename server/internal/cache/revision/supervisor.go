@@ -6,14 +6,14 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -107,16 +107,25 @@ func (s *Service) supervise(
 		return attempt
 	}
 	var watermark uint64
-	due := s.isRefreshDue(ns, peeked)
-	originAnswers := due && s.probe(ctx, ns)
+	var requester *origin.Requester
+	if s.cfg.Requesters != nil {
+		requester = s.cfg.Requesters.Using(ns.GetOrigin())
+	}
+	hasCredentials := s.cfg.Requesters == nil || requester != nil
+	due := hasCredentials && s.isRefreshDue(ns, peeked)
+	originAnswers := due && s.probe(origin.WithRequester(ctx, requester), ns)
 	maintain := func(c catalog.Catalog) error {
 		for _, j := range c.Running() {
-			if first, ok := seen[heartbeatOf(j)]; ok && time.Since(first) >= takeoverAfter {
+			switch first, ok := seen[heartbeatOf(j)]; {
+			case !ok || time.Since(first) < takeoverAfter:
+			case s.cfg.Requesters != nil:
+				c.Jobs = slices.DeleteFunc(c.Jobs, func(other *kvdv1.Job) bool { return other == j })
+			default:
 				j.Node = s.cfg.NodeID
 				j.Attempt = newAttempt()
 			}
 		}
-		if isFirstListingDue(ns, c) {
+		if hasCredentials && isFirstListingDue(ns, c) {
 			s.add(c, &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST}, newAttempt(), watermark)
 		}
 		if due && s.isRefreshDue(ns, c) {
@@ -152,7 +161,7 @@ func (s *Service) supervise(
 	}
 	for _, j := range c.Running() {
 		if attempts[j.Attempt] {
-			s.launch(ns, j)
+			s.launch(ns, j, requester)
 		}
 	}
 	return nil

@@ -1,0 +1,96 @@
+package cloud
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/url"
+	"os"
+	"strings"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/config"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/smithy-go/logging"
+)
+
+// s3Settings are the options of the SDK's client that its configuration determines.
+type s3Settings struct {
+	Region            string
+	FIPS              aws.FIPSEndpointState
+	DualStack         aws.DualStackEndpointState
+	NoExpressSessions bool
+}
+
+// partition identifies the group of regions within which a bucket's name is unique. It is empty for the
+// commercial regions.
+func (s s3Settings) partition() string {
+	for _, prefix := range []string{"cn-", "eusc-", "eu-isoe-", "us-gov-", "us-iso-", "us-isob-", "us-isof-"} {
+		if strings.HasPrefix(s.Region, prefix) {
+			return prefix
+		}
+	}
+	return ""
+}
+
+func resolveS3(query url.Values) (Settings, CredentialSource, error) {
+	options, err := parseS3Options(query)
+	if err != nil {
+		return Settings{}, nil, err
+	}
+	chain := &awsChain{}
+	chain.load = func() (aws.Config, error) {
+		return config.LoadDefaultConfig(context.Background(), config.WithLogger(logging.Nop{}),
+			config.WithRegion(options.region), config.WithSharedConfigProfile(options.profile))
+	}
+	cfg, err := chain.get()
+	if err != nil {
+		return Settings{}, nil, fmt.Errorf("load the AWS configuration: %w", err)
+	}
+	resolved := s3.NewFromConfig(cfg).Options()
+	s := Settings{
+		Endpoint: cmp.Or(options.endpoint, aws.ToString(resolved.BaseEndpoint)),
+		S3: s3Settings{
+			Region:            cmp.Or(resolved.Region, "us-east-1"),
+			FIPS:              resolved.EndpointOptions.UseFIPSEndpoint,
+			DualStack:         resolved.EndpointOptions.UseDualStackEndpoint,
+			NoExpressSessions: aws.ToBool(resolved.DisableS3ExpressSessionAuth),
+		},
+	}
+	if bundle := caBundle(cfg); bundle != "" {
+		s.OnlyCAs = true
+		if s.CAs, err = os.ReadFile(bundle); err != nil {
+			return Settings{}, nil, fmt.Errorf("load the AWS configuration: %w", err)
+		}
+	}
+	return s, chain, nil
+}
+
+// caBundle returns the file that AWS_CA_BUNDLE or the profile's ca_bundle names, or "".
+func caBundle(cfg aws.Config) (path string) {
+	for _, source := range cfg.ConfigSources {
+		switch source := source.(type) {
+		case config.EnvConfig:
+			path = cmp.Or(path, source.CustomCABundle)
+		case config.SharedConfig:
+			path = cmp.Or(path, source.CustomCABundle)
+		}
+	}
+	return path
+}
+
+// An awsChain is the SDK's default chain of credential providers.
+type awsChain struct{ reloadable[aws.Config] }
+
+func (c *awsChain) Get(ctx context.Context) (Credentials, error) {
+	cfg, err := c.get()
+	if err != nil || cfg.Credentials == nil {
+		return Credentials{}, errNoCredentials
+	}
+	keys, err := cfg.Credentials.Retrieve(ctx)
+	credentials := Credentials{ID: keys.AccessKeyID, Secret: keys.SecretAccessKey, Token: keys.SessionToken}
+	if keys.CanExpire {
+		credentials.Expires = keys.Expires
+	}
+	return credentials, err
+}
