@@ -65,18 +65,26 @@ func TestPosixtest(t *testing.T) {
 	checkExceptions(t, "posixtest.txt", failures)
 }
 
-// onBothBackends runs a test on a mount of a cluster, and on one that writes straight to a bucket.
-func onBothBackends(t *testing.T, test func(*testing.T, *mounted), args ...string) {
+// mountDirect mounts a new bucket for writing, without a cluster and with the default TTL.
+func mountDirect(t *testing.T, args ...string) *mounted {
+	return start(t, tempDir(t), nil, newBucket(t).url(""), append(args, "--writable")...)
+}
+
+func TestPjdfstest(t *testing.T) {
 	testutil.Slow(t)
-	t.Run("cluster", func(t *testing.T) { test(t, newNamespace(t).mount(args...)) })
+	t.Run("cluster", func(t *testing.T) {
+		checkExceptions(t, "pjdfstest.txt", runPjdfstest(t, newNamespace(t).mount("--allow-other")))
+	})
 	t.Run("direct", func(t *testing.T) {
-		test(t, start(t, tempDir(t), nil, newBucket(t).url(""), append(args, "--writable")...))
+		// These cases begin by creating a path of 4 KiB, and a bucket's names end at 1 KiB.
+		needsLongPath := func(name string) bool { return strings.HasSuffix(name, "::enametoolong_path") }
+		failures := runPjdfstest(t, mountDirect(t, "--allow-other"))
+		checkExceptions(t, "pjdfstest.txt", slices.DeleteFunc(failures, needsLongPath))
 	})
 }
 
-func TestPjdfstest(t *testing.T) { onBothBackends(t, runPjdfstest, "--allow-other") }
-
-func runPjdfstest(t *testing.T, m *mounted) {
+// runPjdfstest returns the names of the cases that fail.
+func runPjdfstest(t *testing.T, m *mounted) []string {
 	// The exit code only says that some tests failed.
 	out := shell(t, "testdata", "NO_COLOR=1 pjdfstest -c pjdfstest.toml -p "+m.dir+" || true")
 	summary := regexp.MustCompile(`(?m)^Summary: .*`).FindString(out)
@@ -87,10 +95,14 @@ func runPjdfstest(t *testing.T, m *mounted) {
 		t.Log(strings.Join(strings.Fields(match[0]), " "))
 		failures = append(failures, match[1])
 	}
-	checkExceptions(t, "pjdfstest.txt", failures)
+	return failures
 }
 
-func TestFsx(t *testing.T) { onBothBackends(t, runFsx) }
+func TestFsx(t *testing.T) {
+	testutil.Slow(t)
+	t.Run("cluster", func(t *testing.T) { runFsx(t, newNamespace(t).mount()) })
+	t.Run("direct", func(t *testing.T) { runFsx(t, mountDirect(t)) })
+}
 
 func runFsx(t *testing.T, m *mounted) {
 	command := fmt.Sprintf("fsx -f fsx.toml -N 100000 -S %d -P %s %s", testutil.Seed(t), tempDir(t), m.path("f"))
