@@ -149,7 +149,8 @@ func (s *settings) twoKeys(cmd *cobra.Command, args []string) ([]string, error) 
 	var urls [2]objecturl.URL
 	for i, arg := range args {
 		if areDirs {
-			arg = strings.TrimRight(arg, "/")
+			location, _, _ := strings.Cut(arg, "?")
+			arg = strings.TrimRight(location, "/") + arg[len(location):]
 		}
 		u, err := parseObjectURL(cmd, arg)
 		if err != nil {
