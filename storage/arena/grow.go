@@ -220,7 +220,7 @@ func (n *Namespace) releaseRegions(now time.Time) {
 	var gone []*region
 	n.mu.Lock()
 	for i, c := range n.mu.regions {
-		if c != nil && c.empty() && c.readers == 0 && (c.closed() || len(n.mu.shards) == 0) {
+		if c != nil && c.idle() && (c.closed() || len(n.mu.shards) == 0) {
 			if c.leaving() {
 				n.mu.growAfter = now.Add(handoverDelay)
 			}

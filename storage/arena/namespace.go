@@ -301,7 +301,7 @@ func (n *Namespace) free() error {
 	n.staging.mu.Lock()
 	defer n.staging.mu.Unlock()
 	for _, c := range n.staging.regions {
-		if c.empty() { // otherwise a stalled drive may still write to it
+		if c.idle() { // otherwise a stalled drive may still write to it
 			err = errors.Join(err, c.mem.Free())
 		}
 	}

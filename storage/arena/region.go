@@ -24,7 +24,7 @@ type region struct {
 	longest int
 	owner   []*slab // per page: a slab, a sentinel, or nil if free
 
-	readers int    // copies in progress without the lock; the memory must stay mapped for them
+	readers int    // accesses in progress without the lock; the memory must stay mapped for them
 	touched []bool // per huge page: an object has been placed in it
 
 	// releaseBy is set while the region is being emptied for release, which disables allocation
@@ -35,6 +35,9 @@ type region struct {
 func (c *region) leaving() bool { return !c.releaseBy.IsZero() }
 
 func (c *region) empty() bool { return c.freePages == c.pages() }
+
+// idle reports whether this process no longer uses the region's memory.
+func (c *region) idle() bool { return c.empty() && c.readers == 0 }
 
 // closed reports whether the region's free pages must not be allocated. Such a region is released
 // once it is empty.

@@ -80,22 +80,36 @@ func (n *Namespace) PrepareSlots(size int) {
 	if wanted <= n.staging.prepared.Load() {
 		return
 	}
-	n.growMu.Lock() // also keeps the regions from being released
-	defer n.growMu.Unlock()
-	for n.staged.Load() < wanted {
-		if !n.addStagingRegion(1) {
-			break
-		}
-	}
-	n.staging.mu.Lock()
-	regions := slices.Clone(n.staging.regions)
-	n.staging.mu.Unlock()
-	n.staging.prepared.Store(max(wanted, n.staging.prepared.Load()))
+	regions := n.acquireStaging(wanted)
 	for _, c := range regions { // in the order in which slots are taken
 		length := min(wanted, uint64(len(c.bytes)))
 		c.mem.Populate(0, length)
 		wanted -= length
 	}
+	n.staging.mu.Lock()
+	defer n.staging.mu.Unlock()
+	for _, c := range regions {
+		c.readers--
+	}
+}
+
+// acquireStaging grows the staging regions toward a total size, and returns them. It counts the caller
+// among their readers, so that they stay mapped without a lock.
+func (n *Namespace) acquireStaging(size uint64) []*stagingRegion {
+	n.growMu.Lock()
+	defer n.growMu.Unlock()
+	for n.staged.Load() < size {
+		if !n.addStagingRegion(1) {
+			break
+		}
+	}
+	n.staging.prepared.Store(max(size, n.staging.prepared.Load()))
+	n.staging.mu.Lock()
+	defer n.staging.mu.Unlock()
+	for _, c := range n.staging.regions {
+		c.readers++
+	}
+	return slices.Clone(n.staging.regions)
 }
 
 func (n *Namespace) findSlot(pages int) *Slot {
@@ -231,7 +245,7 @@ func (n *Namespace) yieldStaging(now time.Time, rival uint64) {
 
 // pastReuseDelay reports whether no client can still be reading c.
 func (n *Namespace) pastReuseDelay(c *stagingRegion, now time.Time) bool {
-	return c.empty() && now.Sub(c.lastUsed) >= n.a.cfg.ReuseDelay
+	return c.idle() && now.Sub(c.lastUsed) >= n.a.cfg.ReuseDelay
 }
 
 // releaseStaging frees the staging regions that are unwanted, or all if the namespace has no shards.

@@ -133,3 +133,17 @@ func TestPrepareSlots(t *testing.T) {
 	require.EqualValues(t, testStaging/2, a.staged.Load(), "other namespaces keep a share")
 	require.Len(t, takeSlots(n), testStaging>>20, "preparing takes no slot")
 }
+
+func TestStagingStaysMappedWhileItIsPrepared(t *testing.T) {
+	a, manual := newStagingArena(t)
+	n := a.OpenNamespace(1)
+	n.PrepareSlots(1)
+	regions := n.acquireStaging(1)
+	later := manual.Now().Add(testReuseDelay)
+	n.releaseStaging(later)
+	require.EqualValues(t, minStagingRegion, a.staged.Load())
+
+	regions[0].readers--
+	n.releaseStaging(later)
+	require.Zero(t, a.staged.Load())
+}
