@@ -52,7 +52,7 @@ func (a *Arena) NewRecord(shard, replica, term uint64) (*Record, error) {
 	if slot >= a.control.slots {
 		a.control.taken.Store(a.control.slots)
 		return nil, fmt.Errorf("%w: cannot open shard %d replica %d because all %d control "+
-			"records are used; restart the node or raise the number of slots",
+			"records are used; restart the node to free those of removed replicas",
 			ErrNoSlot, shard, replica, a.control.slots)
 	}
 	r := &Record{
