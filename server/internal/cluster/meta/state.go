@@ -113,8 +113,7 @@ func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (
 }
 
 func errUnsupported(op any) error {
-	return fmt.Errorf("%w: meta group log contains a command of type %T that this version of kvd cannot apply",
-		engine.ErrCorrupt, op)
+	return fmt.Errorf("%w: unknown meta group command %T; upgrade kvd on this node", engine.ErrFormat, op)
 }
 
 func uint32Key(id uint32) []byte { return binary.BigEndian.AppendUint32(nil, id) }

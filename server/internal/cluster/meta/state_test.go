@@ -81,7 +81,7 @@ func TestUnsupportedCommand(t *testing.T) {
 		{Op: &kvdv1.Command_Node{Node: &kvdv1.NodeOp{}}},
 	} {
 		_, err := newFixture(t).tryApply(cmd)
-		require.ErrorIs(t, err, engine.ErrCorrupt, "%v", cmd)
+		require.ErrorIs(t, err, engine.ErrFormat, "%v", cmd)
 	}
 }
 

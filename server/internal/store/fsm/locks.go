@@ -293,7 +293,7 @@ func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResp
 			e.state.Fence = max(e.state.Fence, req.GetFence())
 			return nil
 		}
-		return fmt.Errorf("%w: unknown lock action %v; upgrade kvd on this node", engine.ErrCorrupt, req.GetAction())
+		return fmt.Errorf("%w: unknown lock action %v; upgrade kvd on this node", engine.ErrFormat, req.GetAction())
 	})
 }
 

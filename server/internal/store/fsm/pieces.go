@@ -297,7 +297,7 @@ func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOu
 		case *kvdv1.PieceOp_Step_Update:
 			outcomes[i], err = s.updatePiece(b, change.Update)
 		default:
-			err = fmt.Errorf("%w: unknown change of a piece; upgrade kvd on this node", engine.ErrCorrupt)
+			err = fmt.Errorf("%w: unknown change of a piece; upgrade kvd on this node", engine.ErrFormat)
 		}
 		if err != nil {
 			return nil, err

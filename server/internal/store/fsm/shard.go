@@ -266,7 +266,7 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 	case *kvdv1.Command_Expire:
 		return nil, s.expire(b, index, op.Expire)
 	default:
-		return nil, fmt.Errorf("%w: unknown shard command %T; upgrade kvd on this node", engine.ErrCorrupt, op)
+		return nil, fmt.Errorf("%w: unknown shard command %T; upgrade kvd on this node", engine.ErrFormat, op)
 	}
 }
 

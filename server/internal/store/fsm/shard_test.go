@@ -485,11 +485,17 @@ func TestInvalidEntriesAndItems(t *testing.T) {
 		"delete from wrong shard": deleteCommand(1, &kvdv1.DeleteOp{NamespaceId: 1, Key: foreign}),
 		"put without a key":       putCommand(1, put(1, "", "v")),
 		"long key":                putCommand(1, put(1, strings.Repeat("k", layout.MaxKeySize+1), "v")),
-		"no operation":            {LeaderUnixMs: 1},
-		"namespace":               {Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{}}},
 	} {
 		_, err := r.shard.Apply([]raft.Entry{command(t, 3, c)}, 3, 1)
 		require.ErrorIs(t, err, engine.ErrCorrupt, what)
+	}
+	// A newer version may have written these, so they are no reason to give up the replica.
+	for what, c := range map[string]*kvdv1.Command{
+		"no operation": {LeaderUnixMs: 1},
+		"namespace":    {Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{}}},
+	} {
+		_, err := r.shard.Apply([]raft.Entry{command(t, 3, c)}, 3, 1)
+		require.ErrorIs(t, err, engine.ErrFormat, what)
 	}
 	_, err := r.shard.Apply([]raft.Entry{{Index: 3, Term: 1, Data: []byte{0xff}}}, 3, 1)
 	require.ErrorIs(t, err, engine.ErrCorrupt)

@@ -252,7 +252,7 @@ func (s *Shard) applyUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 		return uploadApplied, s.restoreReferences(b, op)
 	}
 	return WriteResult{}, fmt.Errorf("%w: unknown upload action %v; upgrade kvd on this node",
-		engine.ErrCorrupt, op.GetAction())
+		engine.ErrFormat, op.GetAction())
 }
 
 // beginUpload creates the record of an open upload. It already checks the put's precondition, so

@@ -391,7 +391,7 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 			c.Attempts = 0
 		}
 	default:
-		return fmt.Errorf("%w: unknown write-back action %v; upgrade kvd on this node", engine.ErrCorrupt, step.GetAction())
+		return fmt.Errorf("%w: unknown write-back action %v; upgrade kvd on this node", engine.ErrFormat, step.GetAction())
 	}
 	return s.saveChange(b, namespace, c)
 }
