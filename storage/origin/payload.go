@@ -7,45 +7,128 @@ import (
 	"sync"
 )
 
+const (
+	// maxBufferedPart is the size of the largest part that PutPartFrom holds in memory. The parts of the
+	// largest objects exceed the whole memory of a small node.
+	maxBufferedPart = 32 << 20
+	// streamBytes is how much of a larger part is in memory at a time.
+	streamBytes = 8 << 20
+)
+
 // A Payload lends a caller's bytes to a driver for one attempt. An HTTP transport or an abandoned
 // file system call may go on reading after the attempt, when the caller has reused its buffers. Such
 // reads fail, so they cannot send wrong bytes.
 type Payload struct {
 	ctx      context.Context // of the attempt
-	segments [][]byte
+	size     int64
+	load     Loader // nil if all bytes are in memory
 	progress func()
 
 	mu      sync.Mutex
+	loaded  loadedRange
+	loadErr error
 	revoked bool
 }
 
+// A Loader returns the n bytes at an offset as consecutive segments, which stay valid until free is
+// called. It must return the same bytes each time, and must return soon after ctx is done.
+type Loader func(ctx context.Context, off, n int64) (segments [][]byte, free func(), err error)
+
+// A loadedRange is the range of a Payload that is in memory.
+type loadedRange struct {
+	offset   int64
+	segments [][]byte
+	free     func() // may be nil
+}
+
+// from returns the bytes from an offset in the Payload to the end of their segment, or nil if the range
+// does not contain that offset.
+func (r *loadedRange) from(off int64) []byte {
+	off -= r.offset
+	if off < 0 {
+		return nil
+	}
+	for _, s := range r.segments {
+		if off < int64(len(s)) {
+			return s[off:]
+		}
+		off -= int64(len(s))
+	}
+	return nil
+}
+
+func (r *loadedRange) release() {
+	if r.free != nil {
+		r.free()
+	}
+	*r = loadedRange{}
+}
+
 func newPayload(ctx context.Context, segments ...[]byte) *Payload {
-	w := watchdogOf(ctx)
-	p := &Payload{ctx: ctx, segments: segments, progress: w.progress}
-	w.transferred = p.Size()
+	var size int64
+	for _, s := range segments {
+		size += int64(len(s))
+	}
+	p := newStreamedPayload(ctx, size, nil)
+	p.loaded.segments = segments
 	return p
+}
+
+// newStreamedPayload returns a Payload that keeps at most streamBytes in memory.
+func newStreamedPayload(ctx context.Context, size int64, load Loader) *Payload {
+	w := watchdogOf(ctx)
+	w.transferred = size
+	return &Payload{ctx: ctx, size: size, load: load, progress: w.progress}
 }
 
 func (p *Payload) revoke() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.revoked = true
+	p.loaded.release()
+}
+
+// loadError returns the error with which the Loader has failed during the attempt, or nil.
+func (p *Payload) loadError() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.loadErr
+}
+
+// fromLocked returns at least one of the bytes from an offset on. They are valid until the next call.
+func (p *Payload) fromLocked(off int64) ([]byte, error) {
+	if data := p.loaded.from(off); data != nil {
+		return data, nil
+	}
+	p.loaded.release()
+	segments, free, err := p.load(p.ctx, off, min(streamBytes, p.size-off))
+	if err != nil {
+		if p.ctx.Err() == nil {
+			p.loadErr = err
+		}
+		return nil, err
+	}
+	p.progress()
+	p.loaded = loadedRange{offset: off, segments: segments, free: free}
+	return p.loaded.from(off), nil
 }
 
 // Size returns the number of bytes.
-func (p *Payload) Size() (size int64) {
-	for _, s := range p.segments {
-		size += int64(len(s))
-	}
-	return size
-}
+func (p *Payload) Size() int64 { return p.size }
 
 // Checksum returns the CRC-32 of the bytes. Call it only on the attempt's goroutine.
-func (p *Payload) Checksum(table *crc32.Table) (sum uint32) {
-	for _, s := range p.segments {
-		sum = crc32.Update(sum, table, s)
+func (p *Payload) Checksum(table *crc32.Table) (sum uint32, _ error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for off := int64(0); off < p.size; {
+		data, err := p.fromLocked(off)
+		if err != nil {
+			return 0, err
+		}
+		sum = crc32.Update(sum, table, data)
+		off += int64(len(data))
 	}
-	return sum
+	return sum, nil
 }
 
 // Open returns a reader of the bytes. Reading counts as progress of the attempt.
@@ -63,13 +146,17 @@ func (p *Payload) ReadAt(b []byte, off int64) (int, error) {
 	}
 	p.progress()
 	n := 0
-	for _, s := range p.segments {
-		skipped := min(off, int64(len(s)))
-		off -= skipped
-		n += copy(b[n:], s[skipped:])
-		if n == len(b) {
-			return n, nil
+	for n < len(b) {
+		if off >= p.size {
+			return n, io.EOF
 		}
+		data, err := p.fromLocked(off)
+		if err != nil {
+			return n, err
+		}
+		copied := copy(b[n:], data)
+		n += copied
+		off += int64(copied)
 	}
-	return n, io.EOF
+	return n, nil
 }

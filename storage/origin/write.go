@@ -458,6 +458,51 @@ func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, segments ...[]by
 	return p, o.wrap("upload", u.Key, err)
 }
 
+// PutPartFrom is like PutPart for a part of the given size that is not in memory yet. It reserves the
+// memory that it needs, and returns the errors of load unchanged. A large part is streamed. Stores need
+// its checksum before its bytes, so each attempt may then load it twice.
+func (o *Origin) PutPartFrom(ctx context.Context, u Upload, p Part, size int64, load Loader) (Part, error) {
+	if size > maxBufferedPart {
+		return o.streamPart(ctx, u, p, size, load)
+	}
+	release, err := o.Reserve(ctx, int(size))
+	if err != nil {
+		return p, err
+	}
+	defer release()
+	segments, free, err := load(ctx, 0, size)
+	if err != nil {
+		return p, err
+	}
+	defer free()
+	return o.PutPart(ctx, u, p, segments...)
+}
+
+func (o *Origin) streamPart(ctx context.Context, u Upload, p Part, size int64, load Loader) (Part, error) {
+	release, err := o.Reserve(ctx, streamBytes)
+	if err != nil {
+		return p, err
+	}
+	defer release()
+	var loadErr error
+	err = o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
+		ctx, cancel := context.WithCancel(ctx)
+		payload := newStreamedPayload(ctx, size, load)
+		defer payload.revoke()
+		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
+		cancel() // a transport that is still reading may be waiting for load
+		loadErr = payload.loadError()
+		if loadErr != nil {
+			return loadErr // the driver takes a body that fails for a fault of the store
+		}
+		return err
+	})
+	if loadErr != nil {
+		return p, loadErr
+	}
+	return p, o.wrap("upload", u.Key, err)
+}
+
 // CopyParts fills an upload with a copy of source, an object in the origin that is not empty. It
 // returns [ErrChanged] if source.Version is no longer current.
 func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part, error) {

@@ -57,7 +57,11 @@ func (b *gcsBucket) post(ctx context.Context, address, contentType string, body 
 func (b *gcsBucket) insert(
 	ctx context.Context, obj gcsResource, query url.Values, data *origin.Payload,
 ) (string, error) {
-	obj.CRC32C = encodeChecksum(data.Checksum(castagnoli))
+	sum, err := data.Checksum(castagnoli)
+	if err != nil {
+		return "", err
+	}
+	obj.CRC32C = encodeChecksum(sum)
 	resource, err := json.Marshal(obj)
 	if err != nil {
 		return "", err

@@ -69,20 +69,24 @@ func (b *s3Bucket) conditionally(
 }
 
 func (b *s3Bucket) put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
+	sum, err := data.Checksum(crc32.IEEETable)
+	if err != nil {
+		return "", err
+	}
 	in := s3.PutObjectInput{
 		Bucket:        &b.name,
 		Key:           &w.Key,
 		ContentType:   &w.ContentType,
 		Metadata:      w.Metadata,
 		ContentLength: new(data.Size()),
-		ChecksumCRC32: new(encodeChecksum(data.Checksum(crc32.IEEETable))),
+		ChecksumCRC32: new(encodeChecksum(sum)),
 	}
 	kind := putIfMatch
 	if w.Replaces == "" {
 		kind = putIfAbsent
 	}
 	var out *s3.PutObjectOutput
-	err := b.conditionally(kind, w, func(ifMatch, ifNoneMatch *string) error {
+	err = b.conditionally(kind, w, func(ifMatch, ifNoneMatch *string) error {
 		in.IfMatch = ifMatch
 		in.IfNoneMatch = ifNoneMatch
 		return b.create(w, func(c *s3.Client, headers func(*s3.Options)) (err error) {
@@ -136,9 +140,12 @@ func (b *s3Bucket) createUpload(ctx context.Context, w origin.Write, _ string) (
 // putPart has the store verify a checksum. The upload does not declare one, because MinIO would then
 // refuse to copy parts into it.
 func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
-	checksum := encodeChecksum(data.Checksum(crc32.IEEETable))
+	sum, err := data.Checksum(crc32.IEEETable)
+	if err != nil {
+		return "", err
+	}
 	var out *s3.UploadPartOutput
-	err := b.do(func(c *s3.Client) (err error) {
+	err = b.do(func(c *s3.Client) (err error) {
 		out, err = c.UploadPart(ctx, &s3.UploadPartInput{
 			Bucket:        &b.name,
 			Key:           &u.Key,
@@ -146,7 +153,7 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 			PartNumber:    new(int32(p.Number)),
 			Body:          data.Open(),
 			ContentLength: new(data.Size()),
-			ChecksumCRC32: &checksum,
+			ChecksumCRC32: new(encodeChecksum(sum)),
 		}, unsignedPayload)
 		return err
 	})

@@ -94,19 +94,12 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 		return "", err
 	}
 	s.yieldToWriters(ctx)
-	release, err := o.Reserve(ctx, int(m.Size))
-	if err != nil {
-		return "", err
+	load := func(ctx context.Context, off, n int64) ([][]byte, func(), error) {
+		return s.cfg.Reader.Load(ctx, ns.GetId(), layout.Compose(layout.ValueID{}, m.Slice(off, n)))
 	}
-	defer release()
-	segments, free, err := s.cfg.Reader.Load(ctx, ns.GetId(), m)
-	if err != nil {
-		return "", err
-	}
-	defer free()
 	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
 	part := origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}
-	part, err = o.PutPart(ctx, upload, part, segments...)
+	part, err = o.PutPartFrom(ctx, upload, part, m.Size, load)
 	return part.Tag, err
 }
 
