@@ -60,6 +60,7 @@ type task struct {
 	queue            fsm.Queue
 	originClock      *originClock
 	serverSideCopies *semaphore.Weighted
+	sharedParts      chan struct{}
 	// checkEarlier returns an error while a queued write before the given Raft log index cannot be
 	// uploaded because its data is lost or on unreachable nodes.
 	checkEarlier func(index uint64) error
@@ -449,11 +450,14 @@ func (t *task) sendParts(ctx context.Context) error {
 	var failed atomic.Bool
 	var g errgroup.Group
 	g.SetLimit(maxParts)
+	reserved := make(chan struct{}, reservedParts)
 	for i, p := range t.parts {
 		if p.Tag != "" || failed.Load() {
 			continue
 		}
+		release := acquireEither(reserved, t.sharedParts)
 		g.Go(func() error {
+			defer release()
 			part := layout.Compose(layout.ValueID{}, m.Slice(p.Offset, min(size, m.Size-p.Offset)))
 			sent, err := t.cluster.SendPart(ctx, t.index, t.upload, p, part)
 			if err != nil {
@@ -467,6 +471,16 @@ func (t *task) sendParts(ctx context.Context) error {
 		})
 	}
 	return g.Wait()
+}
+
+// acquireEither waits for a unit of one of two semaphores.
+func acquireEither(a, b chan struct{}) (release func()) {
+	select {
+	case a <- struct{}{}:
+		return func() { <-a }
+	case b <- struct{}{}:
+		return func() { <-b }
+	}
 }
 
 func (t *task) manifest() (layout.Manifest, error) {

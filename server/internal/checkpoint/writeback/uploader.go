@@ -70,6 +70,10 @@ const (
 	maxCopyWeight       = 8
 	// maxParts limits the number of one value's parts that are in flight or waiting for a node.
 	maxParts = 256
+	// Each such part takes a goroutine on the leader, which may be a small node. All values therefore
+	// share maxSharedParts. Each also has reservedParts, so that later values cannot hold it up.
+	maxSharedParts = 4096
+	reservedParts  = minWindow
 
 	minRetryDelay = 100 * time.Millisecond
 	maxRetryDelay = 2 * time.Second
@@ -142,6 +146,7 @@ type uploader struct {
 	queue            fsm.Queue
 	originClock      *originClock
 	serverSideCopies *semaphore.Weighted
+	sharedParts      chan struct{} // a semaphore; see maxSharedParts
 	pauses           chan pause
 
 	mu    sync.Mutex
@@ -160,6 +165,7 @@ func newUploader(cfg uploaderConfig) *uploader {
 		queue:            cfg.shard.Queue(cfg.scope.Namespace),
 		originClock:      &originClock{local: cfg.clock, originNow: cfg.origin.Now},
 		serverSideCopies: semaphore.NewWeighted(maxServerSideCopies),
+		sharedParts:      make(chan struct{}, maxSharedParts),
 		pauses:           make(chan pause),
 	}
 }
@@ -271,6 +277,7 @@ func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
 		turn:             turn,
 		queue:            u.queue,
 		serverSideCopies: u.serverSideCopies,
+		sharedParts:      u.sharedParts,
 		checkEarlier:     u.checkEarlier,
 		change:           c,
 		alone:            u.cluster.Alone(),
