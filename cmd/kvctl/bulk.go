@@ -15,16 +15,25 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/machine"
 )
 
 // These constants limit how many tasks of a bulk command run at once. Each running task reserves
-// its value's size, clamped to [minTaskBytes, maxTaskBytes], from a budget of windowBytes. The
-// limit is therefore between 4 and 128 tasks.
+// its value's size, clamped to [minTaskBytes, maxTaskBytes], from a budget of windowBytes. On a
+// small machine, the limit is therefore between 4 and 128 tasks.
 const (
-	windowBytes  = 32 << 20
-	minTaskBytes = 256 << 10
-	maxTaskBytes = 8 << 20
+	minWindowBytes = 32 << 20
+	minTaskBytes   = 256 << 10
+	maxTaskBytes   = 8 << 20
 )
+
+// windowBytes returns the budget of a job's running tasks, each of which may have a file and a connection open.
+func windowBytes() int64 {
+	m := machine.Detect()
+	maxTasks := int64(m.OpenFiles / 8)
+	affordable := min(int64(m.SaveBytes()), maxTasks*minTaskBytes)
+	return max(affordable, minWindowBytes)
+}
 
 // errUnchanged is the result of a task whose destination was already up to date.
 var errUnchanged = errors.New("unchanged")
@@ -74,7 +83,7 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 		j := &job{
 			client:   c,
 			progress: newProgress(cmd.ErrOrStderr(), cmd.Name()),
-			window:   semaphore.NewWeighted(windowBytes),
+			window:   semaphore.NewWeighted(windowBytes()),
 		}
 		j.ctx, j.stop = context.WithCancelCause(ctx)
 		defer j.stop(nil)

@@ -17,8 +17,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// A dump of a cache namespace may have to wait for the origin, so it gets windowBytes for each node, up
-// to maxDumpWindows times.
+// A dump of a cache namespace may have to wait for the origin, so it gets at least minWindowBytes for each
+// node, up to maxDumpWindows times.
 const maxDumpWindows = 8
 
 func newDump(s *settings) *cobra.Command {
@@ -59,7 +59,8 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 				}
 				j.client = view
 				if view.Origin() != "" {
-					j.window = semaphore.NewWeighted(windowBytes * int64(min(max(len(view.Stats().Peers), 1), maxDumpWindows)))
+					nodes := int64(min(len(view.Stats().Peers), maxDumpWindows))
+					j.window = semaphore.NewWeighted(max(windowBytes(), nodes*minWindowBytes))
 				}
 				d := &dumper{job: j, root: root}
 				return j.forEachKey(prefix, func(it client.Item) error {
