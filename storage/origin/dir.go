@@ -56,8 +56,7 @@ type dirDriver struct {
 	unconfined bool
 	// direct is set for a [Direct], which leaves nothing of its own in the directory. The directory may
 	// therefore be empty, and has no UploadDir.
-	direct   bool
-	keyLocks [maxFileCalls]sync.Mutex // see lockKey
+	direct bool
 
 	classifier Classifier
 }

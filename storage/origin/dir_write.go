@@ -13,7 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/storage/layout"
@@ -159,15 +158,34 @@ func (d *dirDriver) Inspect(ctx context.Context, key string) (Object, string, er
 	return found.object, found.writeID, err
 }
 
-// lockKey makes the check of a key's version and the change that follows atomic within this process.
-// Only a Direct needs that, because a cluster changes each key from one goroutine.
-func (d *dirDriver) lockKey(key string) (unlock func()) {
-	if !d.direct {
-		return func() {}
+// ifVersion calls change if checkVersion succeeds.
+//
+// A cluster changes each key from one goroutine, but direct writers know nothing of each other. They
+// lock the key's directory, which leaves no file behind and does not interfere with the locks that
+// programs take on the file. NFS and Lustre enforce that lock only within a host.
+func (d *dirDriver) ifVersion(root *os.Root, key, version string, change func() error) error {
+	if d.direct {
+		dir, err := d.openToRead(root, path.Dir(key))
+		if err != nil {
+			return err
+		}
+		defer dir.Close() // releases the lock
+		if err := lockExclusive(dir); err != nil {
+			return &fs.PathError{Op: "flock", Path: dir.Name(), Err: err}
+		}
 	}
-	mu := &d.keyLocks[xxh3.HashString(key)%uint64(len(d.keyLocks))]
-	mu.Lock()
-	return mu.Unlock
+	if err := d.checkVersion(root, key, version); err != nil {
+		return err
+	}
+	return change()
+}
+
+func lockExclusive(f *os.File) error {
+	for {
+		if err := unix.Flock(int(f.Fd()), unix.LOCK_EX); !errors.Is(err, unix.EINTR) {
+			return err
+		}
+	}
 }
 
 // checkVersion returns ErrChanged unless key has the version, or is absent and the version is empty.
@@ -251,14 +269,13 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	if err := makeDir(root, path.Dir(w.Key), path.Dir(w.Source)); err != nil {
 		return "", err
 	}
-	defer d.lockKey(w.Key)()
-	if err := d.checkVersion(root, w.Key, w.Replaces); err != nil {
-		return "", err
+	move := func() error {
+		if err := expired(ctx); err != nil {
+			return err
+		}
+		return d.moveIntoPlace(root, d.tempName(uploadID), w)
 	}
-	if err := expired(ctx); err != nil {
-		return "", err
-	}
-	if err := d.moveIntoPlace(root, d.tempName(uploadID), w); err != nil {
+	if err := d.ifVersion(root, w.Key, w.Replaces, move); err != nil {
 		return "", err
 	}
 	if err := settle(root, w.Key); err != nil {
@@ -284,8 +301,8 @@ func advanceModTime(root *os.Root, temp, key string) {
 	}
 }
 
-// moveIntoPlace is like rename. Nothing else keeps two direct writers from both creating a key, so
-// they do that exclusively if the file system can.
+// moveIntoPlace is like rename. Nothing else keeps direct writers on two hosts from both creating a key,
+// so they do that exclusively if the file system can.
 func (d *dirDriver) moveIntoPlace(root *os.Root, from string, w Write) error {
 	if !d.direct || w.Replaces != "" {
 		return rename(root, from, w)
@@ -340,17 +357,16 @@ func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
 		return d.deleteMarker(ctx, key)
 	}
 	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
-		defer d.lockKey(key)()
-		if err := d.checkVersion(root, key, version); err != nil {
-			return struct{}{}, err
+		remove := func() error {
+			if err := checkDelete(root, key); err != nil {
+				return err
+			}
+			if err := expired(ctx); err != nil {
+				return err
+			}
+			return root.Remove(key)
 		}
-		if err := checkDelete(root, key); err != nil {
-			return struct{}{}, err
-		}
-		if err := expired(ctx); err != nil {
-			return struct{}{}, err
-		}
-		if err := root.Remove(key); err != nil {
+		if err := d.ifVersion(root, key, version, remove); err != nil {
 			return struct{}{}, err
 		}
 		removeEmptyAncestors(root, key)

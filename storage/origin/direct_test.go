@@ -3,10 +3,12 @@ package origin
 import (
 	"context"
 	"log/slog"
+	"os"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -75,4 +77,21 @@ func TestDirectTimeoutCountsFromProgress(t *testing.T) {
 			require.Equal(t, []string{"key"}, changed, c.name)
 		})
 	}
+}
+
+func TestDirectChangeOfAFileExcludesOtherProcesses(t *testing.T) {
+	root, err := os.OpenRoot(t.TempDir())
+	require.NoError(t, err)
+	defer root.Close()
+	require.NoError(t, root.Mkdir("run", 0o777))
+	// A lock belongs to an open file, so this one stands for a process with the URL of the subdirectory.
+	rival, err := root.Open("run")
+	require.NoError(t, err)
+	defer rival.Close()
+	tryLock := func() error { return unix.Flock(int(rival.Fd()), unix.LOCK_SH|unix.LOCK_NB) }
+
+	d := &dirDriver{store: root.Name(), direct: true}
+	require.ErrorIs(t, d.ifVersion(root, "run/log", "", tryLock), unix.EWOULDBLOCK)
+	require.ErrorIs(t, d.ifVersion(root, "run/log", "other", tryLock), ErrChanged)
+	require.NoError(t, tryLock())
 }
