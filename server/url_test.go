@@ -207,13 +207,14 @@ func TestOverlapCheckThatTimesOutCanBeRetried(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		var hung atomic.Bool
 		first, second := origin.DirStore(t.TempDir()), origin.DirStore(t.TempDir())
+		unrelated := origin.Store{URL: "s3://unrelated/", Open: origin.DirStore(t.TempDir()).Open}
 		open := first.Open
 		first.Open = func(path string) (origin.Driver, error) {
 			d, err := open(path)
 			return hungDriver{d, &hung}, err
 		}
 		u := urlFixture{writableFixture: startWritable(t, 3, 0, func(cfg *Config) {
-			cfg.Stores = append(cfg.Stores, first, second)
+			cfg.Stores = append(cfg.Stores, first, second, unrelated)
 		})}
 		define := func(name, url string) error {
 			_, err := u.admin.CreateNamespace(u.ctx, admin.NamespaceSpec{Name: name, Origin: url, Writable: true})
@@ -221,6 +222,7 @@ func TestOverlapCheckThatTimesOutCanBeRetried(t *testing.T) {
 		}
 		require.NoError(t, define("first", first.URL))
 		hung.Store(true)
+		require.NoError(t, define("unrelated", unrelated.URL))
 		err := define("second", second.URL)
 		require.True(t, client.Retryable(err), err)
 		hung.Store(false)

@@ -28,7 +28,11 @@ func (o newOrigins) Check(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	if !ns.GetWritable() || meta.IsForwarded(ctx) {
 		return nil
 	}
-	alias, err := o.backend.Cache.FindAlias(ctx, ns, o.backend.Meta.LatestList(ctx))
+	all, err := o.backend.Meta.ListNamespaces(ctx)
+	if err != nil {
+		return err
+	}
+	alias, err := o.backend.Cache.FindAlias(ctx, ns, all)
 	if alias != nil {
 		return locate.OverlapError(ns, alias)
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -61,9 +62,10 @@ func (s *Service) FindAlias(
 // overlaps reports whether the origin o shares objects with the origin of the writable namespace
 // ns. The caller must have written the temporary object probe to o.
 //
-// If the comparison times out, overlaps returns an error that can be retried. If the origin of ns
-// fails the requests, overlaps reports no overlap, unless o contains the mark of ns. An abandoned
-// origin would otherwise prevent the creation of namespaces for good.
+// If the comparison of two directories, or of two buckets with the same name, times out, overlaps
+// returns an error that can be retried. If the origin of ns is any other that hangs, or if it fails
+// the requests, overlaps reports no overlap, unless o contains the mark of ns. An unrelated or
+// abandoned origin would otherwise prevent the creation of namespaces.
 func (s *Service) overlaps(
 	ctx context.Context, o *origin.Origin, probe origin.ProbeObject, ns *kvdv1.NamespaceInfo,
 ) (bool, error) {
@@ -82,7 +84,8 @@ func (s *Service) overlaps(
 		if err := cmp.Or(markErr, err); err != nil && !inside {
 			s.warnUncompared(o, ns, err)
 		}
-		if o.TimedOut(markErr) || other.TimedOut(err) {
+		timedOut := o.TimedOut(markErr) || other.TimedOut(err)
+		if timedOut && bucketName(o.URL()) == bucketName(other.URL()) {
 			return inside, errUncompared
 		}
 		return inside, nil
@@ -99,6 +102,13 @@ func (s *Service) overlaps(
 		return containsOther, err
 	}
 	return other.Contains(ctx, probe)
+}
+
+// bucketName returns the name of the bucket in a canonical URL, or "" for a directory.
+func bucketName(url string) string {
+	_, path, _ := strings.Cut(url, "://")
+	name, _, _ := strings.Cut(path, "/")
+	return name
 }
 
 func (s *Service) warnUncompared(o *origin.Origin, other *kvdv1.NamespaceInfo, err error) {
