@@ -90,7 +90,7 @@ func newWarm(s *settings) *cobra.Command {
 read without the bucket. Cached objects are skipped, and objects that cannot be read are counted.
 In a cluster, the job continues if the command is interrupted; see kvctl jobs.
 
-The bucket is listed only once; run kvctl refresh first to include later changes. The command
+A cluster lists the bucket only once; run kvctl refresh first to include later changes. The command
 exits with code 8 if the objects do not all fit in the cache.`,
 		Example: `  kvctl warm s3://bucket/imagenet
   kvctl warm s3://bucket/imagenet --rate 200MiB
@@ -98,6 +98,11 @@ exits with code 8 if the objects do not all fit in the cache.`,
   kvctl -n imagenet warm train/ --status`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		opts.BytesPerSecond = int64(min(rate, math.MaxInt64))
+		if revision == "" && !opts.MeasureOnly {
+			if err := c.CatchUp(ctx, prefix); err != nil {
+				return err
+			}
+		}
 		warm := func(ctx context.Context, c *client.Client) error { return s.warm(ctx, cmd, c, prefix, opts) }
 		return atRevision(revision, client.DefaultConsistency, warm)(ctx, c)
 	})

@@ -103,13 +103,14 @@ func TestJobKeepsItsCredentialsIfTheCacheIsKilled(t *testing.T) {
 	b := newBucket(t)
 	b.Put("key", []byte("text"))
 	runLocal(t, kvctlBin, "refresh", b.url(""))
+	runLocal(t, kvctlBin, "tag", b.url(""), "v1")
 	gets := b.server.Counts().Gets
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Stall})
 	t.Setenv("AWS_ACCESS_KEY_ID", "job")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "password")
 	output := make(chan string, 1)
 	go func() {
-		out, _ := tryLocal(kvctlBin, "warm", "s3://bucket?endpoint="+b.server.URL)
+		out, _ := tryLocal(kvctlBin, "warm", "s3://bucket?endpoint="+b.server.URL, "--revision=v1")
 		output <- out
 	}()
 	testutil.Eventually(t, "the job has begun", func() bool { return b.server.Counts().Gets > gets })

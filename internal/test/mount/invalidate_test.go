@@ -37,6 +37,14 @@ func TestLaterJobsNeedNoInvalidation(t *testing.T) {
 	}
 }
 
+func TestLocalWarmFetchesWhatJobsWillRead(t *testing.T) {
+	b := newBucket(t)
+	b.Put("a", []byte("a"))
+	runLocal(t, kvctlBin, "warm", b.url(""))
+	runLocal(t, kvctlBin, "put", b.url("/b"), "b")
+	require.Contains(t, runLocal(t, kvctlBin, "warm", b.url("")), "warmed 2 objects")
+}
+
 func TestWriterInvalidatesItsKey(t *testing.T) {
 	b := newBucket(t)
 	for _, key := range []string{"p/data", "p/out/model", "p/out/removed"} {
