@@ -66,7 +66,7 @@ var (
 	// ErrOrigin means that a node could not use a cache namespace's origin. Unless the error also
 	// matches one of the next five, the origin is misconfigured.
 	ErrOrigin = conn.ErrOrigin
-	// ErrOriginDenied means that the origin rejected the node's credentials. It wraps ErrOrigin.
+	// ErrOriginDenied means that the origin rejected kvd's credentials. It wraps ErrOrigin.
 	ErrOriginDenied = conn.ErrOriginDenied
 	// ErrOriginUnavailable means that the origin is unreachable, throttling or failing. It wraps
 	// ErrOrigin and ErrUnavailable.

@@ -140,15 +140,12 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", u.path, err, DirRemedy))
 	}
 	ttl := cmp.Or(opts.TTL, DefaultTTL)
-	release := func() {
-		u.close()
-	}
 	return &Handle{
 		namespace: withoutQuery(rawURL),
 		requester: u.request.ID,
 		ttl:       ttl,
 		dial:      u.dial,
-		release:   release,
+		release:   u.close,
 		lost:      lost,
 
 		invalidations: invalidations,

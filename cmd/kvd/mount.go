@@ -319,8 +319,8 @@ func (s *mountSettings) errEmpty(source string) error {
 	case s.local:
 		return fmt.Errorf("%s has no objects; check the spelling", source)
 	}
-	return fmt.Errorf("%s has no objects; check the spelling, or run kvctl refresh if they were added "+
-		"after the bucket was listed", source)
+	return fmt.Errorf("%s has no objects; check the spelling, or run %s refresh if they were added "+
+		"after the bucket was listed", source, cliflags.Kvctl(source))
 }
 
 // explainSource adds a remedy to an error in opening source. An unknown --revision of a Hub repository has its

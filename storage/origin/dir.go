@@ -368,5 +368,5 @@ func classifyFileError(err error) error {
 	case errors.Is(errno, fs.ErrPermission):
 		return fmt.Errorf("%w: grant read access to the user that runs kvd", ErrDenied)
 	}
-	return fmt.Errorf("%w: %w; check the mount on the node", ErrUnavailable, errno)
+	return fmt.Errorf("%w: %w; check the mount where kvd runs", ErrUnavailable, errno)
 }

@@ -113,7 +113,7 @@ func syncAncestors(root *os.Root, name string) error {
 // settle syncs a change that is already visible, so any failure leaves its outcome unknown.
 func settle(root *os.Root, key string) error {
 	if err := syncAncestors(root, key); err != nil {
-		return fmt.Errorf("%w: %v; check the mount on the node", ErrUnavailable, err)
+		return fmt.Errorf("%w: %v; check the mount where kvd runs", ErrUnavailable, err)
 	}
 	return nil
 }

@@ -23,7 +23,7 @@ var (
 	ErrArchived = errors.New("object archived")
 	// ErrInvalidKey means that a key is not canonical or leads outside the origin.
 	ErrInvalidKey = errors.New("invalid key")
-	// ErrDenied means that the node's credentials are insufficient, or have never worked.
+	// ErrDenied means that kvd's credentials are insufficient, or have never worked.
 	ErrDenied = errors.New("access denied")
 	// ErrCredentials means that the credentials are expired, unknown or missing. The error also matches
 	// one of the others. See [BadCredentials].
@@ -34,7 +34,7 @@ var (
 	// ErrEmpty is the case of ErrMisconfigured in which no key in a bucket has the origin's prefix.
 	ErrEmpty = fmt.Errorf("%w", ErrMisconfigured)
 	// ErrUnavailable means that the store is unreachable, overloaded or failing, or has stopped
-	// accepting the node's credentials. It is the only error that an Origin retries.
+	// accepting kvd's credentials. It is the only error that an Origin retries.
 	ErrUnavailable = errors.New("unavailable")
 	// ErrTransient is the case of ErrUnavailable in which a configuration that has worked is rejected,
 	// as when credentials have expired. See [Classifier].

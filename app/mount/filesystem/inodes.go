@@ -36,7 +36,7 @@ type inode struct {
 	changed   seqNum // when the file, or the directory's entries, last changed through this mount
 	unlinked  bool   // the file was removed, but may still be open
 	hasMarker bool   // this mount wrote a key that keeps this empty directory in existence
-	// entries estimates the size of a directory. It is zero unless a write-through mount has created a
+	// entries estimates the size of a directory. It is zero unless a direct mount has created a
 	// file there.
 	entries int
 	// modTimeCheckedAt is when a directory's modification time was last derived from its keys or

@@ -142,6 +142,6 @@ func (f *originFinder) invalidate(ctx context.Context, o *Object) {
 
 func (f *originFinder) lost(o *Object) error {
 	return fmt.Errorf(
-		"get %q: %w: %s no longer has the listed version; run kvctl refresh and read the new revision",
+		"get %q: %w: %s no longer has the listed version; run kvctl refresh on your URL and read the new revision",
 		o.Key, conn.ErrChanged, f.cluster.Namespace().Origin)
 }

@@ -46,7 +46,7 @@ func (s *Snapshot) Read(ctx context.Context, f func(index.View) error) error {
 		err = f(s.View())
 	}
 	if errors.Is(err, index.ErrDamaged) {
-		return fmt.Errorf("read revision %s: %w: %v; run kvctl refresh to list the bucket again",
+		return fmt.Errorf("read revision %s: %w: %v; run kvctl refresh on your URL to list it again",
 			s.ID, conn.ErrDamagedIndex, err)
 	}
 	return err

@@ -124,7 +124,7 @@ class OriginError(Error):
 
 
 class OriginDeniedError(OriginError):
-    """The origin rejected the node's credentials."""
+    """The origin rejected kvd's credentials."""
 
 
 class OriginArchivedError(OriginError):

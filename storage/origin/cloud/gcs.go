@@ -152,7 +152,7 @@ func (b *gcsBucket) convertError(resp *http.Response) error {
 		return explain(origin.ErrMisconfigured, "the object is encrypted with a customer-supplied key, "+
 			"which kvd does not support; rewrite it with a KMS key")
 	case resp.StatusCode == http.StatusForbidden, resp.StatusCode == http.StatusUnauthorized:
-		return explain(errNotPermitted, "check the node's credentials and their permissions")
+		return explain(errNotPermitted, "check kvd's credentials and their permissions")
 	}
 	return statusError(resp.StatusCode, "")
 }

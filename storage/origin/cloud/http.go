@@ -175,7 +175,7 @@ func describeStatus(status int, code string) string {
 
 // credentialsError returns the error for credentials that the store reports as expired or unknown.
 func credentialsError(status int, code string) error {
-	return origin.BadCredentials(fmt.Errorf("%w (%s): the node's credentials are expired or unknown; renew them",
+	return origin.BadCredentials(fmt.Errorf("%w (%s): kvd's credentials are expired or unknown; renew them",
 		origin.ErrDenied, describeStatus(status, code)))
 }
 
@@ -218,7 +218,7 @@ func statusError(status int, code string) error {
 	case status == http.StatusRequestedRangeNotSatisfiable:
 		return errRange
 	case status == http.StatusUnauthorized, status == http.StatusForbidden:
-		return fmt.Errorf("%w (%s): check the node's credentials and their permissions", origin.ErrDenied, response)
+		return fmt.Errorf("%w (%s): check kvd's credentials and their permissions", origin.ErrDenied, response)
 	case status == http.StatusServiceUnavailable, status == http.StatusTooManyRequests:
 		err := fmt.Errorf("%w (%s); check the service's status and its limit on requests", origin.ErrOverloaded, response)
 		// A proxy also answers 503 if it has lost the store's response.

@@ -65,7 +65,7 @@ func (o s3Options) statusError(status int, code, message string) error {
 	case slices.Contains(s3CredentialsCodes, code), status == http.StatusUnauthorized && !o.anonymous:
 		return credentialsError(status, code)
 	case code == "SignatureDoesNotMatch":
-		return explain(errBadSignature, "check the node's credentials, and that no proxy alters requests")
+		return explain(errBadSignature, "check kvd's credentials, and that no proxy alters requests")
 	case slices.Contains(s3ThrottlingCodes, code):
 		return origin.Answered(explain(origin.ErrOverloaded, "check the service's status and its limit on requests"))
 	case strings.HasSuffix(code, "ThrottlingException"):

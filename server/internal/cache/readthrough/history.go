@@ -121,7 +121,8 @@ func (st *store) requireTagged(ctx context.Context, revision string, obj origin.
 	case err != nil:
 		return err
 	case !tagged:
-		return fmt.Errorf("%w; the origin no longer has the listed version; run kvctl refresh and read the new revision, "+
+		return fmt.Errorf("%w; the origin no longer has the listed version; "+
+			"run kvctl refresh on your URL and read the new revision, "+
 			"or, if the origin keeps old versions, give revision %.64s a tag", changed, revision)
 	case !entry.SameObject(index.Entry{Key: obj.Key, Size: obj.Size, Version: obj.Version}):
 		return fmt.Errorf("%w; revision %s does not list that version; read the one that it lists", changed, revision)
