@@ -225,3 +225,41 @@ func TestDirectReadOfAnEmptiedDirectoryDoesNotWait(t *testing.T) {
 	_, err = r.ReadAt(make([]byte, 1), mib)
 	require.ErrorIs(t, err, client.ErrChanged)
 }
+
+// A writer of zip files, such as numpy.savez, goes back to each member's header after writing the member.
+func TestDirectMountPatchesTheHeadersOfLargeMembers(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	f := b.mount("", "--writable").open("archive", os.O_WRONLY|os.O_CREATE|os.O_TRUNC)
+	member := random(26 * mib)
+	var want string
+	for range 3 {
+		_, err := f.WriteString("????" + member)
+		require.NoError(t, err)
+		_, err = f.WriteAt([]byte("size"), int64(len(want)))
+		require.NoError(t, err)
+		want += "size" + member
+	}
+	require.NoError(t, f.Close())
+	requireSame(t, want, b.objects()["archive"])
+}
+
+func TestDirectClientsAppendToOneFile(t *testing.T) {
+	newHost(t)
+	dir := tempDir(t)
+	const clients, appends = 4, 25
+	var g errgroup.Group
+	for range clients {
+		c := dialDirect(t, "file://"+dir)
+		g.Go(func() error {
+			for range appends {
+				if _, err := c.Append(t.Context(), []byte("log"), []byte("x")); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	require.NoError(t, g.Wait())
+	require.Len(t, readFile(t, dir+"/log"), clients*appends)
+}
