@@ -22,21 +22,22 @@ import (
 // Without a cluster, a client changes the origin itself. Nothing records a change for later, so a
 // call returns only when the origin has it, has refused it, or has made no progress for a timeout.
 //
-// Each change becomes visible through one request, which is conditional on the version that it
-// replaces even if the caller has set no condition. A request that the network delivers late thus
-// cannot undo a later write. If its response is lost, the client inspects the key, and finds
+// Each change inspects its key, and then becomes visible through one request. That is conditional on
+// the version that it replaces even if the caller has set no condition, so a request that the network
+// delivers late cannot replace another version. If the request fails in a way that leaves open whether
+// it took effect, the client inspects the key again, and finds
 //
-//   - the write's own ID, so the write has succeeded;
-//   - the version to be replaced, so the request can be repeated, and only one of the two can take
-//     effect; or
-//   - another version, which may have replaced the write's. A write without a condition is repeated.
-//     One with a condition fails with ErrUncertain instead of a conflict, because its caller would
-//     otherwise start over and, for example, append the same bytes twice.
+//   - the change's own result, so it has succeeded;
+//   - the object to be replaced, so the request is repeated, and only one of the two can take effect;
+//   - anything else, which may have replaced the result. Repeating the change would undo that write,
+//     and a conflict would make the caller start over, so the change fails with ErrUncertain.
+//
+// A key that is absent both times proves nothing, because the result may have been deleted. A creation
+// is therefore repeated only if the store has responded with an error of its own, or if it completes an
+// upload that cannot be completed twice. Stores ask clients to retry their errors, but do not promise
+// that those had no effect. Only such an error, followed by a deletion, can make a change apply twice.
 
 const (
-	// maxSpeculativeSize is the size in bytes up to which sending an object in vain takes less time
-	// than asking whether its key exists.
-	maxSpeculativeSize = 256 << 10
 	// maxRelayedSize is the size in bytes up to which downloading and uploading an object takes less
 	// time than the five requests of a server-side copy.
 	maxRelayedSize = 1 << 20
@@ -67,9 +68,6 @@ type Direct struct {
 	cfg    DirectConfig
 	origin *Origin
 	memory *Memory
-
-	enforcesAbsence atomic.Bool // the store is known to refuse the creation of a key that exists
-	createdLast     atomic.Bool // the latest speculative put has found its key absent
 
 	waitWarning, conditionWarning, partsWarning rate.Sometimes
 	cleanups                                    sync.WaitGroup
@@ -106,19 +104,13 @@ func (d *Direct) Close() error {
 	return d.origin.Close()
 }
 
-// CheckWritable creates and deletes a temporary object. It also learns whether the store enforces
-// conditions, which then saves each exclusive creation a request.
+// CheckWritable creates and deletes a temporary object.
 func (d *Direct) CheckWritable(ctx context.Context) error {
 	probe := Write{Key: newTempKey()}
 	if _, err := d.put(ctx, probe); err != nil {
 		return err
 	}
-	err := d.step(ctx, func(ctx context.Context) error {
-		_, err := d.sendPut(ctx, Write{Key: probe.Key, ID: NewDirectWriteID()})
-		return err
-	})
-	d.enforcesAbsence.Store(errors.Is(err, errRaced))
-	_, err = d.Delete(ctx, probe)
+	_, err := d.Delete(ctx, probe)
 	return err
 }
 
@@ -171,7 +163,7 @@ func (d *Direct) Delete(ctx context.Context, w Write) (found bool, err error) {
 		found = true
 		return approve(current, writeID)
 	}
-	err = d.commit(ctx, w.Key, func(ctx context.Context) error { return d.origin.Delete(ctx, w) })
+	err = d.commit(ctx, &directChange{write: w}, d.origin.Delete)
 	return found, err
 }
 
@@ -230,18 +222,7 @@ func (d *Direct) prepare(w Write) Write {
 
 // put writes an object with one request, and returns its version.
 func (d *Direct) put(ctx context.Context, w Write, segments ...[]byte) (version string, err error) {
-	isSmall := len(segments) == 0 || (len(segments) == 1 && len(segments[0]) <= maxSpeculativeSize)
-	mayAssumeAbsent := w.Approve == nil || (d.enforcesAbsence.Load() && w.Approve(Object{}, "") == nil)
-	speculate := d.inBucket() && isSmall && mayAssumeAbsent
-	w = d.prepare(w)
-	err = d.commit(ctx, w.Key, func(ctx context.Context) (err error) {
-		if speculate {
-			speculate = false
-			version, err = d.putSpeculatively(ctx, w, segments)
-			if !errors.Is(err, errRaced) {
-				return d.origin.wrap("write", w.Key, err)
-			}
-		}
+	err = d.commit(ctx, &directChange{write: d.prepare(w)}, func(ctx context.Context, w Write) error {
 		obj, err := d.origin.put(ctx, w, segments...)
 		version = obj.Version
 		return d.origin.wrap("write", w.Key, err)
@@ -249,59 +230,67 @@ func (d *Direct) put(ctx context.Context, w Write, segments ...[]byte) (version 
 	return version, err
 }
 
-// putSpeculatively sends a put on the condition that its key is absent, so that a new key takes one
-// round trip. Unless the previous key was new too, it inspects the key meanwhile, so that replacing
-// one takes only two. It returns errRaced if the caller must start over.
-func (d *Direct) putSpeculatively(ctx context.Context, w Write, segments [][]byte) (string, error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	inspect := sync.OnceValues(func() (string, error) {
-		current, writeID, err := d.origin.inspect(ctx, w.Key)
-		if err != nil || w.made(current, writeID) {
-			return "", errRaced
-		}
-		return current.Version, w.Approve(current, writeID)
-	})
-	if !d.createdLast.Load() {
-		go func() { _, _ = inspect() }()
-	}
-	version, err := d.sendPut(ctx, w, segments...)
-	d.createdLast.Store(err == nil)
-	if !errors.Is(err, errRaced) {
-		return version, err
-	}
-	replacement := w
-	replacement.Replaces, err = inspect()
-	if err != nil {
-		return "", err
-	}
-	return d.sendPut(ctx, replacement, segments...)
+var errNotRepeatable = errors.New("the store did not confirm the request, and repeating it could undo " +
+	"another program's change; check the object before you try again")
+
+// A directChange decides from the earlier attempts at a change whether another is safe.
+type directChange struct {
+	write          Write
+	consumesUpload bool // the store refuses the request once it has taken effect
+
+	replaced   Object // what the key had before the latest request
+	replacedID string // of the write that made replaced
+	uncertain  bool   // a request may have taken effect
+	unanswered bool   // the store has not responded to such a request
 }
 
-// sendPut makes one attempt to replace w.Replaces. It returns errRaced if the key has another version.
-func (d *Direct) sendPut(ctx context.Context, w Write, segments ...[]byte) (string, error) {
-	return d.origin.send(ctx, change{Write: w, timeout: writeTimeout, send: d.origin.putRequest(segments)})
+// approve implements [Write.Approve].
+func (c *directChange) approve(current Object, writeID string) error {
+	// In S3, a later write of the same bytes has the same version.
+	unchanged := current.Version == c.replaced.Version && writeID == c.replacedID &&
+		current.ModTime.Equal(c.replaced.ModTime)
+	if c.uncertain && !unchanged {
+		return errNotRepeatable
+	}
+	mayBeDeleted := current.Version == "" && !isHidden(c.write.Key) // other programs leave hidden keys alone
+	if c.unanswered && mayBeDeleted && !c.consumesUpload {
+		return errNotRepeatable
+	}
+	c.replaced = current
+	c.replacedID = writeID
+	return c.write.Approve(current, writeID)
 }
 
-// commit calls publish, which must recognize its earlier attempts, until the outcome of a change is
-// known or the timeout has passed.
-func (d *Direct) commit(ctx context.Context, key string, publish func(context.Context) error) error {
-	if !isHidden(key) {
-		defer d.cfg.Changed(key)
+// record takes the outcome of a request.
+func (c *directChange) record(err error) {
+	if errors.Is(err, ErrUncertain) || errors.Is(err, ErrInternal) {
+		c.uncertain = true
 	}
-	uncertain := false
+	if errors.Is(err, ErrUncertain) && !errors.Is(err, ErrOverloaded) {
+		c.unanswered = true
+	}
+}
+
+// commit calls publish until the outcome of a change is known, another attempt would be unsafe, or the
+// timeout has passed.
+func (d *Direct) commit(ctx context.Context, c *directChange, publish func(context.Context, Write) error) error {
+	w := c.write
+	w.Approve = c.approve
+	w.attempted = c.record
+	if !isHidden(w.Key) {
+		defer d.cfg.Changed(w.Key)
+	}
 	err := d.step(ctx, func(ctx context.Context) error {
 		attempt := func() error {
-			err := publish(ctx)
+			err := publish(ctx, w)
 			if errors.Is(err, ErrUncertain) {
-				uncertain = true
 				return repeatable{err}
 			}
 			return err
 		}
 		return repeat(ctx, attempt, d.origin.monitor.inOutage)
 	})
-	if err != nil && uncertain {
+	if err != nil && c.uncertain {
 		return fmt.Errorf("%w: %v", ErrUncertain, err) // the cause may claim that the key is unchanged
 	}
 	return err
@@ -405,8 +394,10 @@ func (u *directUpload) copyParts(ctx context.Context, source Object) (parts []Pa
 }
 
 func (u *directUpload) complete(ctx context.Context, parts []Part) (version string, err error) {
-	err = u.direct.commit(ctx, u.write.Key, func(ctx context.Context) error {
-		obj, err := u.direct.origin.Complete(ctx, u.write, u.upload, parts)
+	_, keepsParts := u.direct.origin.driver.(Assembler)
+	c := &directChange{write: u.write, consumesUpload: !keepsParts}
+	err = u.direct.commit(ctx, c, func(ctx context.Context, w Write) error {
+		obj, err := u.direct.origin.Complete(ctx, w, u.upload, parts)
 		version = obj.Version
 		return err
 	})

@@ -39,6 +39,9 @@ var (
 	// ErrTransient is the case of ErrUnavailable in which a configuration that has worked is rejected,
 	// as when credentials have expired. See [Classifier].
 	ErrTransient = fmt.Errorf("%w", ErrUnavailable)
+	// ErrInternal is the case of ErrUnavailable in which the store has failed while it handled a
+	// request, which may have taken effect.
+	ErrInternal = fmt.Errorf("%w", ErrUnavailable)
 	// ErrOverloaded is the case of ErrUnavailable in which the store asks for fewer requests.
 	ErrOverloaded = fmt.Errorf("%w: overloaded", ErrUnavailable)
 	// ErrRateLimited is the case of ErrOverloaded in which a quota of requests is used up. The store

@@ -76,6 +76,8 @@ type Write struct {
 	// PartsDeleted, if set, is called when a bucket has kept the parts of a completed upload as objects, so
 	// that kvd had to delete them. A bucket with soft delete goes on charging for those.
 	PartsDeleted func()
+
+	attempted func(error) // if set, takes the outcome of each request that can change the key
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can
@@ -107,7 +109,8 @@ type Writer interface {
 	Abort(ctx context.Context, u Upload) error
 }
 
-// An Assembler is a [Writer] whose Complete begins with requests that have no visible effect.
+// An Assembler is a [Writer] whose Complete begins with requests that have no visible effect. Its
+// parts are objects, so unlike other Writers it may be able to complete an upload twice.
 type Assembler interface {
 	// Assemble makes those requests, so that a later Complete with the same parts need not.
 	Assemble(ctx context.Context, u Upload, parts []Part) error
@@ -360,6 +363,9 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		request := c
 		request.Replaces = current.Version
 		result.Version, err = o.send(ctx, request)
+		if c.attempted != nil {
+			c.attempted(err)
+		}
 		return err
 	}
 	if err := repeat(ctx, attempt, o.monitor.inOutage); err != nil {

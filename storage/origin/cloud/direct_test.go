@@ -5,11 +5,15 @@ import (
 	"context"
 	"log/slog"
 	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -175,4 +179,143 @@ func TestDirectCopiesItsTemporaryObject(t *testing.T) {
 		requireOnly(t, bucket, data)
 		require.Equal(t, noCopy, server.Counts().Gets > 0)
 	}
+}
+
+// noResponse stands for the status of a request whose connection is closed instead.
+const noResponse = 0
+
+// failFirstChange returns a Direct whose first visible request is passed to before, and then fails.
+func failFirstChange(t *testing.T, server *s3test.Server, status int, before func(*http.Request)) *origin.Direct {
+	var failed atomic.Bool
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		visible := r.Method == http.MethodPut || r.Method == http.MethodDelete
+		if r.URL.Query().Has("uploadId") {
+			visible = r.Method == http.MethodPost
+		}
+		if !visible || failed.Swap(true) {
+			server.ServeHTTP(w, r)
+			return
+		}
+		before(r)
+		if status == noResponse {
+			panic(http.ErrAbortHandler)
+		}
+		w.WriteHeader(status)
+	}))
+	t.Cleanup(proxy.Close)
+	return openDirect(t, "s3://bucket?anonymous=true&endpoint="+proxy.URL, time.Minute)
+}
+
+// changeKey applies an operation to "key". A copy is large enough to complete an upload.
+func changeKey(ctx context.Context, d *origin.Direct, bucket *s3test.Memory, op string) error {
+	w := origin.Write{Key: "key"}
+	switch op {
+	case "delete":
+		_, err := d.Delete(ctx, w)
+		return err
+	case "copy":
+		bucket.Put("source", make([]byte, 1<<20+1))
+		source, err := d.Stat(ctx, "source")
+		if err == nil {
+			_, err = d.Copy(ctx, w, source)
+		}
+		return err
+	case "large put": // exceeds the buffers of a connection
+		return putDirect(ctx, d, w, make([]byte, 2*origin.PartSize(0)))
+	}
+	return putDirect(ctx, d, w, []byte("ours"))
+}
+
+func TestDirectChangeAppliesAtMostOnce(t *testing.T) {
+	for _, c := range []struct {
+		op         string
+		old, newer string // empty if the key is absent
+		status     int
+	}{
+		{"put", "", "newer", noResponse},
+		{"put", "", "newer", http.StatusInternalServerError},
+		{"put", "", "newer", http.StatusServiceUnavailable},
+		{"put", "", "", noResponse},
+		{"put", "", "", http.StatusGatewayTimeout},
+		{"put", "old", "newer", noResponse},
+		{"put", "old", "old", noResponse},
+		{"put", "old", "", noResponse},
+		{"copy", "", "", noResponse},
+		{"copy", "old", "newer", noResponse},
+		{"delete", "old", "newer", noResponse},
+		{"delete", "old", "old", http.StatusInternalServerError},
+	} {
+		rival, server, bucket := startDirect(t, time.Minute)
+		set := func(value string) error {
+			if value == "" {
+				return changeKey(t.Context(), rival, bucket, "delete")
+			}
+			return putDirect(t.Context(), rival, origin.Write{Key: "key"}, []byte(value))
+		}
+		require.NoError(t, set(c.old))
+		d := failFirstChange(t, server, c.status, func(r *http.Request) {
+			server.ServeHTTP(httptest.NewRecorder(), r)
+			assert.NoError(t, set(c.newer))
+		})
+		assert.ErrorIs(t, changeKey(t.Context(), d, bucket, c.op), origin.ErrUncertain, "%v", c)
+		stored := ""
+		if obj, ok := bucket.Get("key"); ok {
+			stored = string(obj.Bytes())
+		}
+		assert.Equal(t, c.newer, stored, "%v", c)
+	}
+}
+
+func TestDirectRetriesAChangeThatHadNoEffect(t *testing.T) {
+	for _, c := range []struct {
+		op     string
+		exists bool
+		status int
+	}{
+		{"put", false, http.StatusInternalServerError},
+		{"put", false, http.StatusServiceUnavailable},
+		{"put", true, http.StatusServiceUnavailable},
+		{"put", true, noResponse},
+		{"large put", false, noResponse},
+		{"copy", false, noResponse},
+		{"delete", true, noResponse},
+	} {
+		_, server, bucket := startDirect(t, time.Minute)
+		if c.exists {
+			bucket.Put("key", []byte("old"))
+		}
+		d := failFirstChange(t, server, c.status, func(*http.Request) {})
+		assert.NoError(t, changeKey(t.Context(), d, bucket, c.op), "%v", c)
+		obj, exists := bucket.Get("key")
+		assert.Equal(t, c.op != "delete", exists, "%v", c)
+		assert.False(t, exists && string(obj.Bytes()) == "old", "%v", c)
+	}
+}
+
+func TestDirectPutTakesTwoRequests(t *testing.T) {
+	server, _ := startWritableS3(t)
+	var requests atomic.Int64
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		requests.Add(1)
+		server.ServeHTTP(w, r)
+	}))
+	defer proxy.Close()
+	for _, value := range []string{"new", "replacement"} {
+		d := openDirect(t, "s3://bucket?anonymous=true&endpoint="+proxy.URL, time.Minute)
+		require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: "key"}, []byte(value)))
+		require.EqualValues(t, 2, requests.Swap(0), value)
+	}
+}
+
+func TestDirectVersionsInS3DependOnlyOnContents(t *testing.T) {
+	d, _, bucket := startDirect(t, time.Minute)
+	var versions [2]string
+	for i := range versions {
+		require.NoError(t, changeKey(t.Context(), d, bucket, "put"))
+		obj, err := d.Stat(t.Context(), "key")
+		require.NoError(t, err)
+		versions[i] = obj.Version
+		require.NoError(t, changeKey(t.Context(), d, bucket, "delete"))
+	}
+	require.Equal(t, versions[0], versions[1])
 }

@@ -6,10 +6,12 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"regexp"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/storage/origin"
@@ -57,6 +59,8 @@ func (c httpClient) Do(req *http.Request) (*http.Response, error) {
 	var via http.RoundTripper = c.transport
 	if isData && c.conns.accepts(req) {
 		via = c.conns
+	} else if req.Method != http.MethodGet && req.Method != http.MethodHead {
+		via = writeTransport{c.transport}
 	}
 	resp, err := via.RoundTrip(req)
 	if err != nil {
@@ -68,6 +72,28 @@ func (c httpClient) Do(req *http.Request) (*http.Response, error) {
 		resp.Body = http.MaxBytesReader(nil, resp.Body, maxListingBytes)
 	}
 	return resp, nil
+}
+
+// An unsentError is the error of a request that the store cannot have received in full.
+type unsentError struct{ error }
+
+func (e unsentError) Unwrap() error { return e.error }
+
+// A writeTransport returns an unsentError if a connection fails before the end of the request.
+type writeTransport struct{ transport *http.Transport }
+
+func (t writeTransport) RoundTrip(req *http.Request) (*http.Response, error) {
+	var mayBeSent atomic.Bool
+	ctx := httptrace.WithClientTrace(req.Context(), &httptrace.ClientTrace{
+		GotConn:      func(httptrace.GotConnInfo) { mayBeSent.Store(true) },
+		WroteRequest: func(info httptrace.WroteRequestInfo) { mayBeSent.Store(info.Err == nil) },
+	})
+	resp, err := t.transport.RoundTrip(req.WithContext(ctx))
+	// Cancellation can make a body fail after its last byte.
+	if err != nil && !mayBeSent.Load() && ctx.Err() == nil {
+		return nil, unsentError{err}
+	}
+	return resp, err
 }
 
 // hasRange reports whether a request reads a range of an object. Azure's SDK uses a header of its
@@ -143,6 +169,9 @@ var (
 // transportError converts an error that has no HTTP status. It drops a library's own message, because
 // stores echo access keys, session tokens and signatures in their responses.
 func transportError(err error) error {
+	if unsent, ok := errors.AsType[unsentError](err); ok {
+		return origin.Answered(transportError(&url.Error{Err: unsent.error}))
+	}
 	const remedy = "check the service and the network between it and the node"
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		converted := fmt.Errorf("%w: %v; %s", origin.ErrUnavailable, op, remedy)
@@ -228,7 +257,7 @@ func statusError(status int, code string) error {
 		return err
 	case status == http.StatusInternalServerError, code == "InternalError":
 		// Unlike the errors of gateways, this one comes from the server that handled the request.
-		return origin.Answered(fmt.Errorf("%w (%s); check the service's status", origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w (%s); check the service's status", origin.ErrInternal, response))
 	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout",
 		status == statusClientClosedRequest:
 		return fmt.Errorf("%w (%s); check the service's status", origin.ErrUnavailable, response)
