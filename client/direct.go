@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"sync/atomic"
 	"time"
 
@@ -22,16 +23,22 @@ import (
 // it has only objects. It leaves revisions and jobs to a Client of the local cache, and has neither
 // locks nor multipart uploads that other clients could join.
 
+// cacheRetryInterval is how long reads bypass a local cache that has failed to start.
+const cacheRetryInterval = time.Minute
+
 // directState is the state of a direct Client.
 type directState struct {
 	origin     *origin.Direct
 	classifier *origin.Classifier // nil unless the origin has credentials
 	dialCache  func(context.Context) (any, error)
 	renewal    *conn.Renewal
+	log        *slog.Logger
 
-	dialing *semaphore.Weighted // guards closed, and changes of cache
-	closed  bool
-	cache   atomic.Pointer[Client] // nil until it is needed
+	dialing  *semaphore.Weighted // guards closed, failure and failedAt, and changes of cache
+	closed   bool
+	failure  error // of the latest dial
+	failedAt time.Time
+	cache    atomic.Pointer[Client] // nil until it is needed
 }
 
 func dialDirect(ctx context.Context, cfg Config, params *tuning.Direct) (*Client, error) {
@@ -49,6 +56,7 @@ func dialDirect(ctx context.Context, cfg Config, params *tuning.Direct) (*Client
 		classifier: params.Store.Classifier,
 		dialCache:  params.DialCache,
 		renewal:    conn.NewRenewal(cfg.Logger),
+		log:        cfg.Logger,
 		dialing:    semaphore.NewWeighted(1),
 	}
 	c := &Client{cfg: cfg, direct: d}
@@ -65,8 +73,9 @@ func dialDirect(ctx context.Context, cfg Config, params *tuning.Direct) (*Client
 	return c, nil
 }
 
-// connect returns the Client of the local cache, which it dials if necessary.
-func (d *directState) connect(ctx context.Context) (*Client, error) {
+// connect returns the Client of the local cache, which it dials if necessary. If a dial has failed
+// within retryAfter, it returns that error instead.
+func (d *directState) connect(ctx context.Context, retryAfter time.Duration) (*Client, error) {
 	if cache := d.cache.Load(); cache != nil {
 		return cache, nil
 	}
@@ -78,9 +87,17 @@ func (d *directState) connect(ctx context.Context) (*Client, error) {
 		return nil, ErrClosed
 	}
 	if d.cache.Load() == nil {
+		if time.Since(d.failedAt) < retryAfter {
+			return nil, d.failure
+		}
 		cache, err := d.dialCache(ctx)
 		for d.renewal.Awaits(err) && syncutil.Sleep(ctx, time.Second) {
 			cache, err = d.dialCache(ctx)
+		}
+		if err != nil && !errors.Is(err, context.Canceled) {
+			d.failure = err
+			d.failedAt = time.Now()
+			d.log.Warn("failed to open the local cache; reads go to the origin", "err", err)
 		}
 		if err != nil {
 			return nil, err
@@ -104,9 +121,12 @@ func (d *directState) awaitCredentials() {
 }
 
 func (d *directState) cachedObjects(ctx context.Context) (*object.Namespace, error) {
-	cache, err := d.connect(ctx)
-	if err != nil {
+	cache, err := d.connect(ctx, cacheRetryInterval)
+	if errors.Is(err, ErrClosed) {
 		return nil, err
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", object.ErrNoCache, err)
 	}
 	return cache.objects, nil
 }
@@ -126,7 +146,7 @@ func (c *Client) connect(ctx context.Context) (*Client, error) {
 	if c.direct == nil {
 		return c, nil
 	}
-	return c.direct.connect(ctx)
+	return c.direct.connect(ctx, 0)
 }
 
 // connected is like connect, but returns nil instead of dialing.

@@ -50,6 +50,9 @@ type ownWrite struct {
 	digest  [16]byte
 }
 
+// ErrNoCache means that the local cache cannot start, so a direct namespace must read without it.
+var ErrNoCache = errors.New("the local cache cannot start")
+
 // NewDirect returns a direct namespace. cache returns the same URL's namespace in the local cache.
 func NewDirect(o *origin.Direct, cache func(context.Context) (*Namespace, error), readAhead *chunk.Budget) *Namespace {
 	own, _ := lru.New[string, ownWrite](maxOwnWrites) // the size is valid
@@ -216,15 +219,16 @@ func (r *cacheReader) Parallelism() int {
 	return 1
 }
 
-// Read asks the origin itself for the ranges that the cache fails to get from there. The cache takes
-// an origin whose last object has been deleted for one that is misspelled or not mounted.
+// Read asks the origin itself if the cache cannot start, and for the ranges that the cache fails to get
+// from there. The cache takes an origin whose last object has been deleted for one that is misspelled
+// or not mounted.
 func (r *cacheReader) Read(ctx context.Context, ranges []chunk.Range) {
 	r.readCached(owner.FailFast(ctx), ranges)
 	var reads errgroup.Group
 	reads.SetLimit(maxDirectRequests)
 	for i := range ranges {
 		rg := &ranges[i]
-		if !errors.Is(rg.Err, conn.ErrOrigin) {
+		if !errors.Is(rg.Err, conn.ErrOrigin) && !errors.Is(rg.Err, ErrNoCache) {
 			continue
 		}
 		reads.Go(func() error {
