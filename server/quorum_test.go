@@ -75,7 +75,7 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		require.Less(t, time.Since(began), 2*time.Second, "a job waits for the quorum only once, in virtual time")
 		c.epoch(c.sdk, first, second, unlisted)
 		time.Sleep(time.Minute)
-		require.Equal(t, 1, log.count("no quorum answers"))
+		require.Equal(t, 1, log.count("cannot confirm the current revision"))
 		require.Equal(t, []string{"data"}, c.nodes[0].cache.Revisions.ReadWithoutQuorum())
 
 		linearizable := client.WithConsistency(client.Linearizable)
@@ -93,7 +93,7 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrUnavailable)
 
 		c.mustStart(1, 2)
-		eventually(t, "the outage ends", func() bool { return log.count("a quorum answers again") == 1 })
+		eventually(t, "the outage ends", func() bool { return log.count("confirmed the current revision") == 1 })
 		third := c.write("t/third", 4)
 		c.refresh("t/")
 		c.epoch(job, third)

@@ -25,7 +25,7 @@ const (
 	// Notice tells a user that a URL is served by the local cache.
 	Notice = "no cluster is configured; using the local cache"
 	// Endpoint stands for the address of a node that has only a Unix socket.
-	Endpoint = "127.0.0.1:1"
+	Endpoint = tuning.LocalEndpoint
 
 	// DefaultTTL is how long a client that chooses no TTL may miss a change in the origin.
 	DefaultTTL = time.Minute

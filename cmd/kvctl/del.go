@@ -20,7 +20,7 @@ func newDel(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "del URL | KEY | --prefix (URL | PREFIX) | --all",
 		Short: "Delete a key or all keys with a prefix",
-		Long: `Delete a key and print the version of the deletion. The exit code is 3 if it does not exist.
+		Long: `Delete a key. The exit code is 3 if it does not exist. With a cluster, print the version of the deletion.
 
 With --prefix or --all, delete the matching keys in parallel and print their number. This is not
 atomic, and keys written meanwhile may remain. In a writable cache namespace, they are deleted one
@@ -54,6 +54,12 @@ at a time from the newest, so that a marker leaves the bucket before its shards.
 				v, err := c.Delete(ctx, []byte(args[0]), opts...)
 				if err != nil {
 					return fmt.Errorf("del %q: %w", args[0], err)
+				}
+				if s.isLocal() && s.output == "json" {
+					return printJSON(cmd.OutOrStdout(), map[string]any{"key": keyJSON(args[0])})
+				}
+				if s.isLocal() {
+					return nil // a bucket gives a deletion no version
 				}
 				return s.printVersion(cmd.OutOrStdout(), args[0], v)
 			})

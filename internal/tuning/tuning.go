@@ -12,6 +12,9 @@ import (
 	"github.com/kvd-io/kvd/internal/machine"
 )
 
+// LocalEndpoint stands for the address of the local cache, which has only a Unix socket.
+const LocalEndpoint = "127.0.0.1:1"
+
 // Params holds the parameters. A zero field selects its default.
 type Params struct {
 	// RetryMin and RetryMax bound the exponential backoff between attempts.

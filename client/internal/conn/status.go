@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // classes maps the reason codes in a node's error responses to error classes.
@@ -83,6 +84,14 @@ func FromRPC(addr string, err error) error {
 	return fromCode(addr, st)
 }
 
+// nodeName returns what an error calls the node at addr.
+func nodeName(addr string) string {
+	if addr == tuning.LocalEndpoint {
+		return "local cache"
+	}
+	return "node at " + addr
+}
+
 // FromDetail classifies an error that the node at addr reported. detail may be nil.
 func FromDetail(addr string, detail *kvdv1.ErrorDetail, message string) error {
 	class := classes[detail.GetReason()]
@@ -90,7 +99,7 @@ func FromDetail(addr string, detail *kvdv1.ErrorDetail, message string) error {
 		class = ErrUnavailable
 	}
 	return &Error{
-		Class: class, Detail: detail, Message: fmt.Sprintf("node at %s: %s", addr, message),
+		Class: class, Detail: detail, Message: fmt.Sprintf("%s: %s", nodeName(addr), message),
 		Ambiguous: errors.Is(class, ErrOutcomeUnknown), reported: message,
 	}
 }
@@ -108,7 +117,7 @@ func fromCode(addr string, st *status.Status) error {
 	msg := st.Message()
 	switch st.Code() {
 	case codes.Canceled:
-		return fail(context.Canceled, "node at %s: canceled", addr)
+		return fail(context.Canceled, "%s: canceled", nodeName(addr))
 	case codes.DeadlineExceeded:
 		err := timedOut(addr)
 		err.Ambiguous = true
@@ -145,18 +154,18 @@ func fromCode(addr string, st *status.Status) error {
 	case codes.Unimplemented:
 		return fail(ErrIncompatible, "server at %s is not a kvd node or does not support this RPC (%s)", addr, msg)
 	case codes.Unauthenticated, codes.PermissionDenied:
-		return fail(ErrDenied, "node at %s: %s", addr, msg)
+		return fail(ErrDenied, "%s: %s", nodeName(addr), msg)
 	case codes.ResourceExhausted:
-		return fail(ErrExhausted, "node at %s: %s", addr, msg)
+		return fail(ErrExhausted, "%s: %s", nodeName(addr), msg)
 	case codes.InvalidArgument, codes.OutOfRange:
-		return fail(ErrInvalid, "node at %s: %s", addr, msg)
+		return fail(ErrInvalid, "%s: %s", nodeName(addr), msg)
 	case codes.DataLoss:
-		return fail(ErrCorrupt, "node at %s: %s", addr, msg)
+		return fail(ErrCorrupt, "%s: %s", nodeName(addr), msg)
 	case codes.Internal, codes.Unknown:
 		if strings.Contains(msg, "HTTP status code") || strings.Contains(msg, "content-type") {
 			return fail(ErrIncompatible, "server at %s is not a kvd node (%s)", addr, msg)
 		}
-		return fail(ErrUnavailable, "node at %s: %s", addr, msg)
+		return fail(ErrUnavailable, "%s: %s", nodeName(addr), msg)
 	default:
 		return fail(ErrUnavailable, "node at %s: %s: %s", addr, st.Code(), msg)
 	}

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 func TestFromRPC(t *testing.T) {
@@ -112,4 +113,8 @@ func TestJoin(t *testing.T) {
 
 	err = Join([]error{FromDetail("x", nil, "a"), FromDetail("y", nil, "a"), FromDetail("z", nil, "b")})
 	require.EqualError(t, err, "node at x: a; node at z: b")
+}
+
+func TestErrorsNameTheLocalCache(t *testing.T) {
+	require.EqualError(t, FromDetail(tuning.LocalEndpoint, nil, "access denied"), "local cache: access denied")
 }

@@ -49,7 +49,7 @@ func (s *Store) beginOutage(cause error) *outage {
 	o := &outage{}
 	s.outage.Store(o)
 	cfg := s.cluster.Config()
-	cfg.Logger.Warn("no quorum answers; using the newest revision and tags that the nodes know",
+	cfg.Logger.Warn("cannot confirm the current revision; using the newest revision and tags that the nodes know",
 		"namespace", cfg.Namespace, "cause", cause.Error())
 	s.cluster.Go(func() { s.runOutage(o) })
 	return o
@@ -61,7 +61,7 @@ func (s *Store) endOutage(o *outage) {
 		return
 	}
 	cfg := s.cluster.Config()
-	cfg.Logger.Info("a quorum answers again", "namespace", cfg.Namespace)
+	cfg.Logger.Info("confirmed the current revision", "namespace", cfg.Namespace)
 }
 
 func (s *Store) runOutage(o *outage) {

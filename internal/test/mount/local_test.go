@@ -409,6 +409,7 @@ func TestKvctlWritesWithoutACluster(t *testing.T) {
 	b.server.SetFaults(s3test.Faults{})
 	runLocal(t, kvctlBin, "-n", b.url("/runs"), "mv", "a", "b")
 	require.Equal(t, map[string]string{"runs/b": "1"}, b.objects())
+	require.NotRegexp(t, `(?m)^\d+$`, runLocal(t, kvctlBin, "-n", b.url("/runs"), "del", "b"))
 
 	// A directory may be deleted and created again.
 	dir := tempDir(t)
