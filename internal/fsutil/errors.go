@@ -19,6 +19,9 @@ func IsDamage(err error) bool {
 // descriptors, mappings or memory.
 func IsShortage(err error) bool { return isAny(err, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM) }
 
+// ShortageRemedy is the advice for an error that satisfies [IsShortage].
+const ShortageRemedy = "kvd has run out of open files or memory, so raise its ulimit -n or free some memory"
+
 func isAny(err error, targets ...error) bool {
 	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 }

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/dustin/go-humanize"
+
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -106,8 +108,12 @@ func (c Config) Validate() error {
 	case c.LimitBytes < pageSize:
 		return fmt.Errorf("arena: LimitBytes is %d: want at least one page of %d", c.LimitBytes, pageSize)
 	case c.LimitBytes > maxFullRegions*c.MaxRegionBytes:
-		return fmt.Errorf("arena: LimitBytes is %d: want at most %d regions of MaxRegionBytes (%d); "+
-			"lower --memory or raise --max-region-size", c.LimitBytes, maxFullRegions, c.MaxRegionBytes)
+		remedy := "set --arena-size to at most " + humanize.IBytes(maxFullRegions*c.MaxRegionBytes)
+		if c.LimitBytes <= maxFullRegions*layout.MaxRegionSize {
+			remedy += ", or --max-region-size to " + humanize.IBytes(layout.MaxRegionSize)
+		}
+		return fmt.Errorf("an arena of %s needs more than the limit of %d regions of %s; %s",
+			humanize.IBytes(c.LimitBytes), maxFullRegions, humanize.IBytes(c.MaxRegionBytes), remedy)
 	case c.StagingBytes > c.LimitBytes/2:
 		return fmt.Errorf("arena: StagingBytes is %d: want at most half of LimitBytes (%d)", c.StagingBytes, c.LimitBytes)
 	case c.Prefault && c.Limit != nil:

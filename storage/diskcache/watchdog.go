@@ -172,7 +172,12 @@ func (d *drive) takeOutOfUse(cause error) {
 	}
 	d.queue.take() // callers may still be filling the buffers, so they are not reused
 	d.mu.Unlock()
-	if previous == nil && cause != fs.ErrClosed {
+	switch {
+	case previous != nil || cause == fs.ErrClosed:
+	case fsutil.IsShortage(f.Err):
+		d.log.Warn("stopped using a cache drive for lack of open files or memory; raise ulimit -n or free some memory",
+			"err", f.Err)
+	default:
 		d.log.Warn("took a cache drive out of use; will probe it", "fault", f.Kind, "err", f.Err)
 	}
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/origin"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
@@ -169,7 +170,7 @@ func (c *cache) start(ctx context.Context) (err error) {
 	cfg.OriginTTL = local.DefaultTTL
 	c.node, err = startDisposable(ctx, c.dir, cfg)
 	if err != nil {
-		return fmt.Errorf("%s: %w; run kvd clean to start afresh, or %s", c.dir.Path, err, local.DirRemedy)
+		return startError(c.dir.Path, err)
 	}
 	c.memory.enforce(ctx, c.node.ShedLoad)
 	go c.disk.run(ctx)
@@ -182,6 +183,18 @@ func (c *cache) start(ctx context.Context) (err error) {
 	defer cancel()
 	_, err = c.admin.Namespaces(ctx)
 	return err
+}
+
+// startError adds a remedy to the error of a node's start. Cleaning deletes tags, so it is suggested only if the
+// directory may be the cause.
+func startError(dir string, err error) error {
+	switch {
+	case fsutil.IsShortage(err):
+		return fmt.Errorf("%w; %s", err, fsutil.ShortageRemedy)
+	case errors.Is(err, server.ErrConfig):
+		return err // names its own remedy
+	}
+	return fmt.Errorf("%s: %w; run kvd clean to start afresh, or %s", dir, err, local.DirRemedy)
 }
 
 // serve answers calls until the cache should stop.

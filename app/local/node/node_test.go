@@ -25,3 +25,12 @@ func TestOnlyEvidenceDiscardsTheCache(t *testing.T) {
 		require.True(t, isUnusable(err, "/data"), err)
 	}
 }
+
+func TestStartErrorSuggestsCleaningOnlyIfItMayHelp(t *testing.T) {
+	for _, cause := range []error{server.ErrConfig, syscall.EMFILE} {
+		err := startError("/cache", cause)
+		require.ErrorIs(t, err, cause)
+		require.NotContains(t, err.Error(), "kvd clean")
+	}
+	require.ErrorContains(t, startError("/cache", server.ErrDataDir), "kvd clean")
+}
