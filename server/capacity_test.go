@@ -291,6 +291,16 @@ func (v emptyVolume) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return vfs.DiskUsage{AvailBytes: v.bytes, TotalBytes: v.bytes}, nil
 }
 
+// Stat hides the device, so that each directory counts as a volume of its own.
+func (v emptyVolume) Stat(name string) (vfs.FileInfo, error) {
+	info, err := v.FS.Stat(name)
+	return unknownDevice{info}, err
+}
+
+type unknownDevice struct{ vfs.FileInfo }
+
+func (unknownDevice) DeviceID() vfs.DeviceID { return vfs.DeviceID{} }
+
 func TestDirtyLimitFollowsTheDrives(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		const ranks, checkpoint, drive = 16, 2e12, 4e12

@@ -40,8 +40,8 @@ func (c *Config) maxDriveCapacity(volume int64) int64 {
 // can be planned for that cache's index. A volume of unknown size counts as very large, because too
 // small an index would evict what is cached.
 func (c *Config) DiskCacheCapacity() (total uint64) {
-	for _, size := range c.volumeSizes(c.DiskCacheDirs, maxDriveBytes) {
-		total += uint64(c.driveCapacity(size))
+	for _, v := range c.volumes(c.DiskCacheDirs, maxDriveBytes) {
+		total += uint64(c.driveCapacity(v.size))
 	}
 	return total
 }
@@ -52,45 +52,58 @@ func (c *Config) capacity() *kvdv1.NodeCapacity {
 		ReadRequests: uint32(c.Memory.ReadRequests()),
 		UploadParts:  uint32(c.Memory.UploadParts(origin.PartSize(0))),
 	}
-	for _, size := range c.volumeSizes(c.WriteDirs, 0) {
-		capacity.WriteBytes += uint64(size)
+	counted := map[vfs.DeviceID]bool{}
+	for _, v := range c.volumes(c.WriteDirs, 0) {
+		if v.device == (vfs.DeviceID{}) || !counted[v.device] {
+			capacity.WriteBytes += uint64(v.size)
+		}
+		counted[v.device] = true
 	}
 	return capacity
 }
 
-// volumeSizes returns the sizes of the volumes of dirs, or of DataDir if there are none, in any order.
+type volumeInfo struct {
+	size   int64
+	device vfs.DeviceID // zero if unknown
+}
+
+// volumes returns the volume of each of dirs, or of DataDir if there are none, in any order.
 // A volume that fails or does not answer within a second has the size ifUnknown.
-func (c *Config) volumeSizes(dirs []string, ifUnknown int64) (sizes []int64) {
+func (c *Config) volumes(dirs []string, ifUnknown int64) (volumes []volumeInfo) {
 	if len(dirs) == 0 {
 		dirs = []string{c.DataDir}
 	}
 	fsys := cmp.Or(c.FS, vfs.Default)
-	answers := make(chan int64, len(dirs))
+	answers := make(chan volumeInfo, len(dirs))
 	for _, dir := range dirs {
-		go func() { answers <- volumeSize(fsys, dir, ifUnknown) }()
+		go func() { answers <- volumeOf(fsys, dir, ifUnknown) }()
 	}
 	deadline := time.Now().Add(time.Second)
 	for range dirs {
 		select {
-		case size := <-answers:
-			sizes = append(sizes, size)
+		case v := <-answers:
+			volumes = append(volumes, v)
 		case <-time.After(time.Until(deadline)):
-			sizes = append(sizes, ifUnknown)
+			volumes = append(volumes, volumeInfo{size: ifUnknown})
 		}
 	}
-	return sizes
+	return volumes
 }
 
-// volumeSize returns the size of the volume on which a directory is or will be, or ifUnknown on error.
-func volumeSize(fsys vfs.FS, dir string, ifUnknown int64) int64 {
+// volumeOf returns the volume on which a directory is or will be. Its size is ifUnknown on error.
+func volumeOf(fsys vfs.FS, dir string, ifUnknown int64) volumeInfo {
 	usage, err := fsys.GetDiskUsage(dir)
 	if parent := filepath.Dir(dir); errors.Is(err, fs.ErrNotExist) && parent != dir {
-		return volumeSize(fsys, parent, ifUnknown)
+		return volumeOf(fsys, parent, ifUnknown)
 	}
 	if err != nil {
-		return ifUnknown
+		return volumeInfo{size: ifUnknown}
 	}
-	return int64(min(usage.TotalBytes, maxDriveBytes))
+	v := volumeInfo{size: int64(min(usage.TotalBytes, maxDriveBytes))}
+	if info, err := fsys.Stat(dir); err == nil {
+		v.device = info.DeviceID()
+	}
+	return v
 }
 
 // logReserve returns the space in bytes that copies of written data must leave for the Raft logs.
