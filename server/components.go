@@ -365,6 +365,8 @@ func (n *Node) openCache(disk *diskcache.Cache) *cache.Cache {
 		Life:           n.life,
 		Logger:         n.log,
 		Metrics:        n.metrics.registry,
+
+		OriginConnections: n.cfg.originConnections(n.cfg.Memory.Machine),
 	})
 }
 

@@ -16,7 +16,7 @@ import (
 // A node divides its file descriptors as follows. The last quarter is never given to connections (see
 // admission.ReserveDescriptors), and absorbs peaks. The rest must cover what the configuration needs
 // in any case, or the node does not start. What remains is spare: the disk tier may use half of it to
-// keep files open, the engine an eighth, and connections get the rest.
+// keep files open, the engine an eighth, connections to origins a quarter, and clients get the rest.
 
 const (
 	// A region of the arena has its memory file and the shared memory transport's duplicate of it. It
@@ -26,8 +26,10 @@ const (
 	// smallRegions allows for the regions that a namespace adds before they reach their full size.
 	smallRegions = 64
 
-	// baseDescriptors covers listeners, locks, and a few connections to peers, clients and origins.
-	baseDescriptors = 128
+	// baseDescriptors covers listeners, locks, and a few connections to peers and clients.
+	baseDescriptors = 64
+	// minOriginConnections lets one origin, which may use half, fill the link of a small machine.
+	minOriginConnections = 64
 	// baseMappings covers the program, its heap and the stacks of its threads.
 	baseMappings = 4096
 )
@@ -44,7 +46,7 @@ func (c *Config) requiredDescriptors(m machine.Size) int {
 	regions := c.arenaRegions(m) * descriptorsPerRegion
 	cacheDrives := max(len(c.DiskCacheDirs), 1) * diskcache.DescriptorsPerDrive
 	writeDrives := max(len(c.WriteDirs), 1) * holder.DescriptorsPerDrive
-	return baseDescriptors + engine.MinOpenFiles + regions + cacheDrives + writeDrives
+	return baseDescriptors + minOriginConnections + engine.MinOpenFiles + regions + cacheDrives + writeDrives
 }
 
 func (c *Config) spareDescriptors(m machine.Size) int {
@@ -55,6 +57,14 @@ func (c *Config) diskTierOpenFiles(m machine.Size) int { return max(c.spareDescr
 
 func (c *Config) engineOpenFiles(m machine.Size) int {
 	return min(engine.MinOpenFiles+c.spareDescriptors(m)/8, engine.DefaultOpenFiles)
+}
+
+// originConnections returns the limit on the connections to all origins, or zero if there is none.
+func (c *Config) originConnections(m machine.Size) int {
+	if m.OpenFiles == 0 {
+		return 0
+	}
+	return minOriginConnections + c.spareDescriptors(m)/4
 }
 
 // checkLimits returns an error if the node would run out of file descriptors or mappings as it fills.

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"path/filepath"
 	"regexp"
 	"strconv"
 	"testing"
@@ -41,4 +42,32 @@ func TestHostLimitsAdmitLargeHost(t *testing.T) {
 	const systemdDefault = 524288
 	segments := 8 * int(cfg.driveCapacity(30e12)>>30)
 	require.GreaterOrEqual(t, cfg.diskTierOpenFiles(machine.Size{OpenFiles: systemdDefault}), segments)
+}
+
+func TestHostLimitsCoverOriginConnections(t *testing.T) {
+	cfg := Config{ArenaBytes: 4 << 30}.withDefaults()
+	for _, files := range []int{1024, 1612, 65536} {
+		m := machine.Size{Cores: 192, OpenFiles: files}
+		require.NoError(t, cfg.checkLimits(m))
+		others := cfg.arenaRegions(m)*descriptorsPerRegion + cfg.diskTierOpenFiles(m) + cfg.engineOpenFiles(m)
+		require.Less(t, baseDescriptors+others+cfg.originConnections(m), files/4*3)
+	}
+	require.GreaterOrEqual(t, cfg.originConnections(machine.Size{OpenFiles: 65536}), 2*machine.MaxRequests)
+}
+
+func TestOversizedArenaNamesRemediesThatWork(t *testing.T) {
+	validate := func(arena, region uint64) error {
+		return Config{DataDir: t.TempDir(), ListenAddr: "127.0.0.1:0", ArenaBytes: arena, MaxRegionBytes: region}.Validate()
+	}
+	require.ErrorContains(t, validate(4<<40, 0), "set --arena-size to at most 3.0 TiB, or --max-region-size to 128 MiB")
+	require.NoError(t, validate(3<<40, 0))
+	require.NoError(t, validate(4<<40, 128<<20))
+	require.NotContains(t, validate(8<<40, 0).Error(), "--max-region-size")
+}
+
+func TestCapacityCountsEachVolumeOnce(t *testing.T) {
+	dir := t.TempDir()
+	one := Config{WriteDirs: []string{dir}}
+	several := Config{WriteDirs: []string{dir, t.TempDir(), filepath.Join(dir, "not", "created")}}
+	require.InEpsilon(t, one.capacity().GetWriteBytes(), several.capacity().GetWriteBytes(), 0.1)
 }

@@ -153,7 +153,7 @@ func (o *Origin) attempt(ctx context.Context, op, probe operation) error {
 		return err
 	}
 	o.monitor.begin()
-	took, err := op.run(ctx, o.monitor.progress)
+	took, err := op.run(o.throttle.connections.attach(ctx), o.monitor.progress)
 	if o.monitor.end(err, probe) {
 		o.throttle.reset()
 	}

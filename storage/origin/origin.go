@@ -3,7 +3,7 @@
 // An origin can be slow, hang, lie or fail, also on one node only. An [Origin] keeps that from
 // affecting anything else. Around a [Driver], which makes single attempts, it puts
 //
-//   - a share of the node's memory for data in flight (memory.go),
+//   - a share of the node's memory for data in flight (memory.go) and of its connections (connections.go),
 //   - a limit on requests that follows what the origin can take (throttle.go),
 //   - a timeout for each attempt, and retries for a few seconds (attempt.go), and
 //   - a monitor that fails requests at once during an outage, and detects its end (monitor.go).

@@ -91,6 +91,7 @@ func (o *Origin) For(ctx context.Context) *Origin {
 			driver = failingDriver{err: fmt.Errorf("%w: %w", ErrMisconfigured, err)}
 		}
 		r.origins[o.url] = newOrigin(o.url, o.location, driver, o.memory.pool)
+		r.origins[o.url].LimitConnections(o.throttle.connections)
 	}
 	return r.origins[o.url]
 }

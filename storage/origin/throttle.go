@@ -38,6 +38,8 @@ type throttle struct {
 	limit    int
 	cut      time.Time // when limit was last halved
 
+	connections *Connections // shared with other throttles; may be nil
+
 	// baselines has an entry for each power of two of the bytes that a request transfers. Even if nothing
 	// queues, a part takes much longer than the request that began its upload, and a read than a lookup.
 	baselines [64]baseline
@@ -99,13 +101,14 @@ func (t *throttle) acquire(ctx context.Context) (ticket, error) {
 }
 
 func (t *throttle) takeLocked(int64) bool {
-	if t.inFlight >= t.limit {
+	if t.inFlight >= t.limit || !t.connections.admits(t.inFlight) {
 		return false
 	}
 	wait := t.pacer.take(time.Now())
 	switch {
 	case wait <= 0:
 		t.inFlight++
+		t.connections.addRequests(1)
 	case t.timer == nil:
 		t.timer = time.AfterFunc(wait, func() {
 			t.mu.Lock()
@@ -142,6 +145,7 @@ func (t *throttle) release(sent ticket, err error, took timing) {
 		t.pacer.record(time.Time(sent), now, refused)
 	}
 	t.inFlight--
+	t.connections.addRequests(-1)
 	t.grantLocked()
 }
 

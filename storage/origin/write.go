@@ -421,7 +421,7 @@ func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
 			return err
 		}
 	}
-	took, err := op.run(ctx, func() {})
+	took, err := op.run(o.writeThrottle.connections.attach(ctx), func() {})
 	o.writeThrottle.release(ticket, err, took)
 	return err
 }

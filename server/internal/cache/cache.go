@@ -63,6 +63,8 @@ type Config struct {
 	Life    *lifecycle.State
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
+	// OriginConnections limits the connections to all origins. Zero means no limit.
+	OriginConnections int
 }
 
 // A Cache holds the components that make up a node's cache. They are created in two steps, [Open]
@@ -122,6 +124,7 @@ func Open(cfg Config) *Cache {
 		Stores:         cfg.Stores,
 		ReadRequests:   cfg.Memory.ReadRequests(),
 		OriginBytes:    cfg.Memory.OriginReads,
+		Connections:    origin.NewConnections(cfg.OriginConnections),
 		Namespaces:     cfg.Cluster.Meta,
 		Catalogs:       c.Catalogs,
 		Arena:          cfg.Store.Arena,

@@ -97,10 +97,7 @@ func (p *connPool) RoundTrip(req *http.Request) (*http.Response, error) {
 }
 
 func (p *connPool) dial(ctx context.Context, u *url.URL) (*pooledConn, error) {
-	dial := p.transport.DialContext
-	if dial == nil {
-		dial = new(net.Dialer).DialContext
-	}
+	dial := dialerOf(p.transport)
 	port := "80"
 	if u.Scheme == "https" {
 		port = "443"

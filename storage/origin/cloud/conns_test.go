@@ -9,9 +9,13 @@ import (
 	"net/url"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 func TestConnPool(t *testing.T) {
@@ -139,4 +143,41 @@ func TestRangesUseTheProxy(t *testing.T) {
 	require.NoError(t, err)
 	defer resp.Body.Close()
 	require.Equal(t, http.StatusTeapot, resp.StatusCode)
+}
+
+func TestIdleConnectionsMakeRoom(t *testing.T) {
+	const limit, origins = 4, 20
+	var opened, closed atomic.Int64
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("ETag", `"1"`)
+		http.ServeContent(w, r, "", time.Unix(1e9, 0), strings.NewReader("data"))
+	}))
+	server.Config.ConnState = func(_ net.Conn, state http.ConnState) {
+		if state == http.StateNew {
+			opened.Add(1)
+		}
+		if state == http.StateClosed {
+			closed.Add(1)
+		}
+	}
+	server.Start()
+	defer server.Close()
+	connections := origin.NewConnections(limit)
+	for range origins {
+		o := open(t, "s3://bucket?anonymous=true&region=us-east-1&endpoint="+server.URL, "")
+		o.LimitConnections(connections)
+		obj, err := o.Stat(t.Context(), "key")
+		require.NoError(t, err)
+		require.NoError(t, o.ReadAt(t.Context(), obj, make([]byte, obj.Size), 0))
+	}
+	require.GreaterOrEqual(t, opened.Load(), int64(origins))
+	withinLimit := func() bool { return opened.Load()-closed.Load() <= limit }
+	require.Eventually(t, withinLimit, idleTime/2, time.Millisecond)
+}
+
+func TestShortageIsNotBlamedOnTheNetwork(t *testing.T) {
+	err := transportError(&url.Error{Err: &net.OpError{Op: "dial", Err: syscall.EMFILE}})
+	require.ErrorIs(t, err, origin.ErrUnavailable)
+	require.ErrorContains(t, err, "ulimit -n")
+	require.NotContains(t, err.Error(), "network")
 }

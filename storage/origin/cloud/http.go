@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -14,6 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -49,7 +51,41 @@ func newHTTPClient(t *http.Transport) httpClient {
 	if t.TLSClientConfig != nil {
 		t.TLSClientConfig.NextProtos = nil
 	}
-	return httpClient{transport: t, conns: &connPool{transport: t}}
+	c := httpClient{transport: t, conns: &connPool{transport: t}}
+	t.DialContext = countingDialer(dialerOf(t), c)
+	return c
+}
+
+type dialFunc = func(ctx context.Context, network, address string) (net.Conn, error)
+
+func dialerOf(t *http.Transport) dialFunc {
+	if t.DialContext == nil {
+		return new(net.Dialer).DialContext
+	}
+	return t.DialContext
+}
+
+// countingDialer returns a dialer whose connections count against the node's [origin.Connections].
+func countingDialer(dial dialFunc, pool origin.ConnectionPool) dialFunc {
+	return func(ctx context.Context, network, address string) (net.Conn, error) {
+		release := origin.CountConnection(ctx, pool)
+		conn, err := dial(ctx, network, address)
+		if err != nil {
+			release()
+			return nil, err
+		}
+		return &countedConn{conn, release}, nil
+	}
+}
+
+type countedConn struct {
+	net.Conn
+	release func()
+}
+
+func (c *countedConn) Close() error {
+	defer c.release()
+	return c.Conn.Close()
 }
 
 // Do sends a request. It does not follow redirects, which could make a node fetch from an address that
@@ -108,7 +144,10 @@ func hasRange(h http.Header) bool {
 	return false
 }
 
-func (c httpClient) close() {
+func (c httpClient) close() { c.CloseIdleConnections() }
+
+// CloseIdleConnections implements [origin.ConnectionPool].
+func (c httpClient) CloseIdleConnections() {
 	c.transport.CloseIdleConnections()
 	c.conns.closeIdle(func(*pooledConn) bool { return true })
 }
@@ -172,7 +211,10 @@ func transportError(err error) error {
 	if unsent, ok := errors.AsType[unsentError](err); ok {
 		return origin.Answered(transportError(&url.Error{Err: unsent.error}))
 	}
-	const remedy = "check the service and the network between it and the node"
+	remedy := "check the service and the network between it and the node"
+	if fsutil.IsShortage(err) {
+		remedy = fsutil.ShortageRemedy
+	}
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		converted := fmt.Errorf("%w: %v; %s", origin.ErrUnavailable, op, remedy)
 		if op.Op == "dial" {

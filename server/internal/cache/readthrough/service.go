@@ -57,6 +57,8 @@ type Config struct {
 	Owned func() func(placement layout.KeyHash) bool
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
+	// Connections limits the connections to all origins. It may be nil.
+	Connections *origin.Connections
 	// ReadRequests is the number of runs of chunks that the node can read from one origin at a time.
 	ReadRequests int
 	// OverflowBytes limits the chunks that are kept on the heap for this host's clients when the
@@ -188,6 +190,7 @@ func (s *Service) OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory)
 	if err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
 	}
+	o.LimitConnections(s.cfg.Connections)
 	return o, nil
 }
 
