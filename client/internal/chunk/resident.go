@@ -163,7 +163,10 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 
 // leaves reports whether a part can stay where it is for now. Unlike an object, a slot is soon reused.
 func (a attempt) leaves(p *part) bool {
-	return p.lazy && p.shared && a.Session.Sync && !p.inSlot()
+	// The window of a cold read is too large for the CPU's cache, so copying into it costs as much as
+	// copying out of it again.
+	cold := p.answer.GetTier() == kvdv1.Tier_TIER_ORIGIN
+	return p.lazy && (p.shared || cold) && a.Session.Sync && !p.inSlot()
 }
 
 // verify completes a part if its READs have returned the right bytes.

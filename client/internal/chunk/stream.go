@@ -54,7 +54,7 @@ type RangeReader interface {
 //
 // On one of several hosts, what the local node has or fetches for a prefetch stays in its shared memory,
 // and is copied a chunk at a time when the reader gets there. The ranks of a host then do not each fill
-// a window of their own.
+// a window of their own. What that node has just fetched from the origin stays there on a single host too.
 type Stream struct {
 	ctx      context.Context
 	reader   RangeReader

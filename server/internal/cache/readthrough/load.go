@@ -56,6 +56,19 @@ func (d readDestination) keep(ctx context.Context, c *chunk, data []byte) {
 	}
 }
 
+// A residentDestination answers with a chunk's address in the arena instead of a slot, so that a
+// client on this host can leave the chunk there until it needs it. It does so only while the arena
+// has spare memory, because in a full one another chunk might replace this one first.
+type residentDestination struct{ readDestination }
+
+func (d residentDestination) deliver(c *chunk, b blocks) {
+	if d.oneSided && d.store.memory.HasSpareMemory() && d.store.readMemory(c, d.reply) {
+		b.buf.release()
+		return
+	}
+	d.reply.deliver(c, b)
+}
+
 // A warmDestination caches the chunks that a warm-up job or a prefetch loads ahead of their use, and
 // sends them nowhere.
 type warmDestination struct {
@@ -106,7 +119,11 @@ func (st *store) warm(ctx context.Context, chunks []*chunk, evicts diskcache.Evi
 }
 
 func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk)) {
-	st.load(ctx, misses, d, done)
+	var dest destination = d
+	if !d.peer && slices.ContainsFunc(misses, func(c *chunk) bool { return c.readAhead }) {
+		dest = residentDestination{d}
+	}
+	st.load(ctx, misses, dest, done)
 }
 
 // load gets chunks that this node is assigned to cache but does not have, from the nodes that

@@ -214,7 +214,7 @@ func (st *store) loadLocalCopies(
 		d.backing.loadAsOwner(ctx, owned, d, done)
 	}
 	l := loader{flights: group, fill: fill, keep: func(context.Context, *chunk, blocks) {}}
-	l.load(ctx, st, wanted, localCopyDestination{d}, done)
+	l.load(ctx, st, wanted, residentDestination{d}, done)
 }
 
 // keepLocalCopy offers a chunk that was fetched for this host's clients to the arena, the memory
@@ -231,20 +231,6 @@ func (st *store) keepLocalCopy(c *chunk, b blocks) {
 // reports whether the chunk is now there.
 func (st *store) admitLocalCopy(c *chunk, b blocks) (resident bool) {
 	return st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
-}
-
-// A localCopyDestination answers with the address of the copy of a chunk that this node keeps in
-// its memory cache (the arena), which saves a temporary buffer for each client on the host. It does
-// so only while the arena has spare memory, because in a full arena the next local copy might
-// replace this one before the client has read it.
-type localCopyDestination struct{ readDestination }
-
-func (d localCopyDestination) deliver(c *chunk, b blocks) {
-	if d.oneSided && d.store.memory.HasSpareMemory() && d.store.readMemory(c, d.reply) {
-		b.buf.release()
-		return
-	}
-	d.reply.deliver(c, b)
 }
 
 // relayLookahead predicts what this host will read: while a local client is reading ahead in an
