@@ -27,6 +27,7 @@ linters:
             - go.etcd.io/raft/v3
             - golang.org/x/sync
             - golang.org/x/sys
+            - golang.org/x/time
             - google.golang.org/protobuf
         production:
           list-mode: lax
@@ -53,7 +54,7 @@ linters:
       enable: [single-pkg-doc]
     misspell:
       locale: US
-      ignore-rules: [cancelled, spectre] # field names in /proc
+      ignore-rules: [cancelled, spectre, lustre] # field names in /proc, and a file system
     revive:
       rules:
         - name: error-naming
@@ -69,6 +70,8 @@ linters:
       - path: _test\.go$|^(bench|cmd|demo|jepsen|model|internal/tools)/
         text: libraries return errors
       - path: _test\.go$|^(bench|cmd|jepsen|internal)/
+        text: drops the monotonic reading
+      - path: ^storage/origin/writeid.go # Other processes read these times.
         text: drops the monotonic reading
       - path: ^(rdma|storage/arena|storage/layout)/ # Registered memory consists of plain words.
         text: use a typed atomic

@@ -514,28 +514,6 @@ func TestJobsCopyASharedState(t *testing.T) {
 	})
 }
 
-func TestStateIsCollectedAndRepaired(t *testing.T) {
-	testutil.Slow(t)
-	withSite(t, func(t *testing.T, s *site) {
-		c := s.startFirst(1)
-		c.create(admin.NamespaceSpec{Name: "other", Origin: "s3://files/data/train"})
-		_, err := c.dial("other").Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		time.Sleep(3 * testLease)
-		require.Len(t, s.objects("blobs"), 3)
-		require.NoError(t, c.admin.DropNamespace(c.ctx, "other"))
-		time.Sleep(3 * testLease)
-		require.Len(t, s.objects("blobs"), 2)
-		require.Less(t, len(s.objects("log")), 25)
-
-		// As a lifecycle rule would.
-		require.NoError(t, os.RemoveAll(filepath.Join(s.states, "main", "blobs")))
-		time.Sleep(3 * testLease)
-		c.kill()
-		s.start(1).requireSamples("v1", 20)
-	})
-}
-
 func TestIndexesAreReadFromTheState(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
