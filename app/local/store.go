@@ -21,6 +21,8 @@ type Store struct {
 	Settings      cloud.Settings
 	// Confined keeps a directory's symbolic links from leading out of it.
 	Confined bool
+	// Writable means that the client also writes under its URL, which may thus have no objects yet.
+	Writable bool
 	// Service selects the cache. It is equal for two stores only if a URL names the same objects in both, and empty for
 	// the providers' public services.
 	Service string

@@ -127,6 +127,18 @@ def test_close_fails_without_progress(no_cluster, size):
         assert client.get("model") == b"old"
 
 
+@pytest.mark.parametrize("scheme", ["s3", "file"])
+def test_writable_url_may_be_empty(no_cluster, tmp_path, scheme):
+    with s3_server("-writable") as s3:
+        urls = {"s3": s3.url.replace("?", "/new?"), "file": f"file://{tmp_path}/new"}
+        with kvd.Client(urls[scheme], writable=True) as client:
+            assert not client.revisions()
+            assert not list(client.list())
+            client.put("first", b"1")
+            assert client.get("first") == b"1"
+            assert [item.key for item in client.list()] == ["first"]
+
+
 def save_and_load(url, ready, done):
     os.setpgid(0, 0)  # as torchrun does
     with kvd.Client(url, writable=True) as client:

@@ -90,8 +90,10 @@ func (o *Origin) For(ctx context.Context) *Origin {
 		if err != nil {
 			driver = failingDriver{err: fmt.Errorf("%w: %w", ErrMisconfigured, err)}
 		}
-		r.origins[o.url] = newOrigin(o.url, o.location, driver, o.memory.pool)
-		r.origins[o.url].LimitConnections(o.throttle.connections)
+		own := newOrigin(o.url, o.location, driver, o.memory.pool)
+		own.mayBeEmpty = r.store.MayBeEmpty
+		own.LimitConnections(o.throttle.connections)
+		r.origins[o.url] = own
 	}
 	return r.origins[o.url]
 }
