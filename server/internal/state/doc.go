@@ -71,8 +71,8 @@
 // or not B exists. While the bucket answers with errors or refuses connections, A keeps
 // acknowledging writes, because a job that cannot save loses more than a missing report costs. If A
 // is lost then, B may not report those writes, and health checks warn of that for as long as the
-// outage lasts. Writes wait if A's read of the state times out, which is no evidence of an outage,
-// or if the state is reachable but A has no leader.
+// outage lasts. Writes wait if A's reads of the state all time out, which is no evidence of an
+// outage, or if the state is reachable but A has no leader.
 //
 // A lease cannot stop a request that has passed its permit check, such as one whose process is
 // paused just before it sends. Such a request is conditional on the version of the object that the

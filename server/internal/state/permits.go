@@ -6,6 +6,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -255,10 +256,13 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	// save. If another cluster holds the lease, it has taken over while this one was paused or had no
 	// quorum. This cluster can then never upload again, so writes must fail.
 	r, timedOut := s.readNewest(ctx)
+	if timedOut {
+		r = s.readNewestThroughPeers(ctx)
+	}
 	switch {
 	// A timeout is no evidence of an outage. It is what a node sees that is overloaded or cut off, and
 	// such a cluster is the likeliest to have been replaced.
-	case timedOut:
+	case timedOut && r == nil:
 		return permitResult{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 			"check that the cluster has not been replaced: state %s did not answer within %v; try again",
 			s.cfg.name(), directReadTimeout)}
@@ -266,7 +270,7 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 		return permitResult{outage: outage, err: err}
 	case r.GetClusterId() != s.cfg.Spec.GetClusterId():
 		return permitResult{err: errReplaced(s.cfg.name(), describeLeaseHolder(r))}
-	// This node can read the bucket, and the leader presumably cannot, or cannot write to it.
+	// Some node can read the bucket, and the leader presumably cannot, or cannot write to it.
 	// Keep accepting writes, as in an outage of the bucket. If another server can reach the bucket,
 	// the leader will soon hand its leadership over.
 	case s.cfg.Meta.Group.Status().Leader != 0:
@@ -294,4 +298,34 @@ func (s *Service) readNewest(ctx context.Context) (_ *kvdv1.StateRecord, timedOu
 	// cluster's saved state cannot be read.
 	r, err := st.newest(ctx)
 	return r, st.objects.TimedOut(err)
+}
+
+// readNewestThroughPeers has the other servers call readNewest, and returns the first record that one
+// of them finds, or nil. A bucket that is silent for one node thus stops no writes.
+func (s *Service) readNewestThroughPeers(ctx context.Context) *kvdv1.StateRecord {
+	ctx, cancel := context.WithTimeout(ctx, directReadTimeout)
+	defer cancel()
+	voters := s.cfg.Meta.Group.Status().Conf.GetVoters()
+	records := make(chan *kvdv1.StateRecord, len(voters))
+	asked := 0
+	for _, voter := range voters {
+		if voter == s.cfg.NodeID {
+			continue
+		}
+		conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(voter))
+		if err != nil {
+			continue
+		}
+		asked++
+		go func() {
+			resp, _ := kvdv1.NewStateClient(conn).Probe(ctx, &kvdv1.ProbeStateRequest{ReadOnly: true})
+			records <- resp.GetNewest()
+		}()
+	}
+	for range asked {
+		if r := <-records; r != nil {
+			return r
+		}
+	}
+	return nil
 }

@@ -367,7 +367,11 @@ func (s *Service) Stop(ctx context.Context, req *kvdv1.StopRequest) (*kvdv1.Stop
 
 // Probe implements kvdv1.StateServer. It checks that this node can use the bucket location in which
 // the cluster saves its metadata (--state).
-func (s *Service) Probe(ctx context.Context, _ *kvdv1.ProbeStateRequest) (*kvdv1.ProbeStateResponse, error) {
+func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeStateRequest) (*kvdv1.ProbeStateResponse, error) {
+	if req.GetReadOnly() {
+		r, _ := s.readNewest(ctx)
+		return &kvdv1.ProbeStateResponse{Newest: r}, nil
+	}
 	resp, err := probe(ctx, &s.cfg)
 	return resp, toStatus(err)
 }
