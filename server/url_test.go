@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"crypto/rand"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -224,7 +225,9 @@ func TestOverlapCheckThatTimesOutCanBeRetried(t *testing.T) {
 		hung.Store(true)
 		require.NoError(t, define("unrelated", unrelated.URL))
 		err := define("second", second.URL)
-		require.True(t, client.Retryable(err), err)
+		require.ErrorContains(t, err, "the check for an overlap")
+		// The client retries by itself, so its last attempt may be in flight at the deadline.
+		require.True(t, client.Retryable(err) || errors.Is(err, client.ErrOutcomeUnknown), err)
 		hung.Store(false)
 		require.NoError(t, define("second", second.URL))
 	})

@@ -94,7 +94,7 @@ def test_failed_write_does_not_replace_a_newer_object(no_cluster):
     with s3_server("-writable") as s3, kvd.Client(s3.url, writable=True, timeout=3) as client:
         client.put("latest", b"old")
         s3.set_faults(Failure="stall")
-        with pytest.raises(kvd.OutcomeUnknownError):
+        with pytest.raises(kvd.OriginUnavailableError):  # it stalls before the put is sent
             client.put("latest", b"failed")
         s3.set_faults()
         s3.put("latest", b"newer", {})
