@@ -104,11 +104,20 @@ func (d *Direct) Close() error {
 	return d.origin.Close()
 }
 
-// CheckWritable creates and deletes a temporary object.
+// CheckWritable creates and deletes a temporary object. It also learns whether a bucket refuses to
+// create that object twice, without which [Write.ProbablyNew] has no effect.
 func (d *Direct) CheckWritable(ctx context.Context) error {
 	probe := Write{Key: newTempKey()}
 	if _, err := d.put(ctx, probe); err != nil {
 		return err
+	}
+	if d.inBucket() {
+		again := change{Write: d.prepare(probe), timeout: writeTimeout, send: d.origin.putRequest(nil)}
+		err := d.step(ctx, func(ctx context.Context) error {
+			_, err := d.origin.send(ctx, again)
+			return err
+		})
+		d.origin.mark.overwrite.Store(&overwriteTest{began: time.Now(), refused: errors.Is(err, errRaced)})
 	}
 	_, err := d.Delete(ctx, probe)
 	return err
@@ -283,6 +292,7 @@ func (d *Direct) commit(ctx context.Context, c *directChange, publish func(conte
 	err := d.step(ctx, func(ctx context.Context) error {
 		attempt := func() error {
 			err := publish(ctx, w)
+			w.ProbablyNew = false // the key may now have the result of this attempt
 			if errors.Is(err, ErrUncertain) {
 				return repeatable{err}
 			}

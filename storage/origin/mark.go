@@ -117,7 +117,8 @@ func (o *Origin) checkMark(ctx context.Context) error {
 // that exists. Some stores ignore that condition, so it is tested on the mark, which may be replaced freely.
 func (o *Origin) refusesOverwrites(ctx context.Context) bool {
 	last := o.mark.overwrite.Load()
-	if last != nil && time.Since(last.began) < overwriteInterval {
+	// Without a mark, the test that a Direct has made cannot be repeated.
+	if last != nil && (o.mark.id == "" || time.Since(last.began) < overwriteInterval) {
 		return last.refused
 	}
 	if o.mark.id == "" || o.location.Bucket == "" || o.checkMark(ctx) != nil {

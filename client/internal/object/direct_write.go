@@ -45,6 +45,7 @@ func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
 	}
 	w := origin.Write{
 		Key:         string(key),
+		ProbablyNew: opts.IfAbsent,
 		ContentType: opts.Attributes.ContentType,
 		Metadata:    opts.Attributes.Metadata,
 		Headers:     opts.Attributes.Headers,
