@@ -59,7 +59,7 @@ func TestOversizedArenaNamesRemediesThatWork(t *testing.T) {
 	validate := func(arena, region uint64) error {
 		return Config{DataDir: t.TempDir(), ListenAddr: "127.0.0.1:0", ArenaBytes: arena, MaxRegionBytes: region}.Validate()
 	}
-	require.ErrorContains(t, validate(4<<40, 0), "set --arena-size to at most 3.0 TiB, or --max-region-size to 128 MiB")
+	require.ErrorContains(t, validate(4<<40, 0), "set --arena-size to at most 3145728MiB, or --max-region-size to 128MiB")
 	require.NoError(t, validate(3<<40, 0))
 	require.NoError(t, validate(4<<40, 128<<20))
 	require.NotContains(t, validate(8<<40, 0).Error(), "--max-region-size")

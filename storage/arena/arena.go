@@ -10,8 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/dustin/go-humanize"
-
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/rdma"
@@ -108,12 +106,12 @@ func (c Config) Validate() error {
 	case c.LimitBytes < pageSize:
 		return fmt.Errorf("arena: LimitBytes is %d: want at least one page of %d", c.LimitBytes, pageSize)
 	case c.LimitBytes > maxFullRegions*c.MaxRegionBytes:
-		remedy := "set --arena-size to at most " + humanize.IBytes(maxFullRegions*c.MaxRegionBytes)
+		remedy := fmt.Sprintf("set --arena-size to at most %dMiB", maxFullRegions*c.MaxRegionBytes>>20)
 		if c.LimitBytes <= maxFullRegions*layout.MaxRegionSize {
-			remedy += ", or --max-region-size to " + humanize.IBytes(layout.MaxRegionSize)
+			remedy += fmt.Sprintf(", or --max-region-size to %dMiB", layout.MaxRegionSize>>20)
 		}
-		return fmt.Errorf("an arena of %s needs more than the limit of %d regions of %s; %s",
-			humanize.IBytes(c.LimitBytes), maxFullRegions, humanize.IBytes(c.MaxRegionBytes), remedy)
+		return fmt.Errorf("an arena of %d MiB needs more than the limit of %d regions; %s",
+			c.LimitBytes>>20, maxFullRegions, remedy)
 	case c.StagingBytes > c.LimitBytes/2:
 		return fmt.Errorf("arena: StagingBytes is %d: want at most half of LimitBytes (%d)", c.StagingBytes, c.LimitBytes)
 	case c.Prefault && c.Limit != nil:

@@ -7,10 +7,12 @@ import (
 	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestConnectionsAreSharedWithHungOrigins(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		const limit, origins, callers = 64, 3, 100
 		connections := NewConnections(limit)
 		open := func() *Origin {
