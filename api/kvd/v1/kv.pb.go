@@ -78,6 +78,8 @@ const (
 	WriteOutcome_WRITE_OUTCOME_CONFLICT       WriteOutcome = 2  // Precondition failed, or an immutable key has another value.
 	WriteOutcome_WRITE_OUTCOME_NOT_FOUND      WriteOutcome = 3  // The key to delete does not exist.
 	WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED WriteOutcome = 4  // The client must open a new writer.
+	WriteOutcome_WRITE_OUTCOME_NOT_INTEGER    WriteOutcome = 5  // The value to increment is not an integer.
+	WriteOutcome_WRITE_OUTCOME_OVERFLOW       WriteOutcome = 6  // The sum of an increment is out of range.
 	WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED  WriteOutcome = 30 // The caller has no such open upload for this key.
 	// The manifest uses chunks to which its upload has no reference, such as those of a replaced part.
 	WriteOutcome_WRITE_OUTCOME_NOT_SHARED WriteOutcome = 40
@@ -97,6 +99,8 @@ var (
 		2:  "WRITE_OUTCOME_CONFLICT",
 		3:  "WRITE_OUTCOME_NOT_FOUND",
 		4:  "WRITE_OUTCOME_WRITER_EXPIRED",
+		5:  "WRITE_OUTCOME_NOT_INTEGER",
+		6:  "WRITE_OUTCOME_OVERFLOW",
 		30: "WRITE_OUTCOME_UPLOAD_CLOSED",
 		40: "WRITE_OUTCOME_NOT_SHARED",
 		41: "WRITE_OUTCOME_FENCED",
@@ -109,6 +113,8 @@ var (
 		"WRITE_OUTCOME_CONFLICT":       2,
 		"WRITE_OUTCOME_NOT_FOUND":      3,
 		"WRITE_OUTCOME_WRITER_EXPIRED": 4,
+		"WRITE_OUTCOME_NOT_INTEGER":    5,
+		"WRITE_OUTCOME_OVERFLOW":       6,
 		"WRITE_OUTCOME_UPLOAD_CLOSED":  30,
 		"WRITE_OUTCOME_NOT_SHARED":     40,
 		"WRITE_OUTCOME_FENCED":         41,
@@ -307,7 +313,7 @@ func (x ErrorDetail_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorDetail_Reason.Descriptor instead.
 func (ErrorDetail_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{21, 0}
 }
 
 type GetRequest struct {
@@ -742,6 +748,7 @@ type WriterStamp struct {
 	WriterId      uint64                 `protobuf:"varint,1,opt,name=writer_id,json=writerId,proto3" json:"writer_id,omitempty"`       // Zero disables deduplication.
 	Sequence      uint64                 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`                       // Starts at 1 and increases with each write to the shard.
 	AckedBelow    uint64                 `protobuf:"varint,3,opt,name=acked_below,json=ackedBelow,proto3" json:"acked_below,omitempty"` // The shard may discard results below this sequence number.
+	OpenedAt      uint64                 `protobuf:"varint,4,opt,name=opened_at,json=openedAt,proto3" json:"opened_at,omitempty"`       // See OpenWriterResponse.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -793,6 +800,13 @@ func (x *WriterStamp) GetSequence() uint64 {
 func (x *WriterStamp) GetAckedBelow() uint64 {
 	if x != nil {
 		return x.AckedBelow
+	}
+	return 0
+}
+
+func (x *WriterStamp) GetOpenedAt() uint64 {
+	if x != nil {
+		return x.OpenedAt
 	}
 	return 0
 }
@@ -879,10 +893,12 @@ type PutRequest struct {
 	Attributes     []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"`                                  // See layout.Attributes.
 	ModifiedUnixMs int64                  `protobuf:"varint,8,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means the time of the log entry.
 	// The layout.WriteBackKey that the value was copied from, if any. The origin may then copy it too.
-	SourceKey     []byte `protobuf:"bytes,9,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
-	Log           bool   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                            // The value of a layout.WriteBackKey was appended to. See Change.log.
-	Manifest      bool   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open upload, which this commits.
-	ExpiresUnixMs int64  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // If set, it replaces the TTL. A negative value means no expiry.
+	SourceKey []byte `protobuf:"bytes,9,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
+	// If set, the put has no value, and stores the sum. A key that exists keeps its expiry and attributes.
+	Increment     *Increment `protobuf:"bytes,18,opt,name=increment,proto3" json:"increment,omitempty"`
+	Log           bool       `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                            // The value of a layout.WriteBackKey was appended to. See Change.log.
+	Manifest      bool       `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open upload, which this commits.
+	ExpiresUnixMs int64      `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // If set, it replaces the TTL. A negative value means no expiry.
 	// Set by a client that holds locks: the LockResponse.applied of its latest update. The write is
 	// rejected if this is below the shard's fence.
 	LockedAt uint64 `protobuf:"varint,41,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`
@@ -989,6 +1005,13 @@ func (x *PutRequest) GetSourceKey() []byte {
 	return nil
 }
 
+func (x *PutRequest) GetIncrement() *Increment {
+	if x != nil {
+		return x.Increment
+	}
+	return nil
+}
+
 func (x *PutRequest) GetLog() bool {
 	if x != nil {
 		return x.Log
@@ -1038,6 +1061,51 @@ func (x *PutRequest) GetTimeline() *Timeline {
 	return nil
 }
 
+// Increment adds to a value that is a signed 64-bit integer in decimal. An absent key counts as zero.
+type Increment struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Delta         int64                  `protobuf:"zigzag64,1,opt,name=delta,proto3" json:"delta,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Increment) Reset() {
+	*x = Increment{}
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Increment) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Increment) ProtoMessage() {}
+
+func (x *Increment) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Increment.ProtoReflect.Descriptor instead.
+func (*Increment) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Increment) GetDelta() int64 {
+	if x != nil {
+		return x.Delta
+	}
+	return 0
+}
+
 // CopySource is the version of a write-back key that a put takes its value from. If the key has another,
 // the outcome is WRITE_OUTCOME_NOT_SHARED.
 type CopySource struct {
@@ -1052,7 +1120,7 @@ type CopySource struct {
 
 func (x *CopySource) Reset() {
 	*x = CopySource{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1064,7 +1132,7 @@ func (x *CopySource) String() string {
 func (*CopySource) ProtoMessage() {}
 
 func (x *CopySource) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[8]
+	mi := &file_kvd_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1077,7 +1145,7 @@ func (x *CopySource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopySource.ProtoReflect.Descriptor instead.
 func (*CopySource) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CopySource) GetVersion() uint64 {
@@ -1115,7 +1183,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1127,7 +1195,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[9]
+	mi := &file_kvd_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1140,7 +1208,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DeleteRequest) GetNamespaceId() uint32 {
@@ -1195,7 +1263,7 @@ type WriteFrames struct {
 
 func (x *WriteFrames) Reset() {
 	*x = WriteFrames{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1207,7 +1275,7 @@ func (x *WriteFrames) String() string {
 func (*WriteFrames) ProtoMessage() {}
 
 func (x *WriteFrames) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[10]
+	mi := &file_kvd_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1220,7 +1288,7 @@ func (x *WriteFrames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrames.ProtoReflect.Descriptor instead.
 func (*WriteFrames) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WriteFrames) GetFrames() []*WriteFrame {
@@ -1240,7 +1308,7 @@ type WriteResults struct {
 
 func (x *WriteResults) Reset() {
 	*x = WriteResults{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1252,7 +1320,7 @@ func (x *WriteResults) String() string {
 func (*WriteResults) ProtoMessage() {}
 
 func (x *WriteResults) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[11]
+	mi := &file_kvd_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1265,7 +1333,7 @@ func (x *WriteResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResults.ProtoReflect.Descriptor instead.
 func (*WriteResults) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WriteResults) GetResults() []*WriteResult {
@@ -1291,7 +1359,7 @@ type WriteFrame struct {
 
 func (x *WriteFrame) Reset() {
 	*x = WriteFrame{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1303,7 +1371,7 @@ func (x *WriteFrame) String() string {
 func (*WriteFrame) ProtoMessage() {}
 
 func (x *WriteFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[12]
+	mi := &file_kvd_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1316,7 +1384,7 @@ func (x *WriteFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteFrame.ProtoReflect.Descriptor instead.
 func (*WriteFrame) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WriteFrame) GetId() uint64 {
@@ -1389,7 +1457,7 @@ type WriteResult struct {
 
 func (x *WriteResult) Reset() {
 	*x = WriteResult{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1401,7 +1469,7 @@ func (x *WriteResult) String() string {
 func (*WriteResult) ProtoMessage() {}
 
 func (x *WriteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[13]
+	mi := &file_kvd_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1414,7 +1482,7 @@ func (x *WriteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResult.ProtoReflect.Descriptor instead.
 func (*WriteResult) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WriteResult) GetId() uint64 {
@@ -1457,6 +1525,7 @@ type WriteResponse struct {
 	Outcome        WriteOutcome           `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
 	Version        uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                     // The new version or, on conflict, the current one (zero if absent).
 	Location       *Location              `protobuf:"bytes,4,opt,name=location,proto3" json:"location,omitempty"`                                    // Set if the new object is resident in memory.
+	Sum            int64                  `protobuf:"zigzag64,5,opt,name=sum,proto3" json:"sum,omitempty"`                                           // The value after an increment.
 	UploadsBlocked string                 `protobuf:"bytes,30,opt,name=uploads_blocked,json=uploadsBlocked,proto3" json:"uploads_blocked,omitempty"` // Why the namespace's writes do not reach its origin, if they do not.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1464,7 +1533,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1476,7 +1545,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[14]
+	mi := &file_kvd_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1489,7 +1558,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WriteResponse) GetOutcome() WriteOutcome {
@@ -1511,6 +1580,13 @@ func (x *WriteResponse) GetLocation() *Location {
 		return x.Location
 	}
 	return nil
+}
+
+func (x *WriteResponse) GetSum() int64 {
+	if x != nil {
+		return x.Sum
+	}
+	return 0
 }
 
 func (x *WriteResponse) GetUploadsBlocked() string {
@@ -1536,7 +1612,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1548,7 +1624,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[15]
+	mi := &file_kvd_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1561,7 +1637,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListRequest) GetNamespaceId() uint32 {
@@ -1627,7 +1703,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1639,7 +1715,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[16]
+	mi := &file_kvd_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1652,7 +1728,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListResponse) GetItems() []*ListResponse_Item {
@@ -1694,7 +1770,7 @@ type ItemError struct {
 
 func (x *ItemError) Reset() {
 	*x = ItemError{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1706,7 +1782,7 @@ func (x *ItemError) String() string {
 func (*ItemError) ProtoMessage() {}
 
 func (x *ItemError) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[17]
+	mi := &file_kvd_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1719,7 +1795,7 @@ func (x *ItemError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ItemError.ProtoReflect.Descriptor instead.
 func (*ItemError) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ItemError) GetDetail() *ErrorDetail {
@@ -1745,7 +1821,7 @@ type OpenWriterRequest struct {
 
 func (x *OpenWriterRequest) Reset() {
 	*x = OpenWriterRequest{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1757,7 +1833,7 @@ func (x *OpenWriterRequest) String() string {
 func (*OpenWriterRequest) ProtoMessage() {}
 
 func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[18]
+	mi := &file_kvd_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1770,7 +1846,7 @@ func (x *OpenWriterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterRequest.ProtoReflect.Descriptor instead.
 func (*OpenWriterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *OpenWriterRequest) GetShard() uint32 {
@@ -1783,13 +1859,14 @@ func (x *OpenWriterRequest) GetShard() uint32 {
 type OpenWriterResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	WriterId      uint64                 `protobuf:"varint,1,opt,name=writer_id,json=writerId,proto3" json:"writer_id,omitempty"`
+	OpenedAt      uint64                 `protobuf:"varint,2,opt,name=opened_at,json=openedAt,proto3" json:"opened_at,omitempty"` // The shard's applied index, which precedes all writes with this ID.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *OpenWriterResponse) Reset() {
 	*x = OpenWriterResponse{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1801,7 +1878,7 @@ func (x *OpenWriterResponse) String() string {
 func (*OpenWriterResponse) ProtoMessage() {}
 
 func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[19]
+	mi := &file_kvd_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1814,12 +1891,19 @@ func (x *OpenWriterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWriterResponse.ProtoReflect.Descriptor instead.
 func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *OpenWriterResponse) GetWriterId() uint64 {
 	if x != nil {
 		return x.WriterId
+	}
+	return 0
+}
+
+func (x *OpenWriterResponse) GetOpenedAt() uint64 {
+	if x != nil {
+		return x.OpenedAt
 	}
 	return 0
 }
@@ -1840,7 +1924,7 @@ type ErrorDetail struct {
 
 func (x *ErrorDetail) Reset() {
 	*x = ErrorDetail{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[20]
+	mi := &file_kvd_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1852,7 +1936,7 @@ func (x *ErrorDetail) String() string {
 func (*ErrorDetail) ProtoMessage() {}
 
 func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[20]
+	mi := &file_kvd_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1865,7 +1949,7 @@ func (x *ErrorDetail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorDetail.ProtoReflect.Descriptor instead.
 func (*ErrorDetail) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ErrorDetail) GetReason() ErrorDetail_Reason {
@@ -1913,7 +1997,7 @@ type ListResponse_Item struct {
 
 func (x *ListResponse_Item) Reset() {
 	*x = ListResponse_Item{}
-	mi := &file_kvd_v1_kv_proto_msgTypes[21]
+	mi := &file_kvd_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1925,7 +2009,7 @@ func (x *ListResponse_Item) String() string {
 func (*ListResponse_Item) ProtoMessage() {}
 
 func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_kv_proto_msgTypes[21]
+	mi := &file_kvd_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1938,7 +2022,7 @@ func (x *ListResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse_Item.ProtoReflect.Descriptor instead.
 func (*ListResponse_Item) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{16, 0}
+	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{17, 0}
 }
 
 func (x *ListResponse_Item) GetKey() []byte {
@@ -2049,12 +2133,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04R\tifVersion\x12+\n" +
 	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\x12\x1a\n" +
-	"\bimplicit\x18\x04 \x01(\bR\bimplicit\"g\n" +
+	"\bimplicit\x18\x04 \x01(\bR\bimplicit\"\x84\x01\n" +
 	"\vWriterStamp\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\x8b\x01\n" +
+	"ackedBelow\x12\x1b\n" +
+	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\x8b\x01\n" +
 	"\bTimeline\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -2062,7 +2147,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12#\n" +
-	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\"\xac\x04\n" +
+	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\"\xdd\x04\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -2076,7 +2161,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"attributes\x12(\n" +
 	"\x10modified_unix_ms\x18\b \x01(\x03R\x0emodifiedUnixMs\x12\x1d\n" +
 	"\n" +
-	"source_key\x18\t \x01(\fR\tsourceKey\x12\x10\n" +
+	"source_key\x18\t \x01(\fR\tsourceKey\x12/\n" +
+	"\tincrement\x18\x12 \x01(\v2\x11.kvd.v1.IncrementR\tincrement\x12\x10\n" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
 	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
@@ -2084,7 +2170,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\vreserved_by\x18= \x01(\x04R\n" +
 	"reservedBy\x12*\n" +
 	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"a\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"!\n" +
+	"\tIncrement\x12\x14\n" +
+	"\x05delta\x18\x01 \x01(\x12R\x05delta\"a\n" +
 	"\n" +
 	"CopySource\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12%\n" +
@@ -2114,11 +2202,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\bresponse\x18\x02 \x01(\v2\x15.kvd.v1.WriteResponseR\bresponse\x12\x12\n" +
 	"\x04code\x18\x03 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\tR\amessage\x12+\n" +
-	"\x06detail\x18\x05 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\"\xb0\x01\n" +
+	"\x06detail\x18\x05 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\"\xc2\x01\n" +
 	"\rWriteResponse\x12.\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12,\n" +
-	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12'\n" +
+	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12\x10\n" +
+	"\x03sum\x18\x05 \x01(\x12R\x03sum\x12'\n" +
 	"\x0fuploads_blocked\x18\x1e \x01(\tR\x0euploadsBlocked\"\xec\x01\n" +
 	"\vListRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
@@ -2152,9 +2241,10 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x06detail\x18\x01 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\")\n" +
 	"\x11OpenWriterRequest\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\"1\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\"N\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
-	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xe9\t\n" +
+	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1b\n" +
+	"\topened_at\x18\x02 \x01(\x04R\bopenedAt\"\xe9\t\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
@@ -2208,13 +2298,15 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x03*\xb9\x02\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\xf4\x02\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
 	"\x16WRITE_OUTCOME_CONFLICT\x10\x02\x12\x1b\n" +
 	"\x17WRITE_OUTCOME_NOT_FOUND\x10\x03\x12 \n" +
-	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x04\x12\x1f\n" +
+	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x04\x12\x1d\n" +
+	"\x19WRITE_OUTCOME_NOT_INTEGER\x10\x05\x12\x1a\n" +
+	"\x16WRITE_OUTCOME_OVERFLOW\x10\x06\x12\x1f\n" +
 	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_NOT_SHARED\x10(\x12\x18\n" +
 	"\x14WRITE_OUTCOME_FENCED\x10)\x12\x1c\n" +
@@ -2243,7 +2335,7 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_kvd_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),           // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
@@ -2256,23 +2348,24 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*WriterStamp)(nil),        // 8: kvd.v1.WriterStamp
 	(*Timeline)(nil),           // 9: kvd.v1.Timeline
 	(*PutRequest)(nil),         // 10: kvd.v1.PutRequest
-	(*CopySource)(nil),         // 11: kvd.v1.CopySource
-	(*DeleteRequest)(nil),      // 12: kvd.v1.DeleteRequest
-	(*WriteFrames)(nil),        // 13: kvd.v1.WriteFrames
-	(*WriteResults)(nil),       // 14: kvd.v1.WriteResults
-	(*WriteFrame)(nil),         // 15: kvd.v1.WriteFrame
-	(*WriteResult)(nil),        // 16: kvd.v1.WriteResult
-	(*WriteResponse)(nil),      // 17: kvd.v1.WriteResponse
-	(*ListRequest)(nil),        // 18: kvd.v1.ListRequest
-	(*ListResponse)(nil),       // 19: kvd.v1.ListResponse
-	(*ItemError)(nil),          // 20: kvd.v1.ItemError
-	(*OpenWriterRequest)(nil),  // 21: kvd.v1.OpenWriterRequest
-	(*OpenWriterResponse)(nil), // 22: kvd.v1.OpenWriterResponse
-	(*ErrorDetail)(nil),        // 23: kvd.v1.ErrorDetail
-	(*ListResponse_Item)(nil),  // 24: kvd.v1.ListResponse.Item
-	nil,                        // 25: kvd.v1.ListResponse.ErrorsEntry
-	(*LockRequest)(nil),        // 26: kvd.v1.LockRequest
-	(*LockResponse)(nil),       // 27: kvd.v1.LockResponse
+	(*Increment)(nil),          // 11: kvd.v1.Increment
+	(*CopySource)(nil),         // 12: kvd.v1.CopySource
+	(*DeleteRequest)(nil),      // 13: kvd.v1.DeleteRequest
+	(*WriteFrames)(nil),        // 14: kvd.v1.WriteFrames
+	(*WriteResults)(nil),       // 15: kvd.v1.WriteResults
+	(*WriteFrame)(nil),         // 16: kvd.v1.WriteFrame
+	(*WriteResult)(nil),        // 17: kvd.v1.WriteResult
+	(*WriteResponse)(nil),      // 18: kvd.v1.WriteResponse
+	(*ListRequest)(nil),        // 19: kvd.v1.ListRequest
+	(*ListResponse)(nil),       // 20: kvd.v1.ListResponse
+	(*ItemError)(nil),          // 21: kvd.v1.ItemError
+	(*OpenWriterRequest)(nil),  // 22: kvd.v1.OpenWriterRequest
+	(*OpenWriterResponse)(nil), // 23: kvd.v1.OpenWriterResponse
+	(*ErrorDetail)(nil),        // 24: kvd.v1.ErrorDetail
+	(*ListResponse_Item)(nil),  // 25: kvd.v1.ListResponse.Item
+	nil,                        // 26: kvd.v1.ListResponse.ErrorsEntry
+	(*LockRequest)(nil),        // 27: kvd.v1.LockRequest
+	(*LockResponse)(nil),       // 28: kvd.v1.LockResponse
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
@@ -2280,44 +2373,45 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	6,  // 2: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
 	7,  // 3: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
 	8,  // 4: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
-	11, // 5: kvd.v1.PutRequest.source:type_name -> kvd.v1.CopySource
-	9,  // 6: kvd.v1.PutRequest.timeline:type_name -> kvd.v1.Timeline
-	7,  // 7: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
-	8,  // 8: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
-	9,  // 9: kvd.v1.DeleteRequest.timeline:type_name -> kvd.v1.Timeline
-	15, // 10: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
-	16, // 11: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
-	10, // 12: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
-	12, // 13: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
-	17, // 14: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
-	23, // 15: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
-	1,  // 16: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
-	6,  // 17: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
-	0,  // 18: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
-	24, // 19: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	25, // 20: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
-	23, // 21: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
-	2,  // 22: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	20, // 23: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	3,  // 24: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	10, // 25: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	12, // 26: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	13, // 27: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
-	18, // 28: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	21, // 29: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	26, // 30: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
-	5,  // 31: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	17, // 32: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	17, // 33: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	14, // 34: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	19, // 35: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	22, // 36: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	27, // 37: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
-	31, // [31:38] is the sub-list for method output_type
-	24, // [24:31] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	11, // 5: kvd.v1.PutRequest.increment:type_name -> kvd.v1.Increment
+	12, // 6: kvd.v1.PutRequest.source:type_name -> kvd.v1.CopySource
+	9,  // 7: kvd.v1.PutRequest.timeline:type_name -> kvd.v1.Timeline
+	7,  // 8: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
+	8,  // 9: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
+	9,  // 10: kvd.v1.DeleteRequest.timeline:type_name -> kvd.v1.Timeline
+	16, // 11: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
+	17, // 12: kvd.v1.WriteResults.results:type_name -> kvd.v1.WriteResult
+	10, // 13: kvd.v1.WriteFrame.put:type_name -> kvd.v1.PutRequest
+	13, // 14: kvd.v1.WriteFrame.delete:type_name -> kvd.v1.DeleteRequest
+	18, // 15: kvd.v1.WriteResult.response:type_name -> kvd.v1.WriteResponse
+	24, // 16: kvd.v1.WriteResult.detail:type_name -> kvd.v1.ErrorDetail
+	1,  // 17: kvd.v1.WriteResponse.outcome:type_name -> kvd.v1.WriteOutcome
+	6,  // 18: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
+	0,  // 19: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
+	25, // 20: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
+	26, // 21: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
+	24, // 22: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
+	2,  // 23: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	21, // 24: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	3,  // 25: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	10, // 26: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	13, // 27: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	14, // 28: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	19, // 29: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	22, // 30: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	27, // 31: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
+	5,  // 32: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	18, // 33: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	18, // 34: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	15, // 35: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	20, // 36: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	23, // 37: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	28, // 38: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
+	32, // [32:39] is the sub-list for method output_type
+	25, // [25:32] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -2326,7 +2420,7 @@ func file_kvd_v1_kv_proto_init() {
 		return
 	}
 	file_kvd_v1_lock_proto_init()
-	file_kvd_v1_kv_proto_msgTypes[12].OneofWrappers = []any{
+	file_kvd_v1_kv_proto_msgTypes[13].OneofWrappers = []any{
 		(*WriteFrame_Put)(nil),
 		(*WriteFrame_Delete)(nil),
 	}
@@ -2336,7 +2430,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -45,8 +45,7 @@ type KVClient interface {
 	Write(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[WriteFrames, WriteResults], error)
 	// List returns one page of the keys of several shards, merged in key order.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
-	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
-	// ID is the log index of the registration.
+	// OpenWriter returns a writer ID, with which a shard deduplicates retried writes.
 	OpenWriter(ctx context.Context, in *OpenWriterRequest, opts ...grpc.CallOption) (*OpenWriterResponse, error)
 	// Lock takes, renews and releases advisory locks. It requires write rights.
 	Lock(ctx context.Context, in *LockRequest, opts ...grpc.CallOption) (*LockResponse, error)
@@ -150,8 +149,7 @@ type KVServer interface {
 	Write(grpc.BidiStreamingServer[WriteFrames, WriteResults]) error
 	// List returns one page of the keys of several shards, merged in key order.
 	List(context.Context, *ListRequest) (*ListResponse, error)
-	// OpenWriter registers a writer with a shard so that retried writes are deduplicated. The writer
-	// ID is the log index of the registration.
+	// OpenWriter returns a writer ID, with which a shard deduplicates retried writes.
 	OpenWriter(context.Context, *OpenWriterRequest) (*OpenWriterResponse, error)
 	// Lock takes, renews and releases advisory locks. It requires write rights.
 	Lock(context.Context, *LockRequest) (*LockResponse, error)

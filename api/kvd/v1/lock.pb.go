@@ -84,6 +84,8 @@ const (
 	LockRequest_ACTION_TEST LockRequest_Action = 3
 	// Raises the fence of a shard, at most to that of the lock shard.
 	LockRequest_ACTION_FENCE LockRequest_Action = 4
+	// Revokes the caller's own lease.
+	LockRequest_ACTION_CLOSE LockRequest_Action = 5
 )
 
 // Enum value maps for LockRequest_Action.
@@ -94,6 +96,7 @@ var (
 		2: "ACTION_UPDATE",
 		3: "ACTION_TEST",
 		4: "ACTION_FENCE",
+		5: "ACTION_CLOSE",
 	}
 	LockRequest_Action_value = map[string]int32{
 		"ACTION_UNSPECIFIED": 0,
@@ -101,6 +104,7 @@ var (
 		"ACTION_UPDATE":      2,
 		"ACTION_TEST":        3,
 		"ACTION_FENCE":       4,
+		"ACTION_CLOSE":       5,
 	}
 )
 
@@ -202,7 +206,7 @@ type LockRequest struct {
 	// For ACTION_FENCE, the new fence. For ACTION_UPDATE, one that all shards are known to have.
 	Fence uint64 `protobuf:"varint,6,opt,name=fence,proto3" json:"fence,omitempty"`
 	Shard uint32 `protobuf:"varint,7,opt,name=shard,proto3" json:"shard,omitempty"` // Only for ACTION_FENCE.
-	// A random number that the client chooses for ACTION_OPEN, and repeats in each update. Lease IDs can be guessed.
+	// A random number that the client chooses for ACTION_OPEN, and repeats with the lease. Lease IDs can be guessed.
 	Secret        uint64                   `protobuf:"fixed64,8,opt,name=secret,proto3" json:"secret,omitempty"`
 	Unreserve     [][]byte                 `protobuf:"bytes,9,rep,name=unreserve,proto3" json:"unreserve,omitempty"` // The keys whose reservations end.
 	Reserve       *LockRequest_Reservation `protobuf:"bytes,10,opt,name=reserve,proto3" json:"reserve,omitempty"`
@@ -318,7 +322,8 @@ type LockResponse struct {
 	Fence   uint64                 `protobuf:"varint,4,opt,name=fence,proto3" json:"fence,omitempty"`
 	// The number of exclusive locks in the namespace that have ended, other than this lease's.
 	Handovers     uint64 `protobuf:"varint,5,opt,name=handovers,proto3" json:"handovers,omitempty"`
-	TtlMs         uint64 `protobuf:"varint,6,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the lease must be renewed.
+	TtlMs         uint64 `protobuf:"varint,6,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`                      // For ACTION_OPEN, the time within which the lease must be renewed.
+	FencingToken  uint64 `protobuf:"varint,7,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"` // Grows with applied, and from a cluster to its successor.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -395,11 +400,19 @@ func (x *LockResponse) GetTtlMs() uint64 {
 	return 0
 }
 
+func (x *LockResponse) GetFencingToken() uint64 {
+	if x != nil {
+		return x.FencingToken
+	}
+	return 0
+}
+
 // LockOp is the log entry of a LockRequest.
 type LockOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Request       *LockRequest           `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
 	OneShard      bool                   `protobuf:"varint,2,opt,name=one_shard,json=oneShard,proto3" json:"one_shard,omitempty"` // All writes to the namespace go to the lock shard.
+	TtlMs         uint64                 `protobuf:"varint,3,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`          // See LockResponse.ttl_ms.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -446,6 +459,13 @@ func (x *LockOp) GetOneShard() bool {
 		return x.OneShard
 	}
 	return false
+}
+
+func (x *LockOp) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
 }
 
 // ExpireLeasesOp acts on leases that were not renewed in time, unless they have been renewed since.
@@ -501,9 +521,10 @@ type LeaseRecord struct {
 	Sequence      uint64                 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"` // Of the latest update.
 	Changed       uint64                 `protobuf:"varint,3,opt,name=changed,proto3" json:"changed,omitempty"`   // The index of the latest entry that opened, renewed or expired it.
 	Expired       bool                   `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
-	Locks         uint64                 `protobuf:"varint,5,opt,name=locks,proto3" json:"locks,omitempty"`       // The number of its locks and reservations.
-	Releases      uint64                 `protobuf:"varint,6,opt,name=releases,proto3" json:"releases,omitempty"` // The number of its exclusive locks that have ended.
-	Secret        uint64                 `protobuf:"fixed64,7,opt,name=secret,proto3" json:"secret,omitempty"`    // See LockRequest.secret.
+	Locks         uint64                 `protobuf:"varint,5,opt,name=locks,proto3" json:"locks,omitempty"`              // The number of its locks and reservations.
+	Releases      uint64                 `protobuf:"varint,6,opt,name=releases,proto3" json:"releases,omitempty"`        // The number of its exclusive locks that have ended.
+	Secret        uint64                 `protobuf:"fixed64,7,opt,name=secret,proto3" json:"secret,omitempty"`           // See LockRequest.secret.
+	TtlMs         uint64                 `protobuf:"varint,8,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // What its client was told, which binds later leaders too.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -583,6 +604,13 @@ func (x *LeaseRecord) GetReleases() uint64 {
 func (x *LeaseRecord) GetSecret() uint64 {
 	if x != nil {
 		return x.Secret
+	}
+	return 0
+}
+
+func (x *LeaseRecord) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
 	}
 	return 0
 }
@@ -811,7 +839,7 @@ var File_kvd_v1_lock_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\n" +
-	"\x11kvd/v1/lock.proto\x12\x06kvd.v1\"\xc7\x04\n" +
+	"\x11kvd/v1/lock.proto\x12\x06kvd.v1\"\xd9\x04\n" +
 	"\vLockRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x122\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x1a.kvd.v1.LockRequest.ActionR\x06action\x12\x14\n" +
@@ -829,35 +857,38 @@ const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\x04mode\x18\x02 \x01(\x0e2\x10.kvd.v1.LockModeR\x04mode\x1a9\n" +
 	"\vReservation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
-	"\aconfirm\x18\x02 \x01(\bR\aconfirm\"g\n" +
+	"\aconfirm\x18\x02 \x01(\bR\aconfirm\"y\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vACTION_OPEN\x10\x01\x12\x11\n" +
 	"\rACTION_UPDATE\x10\x02\x12\x0f\n" +
 	"\vACTION_TEST\x10\x03\x12\x10\n" +
-	"\fACTION_FENCE\x10\x04\"\xea\x02\n" +
+	"\fACTION_FENCE\x10\x04\x12\x10\n" +
+	"\fACTION_CLOSE\x10\x05\"\x8f\x03\n" +
 	"\fLockResponse\x126\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1c.kvd.v1.LockResponse.OutcomeR\aoutcome\x12\x18\n" +
 	"\aapplied\x18\x02 \x01(\x04R\aapplied\x12*\n" +
 	"\ablocker\x18\x03 \x01(\x0e2\x10.kvd.v1.LockModeR\ablocker\x12\x14\n" +
 	"\x05fence\x18\x04 \x01(\x04R\x05fence\x12\x1c\n" +
 	"\thandovers\x18\x05 \x01(\x04R\thandovers\x12\x15\n" +
-	"\x06ttl_ms\x18\x06 \x01(\x04R\x05ttlMs\"\x90\x01\n" +
+	"\x06ttl_ms\x18\x06 \x01(\x04R\x05ttlMs\x12#\n" +
+	"\rfencing_token\x18\a \x01(\x04R\ffencingToken\"\x90\x01\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fOUTCOME_GRANTED\x10\x01\x12\x13\n" +
 	"\x0fOUTCOME_REFUSED\x10\x02\x12\x14\n" +
 	"\x10OUTCOME_NO_LEASE\x10\x03\x12\x14\n" +
 	"\x10OUTCOME_UNFENCED\x10\x04\x12\x16\n" +
-	"\x12OUTCOME_SUPERSEDED\x10\x05\"T\n" +
+	"\x12OUTCOME_SUPERSEDED\x10\x05\"k\n" +
 	"\x06LockOp\x12-\n" +
 	"\arequest\x18\x01 \x01(\v2\x13.kvd.v1.LockRequestR\arequest\x12\x1b\n" +
-	"\tone_shard\x18\x02 \x01(\bR\boneShard\"y\n" +
+	"\tone_shard\x18\x02 \x01(\bR\boneShard\x12\x15\n" +
+	"\x06ttl_ms\x18\x03 \x01(\x04R\x05ttlMs\"y\n" +
 	"\x0eExpireLeasesOp\x124\n" +
 	"\x06leases\x18\x01 \x03(\v2\x1c.kvd.v1.ExpireLeasesOp.LeaseR\x06leases\x1a1\n" +
 	"\x05Lease\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\achanged\x18\x02 \x01(\x04R\achanged\"\xca\x01\n" +
+	"\achanged\x18\x02 \x01(\x04R\achanged\"\xe1\x01\n" +
 	"\vLeaseRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x18\n" +
@@ -865,7 +896,8 @@ const file_kvd_v1_lock_proto_rawDesc = "" +
 	"\aexpired\x18\x04 \x01(\bR\aexpired\x12\x14\n" +
 	"\x05locks\x18\x05 \x01(\x04R\x05locks\x12\x1a\n" +
 	"\breleases\x18\x06 \x01(\x04R\breleases\x12\x16\n" +
-	"\x06secret\x18\a \x01(\x06R\x06secret\"f\n" +
+	"\x06secret\x18\a \x01(\x06R\x06secret\x12\x15\n" +
+	"\x06ttl_ms\x18\b \x01(\x04R\x05ttlMs\"f\n" +
 	"\x0fLockStateRecord\x12\x14\n" +
 	"\x05fence\x18\x01 \x01(\x04R\x05fence\x12!\n" +
 	"\fcommon_fence\x18\x02 \x01(\x04R\vcommonFence\x12\x1a\n" +

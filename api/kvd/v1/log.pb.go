@@ -377,6 +377,7 @@ type PutOp struct {
 	ModifiedUnixMs int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
 	Arrival        *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WriteBackKey.
 	SourceKey      []byte                 `protobuf:"bytes,12,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`                   // See PutRequest.source_key.
+	Increment      *Increment             `protobuf:"bytes,18,opt,name=increment,proto3" json:"increment,omitempty"`                                    // See PutRequest.increment.
 	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
 	LockedAt       uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`                     // See PutRequest.locked_at.
@@ -499,6 +500,13 @@ func (x *PutOp) GetArrival() *Arrival {
 func (x *PutOp) GetSourceKey() []byte {
 	if x != nil {
 		return x.SourceKey
+	}
+	return nil
+}
+
+func (x *PutOp) GetIncrement() *Increment {
+	if x != nil {
+		return x.Increment
 	}
 	return nil
 }
@@ -1748,7 +1756,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
 	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
-	"\x02op\"\x86\x05\n" +
+	"\x02op\"\xb7\x05\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1765,7 +1773,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	" \x01(\x03R\x0emodifiedUnixMs\x12)\n" +
 	"\aarrival\x18\v \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\x12\x1d\n" +
 	"\n" +
-	"source_key\x18\f \x01(\fR\tsourceKey\x12\x10\n" +
+	"source_key\x18\f \x01(\fR\tsourceKey\x12/\n" +
+	"\tincrement\x18\x12 \x01(\v2\x11.kvd.v1.IncrementR\tincrement\x12\x10\n" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12\x1b\n" +
 	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12\x1f\n" +
@@ -1908,14 +1917,15 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*Precondition)(nil),           // 26: kvd.v1.Precondition
 	(*WriterStamp)(nil),            // 27: kvd.v1.WriterStamp
 	(*Arrival)(nil),                // 28: kvd.v1.Arrival
-	(*CopySource)(nil),             // 29: kvd.v1.CopySource
-	(*NamespaceInfo)(nil),          // 30: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 31: kvd.v1.UpdateNamespaceRequest
-	(*StateLease)(nil),             // 32: kvd.v1.StateLease
-	(*GrantAccountRequest)(nil),    // 33: kvd.v1.GrantAccountRequest
-	(*TokenInfo)(nil),              // 34: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 35: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 36: kvd.v1.NodeState
+	(*Increment)(nil),              // 29: kvd.v1.Increment
+	(*CopySource)(nil),             // 30: kvd.v1.CopySource
+	(*NamespaceInfo)(nil),          // 31: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 32: kvd.v1.UpdateNamespaceRequest
+	(*StateLease)(nil),             // 33: kvd.v1.StateLease
+	(*GrantAccountRequest)(nil),    // 34: kvd.v1.GrantAccountRequest
+	(*TokenInfo)(nil),              // 35: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 36: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 37: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1938,35 +1948,36 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	26, // 17: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
 	27, // 18: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
 	28, // 19: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	29, // 20: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
-	26, // 21: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	27, // 22: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	28, // 23: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	18, // 24: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	30, // 25: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	31, // 26: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	7,  // 27: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
-	32, // 28: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
-	32, // 29: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
-	30, // 30: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
-	10, // 31: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
-	10, // 32: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	11, // 33: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	33, // 34: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
-	34, // 35: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	35, // 36: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	35, // 37: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	13, // 38: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	36, // 39: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	15, // 40: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	16, // 41: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	15, // 42: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	16, // 43: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	44, // [44:44] is the sub-list for method output_type
-	44, // [44:44] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	29, // 20: kvd.v1.PutOp.increment:type_name -> kvd.v1.Increment
+	30, // 21: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
+	26, // 22: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	27, // 23: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	28, // 24: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	18, // 25: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	31, // 26: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	32, // 27: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	7,  // 28: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
+	33, // 29: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
+	33, // 30: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
+	31, // 31: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
+	10, // 32: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
+	10, // 33: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	11, // 34: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	34, // 35: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
+	35, // 36: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	36, // 37: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	36, // 38: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	13, // 39: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	37, // 40: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	15, // 41: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	16, // 42: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	15, // 43: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	16, // 44: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
