@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
@@ -23,7 +24,7 @@ const (
 	// tarRateFactor speeds up the links for tar files, which are larger and take less CPU time per byte.
 	tarRateFactor = 3
 	// spanSize is the unit in which files are dealt to windows.
-	spanSize = 8 * client.RunSize
+	spanSize = 8 * frontend.RunSize
 	// overcommit is the size of the tar files divided by that of all memory and drives, for a window.
 	overcommit = 4
 )
@@ -158,7 +159,7 @@ func (t *trial) dealWindows(size int64) []window {
 // readWindows reads an epoch in windows of a third of the cache, while the nodes fetch the next window.
 func (t *trial) readWindows(ctx context.Context) error {
 	sdk := t.system.(*kvdHosts).sdk
-	owners, err := sdk.Owners(ctx)
+	owners, err := frontend.Owners(ctx, sdk)
 	if err != nil {
 		return err
 	}

@@ -9,7 +9,6 @@ import (
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/client/internal/stack"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/internal/tuning"
@@ -66,7 +65,6 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		Invalidations:   params.Invalidations,
 		IndexCacheBytes: params.IndexCacheBytes,
 	})
-	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	ctx, cancel := context.WithTimeout(ctx, objectCheckTimeout)
 	defer cancel()
 	err = c.checkNotObject(ctx)

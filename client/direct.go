@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/stack"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -104,19 +105,38 @@ func (d *directState) connect(ctx context.Context, retryAfter time.Duration) (*C
 		}
 		d.cache.Store(cache.(*Client))
 		if d.renewal.Enabled() {
-			d.cache.Load().AwaitCredentials()
+			d.cache.Load().cluster.Renewal().Enable()
 		}
 	}
 	return d.cache.Load(), nil
 }
 
-func (d *directState) awaitCredentials() {
+// Cache implements [stack.Direct].
+func (d *directState) Cache(ctx context.Context) (stack.Layers, error) {
+	cache, err := d.connect(ctx, 0)
+	if err != nil {
+		return stack.Layers{}, err
+	}
+	return cache.layers(), nil
+}
+
+// DialedCache implements [stack.Direct].
+func (d *directState) DialedCache() (stack.Layers, bool) {
+	cache := d.cache.Load()
+	if cache == nil {
+		return stack.Layers{}, false
+	}
+	return cache.layers(), true
+}
+
+// AwaitCredentials implements [stack.Direct].
+func (d *directState) AwaitCredentials() {
 	d.renewal.Enable()
 	if d.classifier != nil {
 		d.classifier.AssumeWorked()
 	}
 	if cache := d.cache.Load(); cache != nil {
-		cache.AwaitCredentials()
+		cache.cluster.Renewal().Enable()
 	}
 }
 

@@ -31,7 +31,7 @@ var (
 	// ErrDenied means that authentication failed or the caller lacks permission.
 	ErrDenied = conn.ErrDenied
 	// ErrUnauthenticated means that the token or certificate is missing, unknown, revoked or expired. It
-	// wraps ErrDenied. See also [Client.AwaitCredentials].
+	// wraps ErrDenied.
 	ErrUnauthenticated = conn.ErrUnauthenticated
 	// ErrInvalid means that an argument or the configuration is invalid.
 	ErrInvalid = conn.ErrInvalid
@@ -46,7 +46,7 @@ var (
 	// ErrLockLost means that another Client has taken over a lock of this one. A write that fails with
 	// it had no effect.
 	ErrLockLost = lock.ErrLost
-	// ErrReservationLost means that a put had no effect because its [Reservation] has ended.
+	// ErrReservationLost means that a put had no effect because its reservation of the key has ended.
 	ErrReservationLost = lock.ErrReservationLost
 	// ErrSameKey means that a rename's source and destination are equal. It wraps ErrInvalid.
 	ErrSameKey = object.ErrSameKey

@@ -52,20 +52,6 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 	}
 }
 
-// CacheListings returns a view of a cache namespace that remembers what the origin had in the directories
-// that it has listed lately: the first 1000 items of each prefix that ends in a slash. It reuses a
-// listing for maxAge. While the origin is unavailable, it uses older ones instead of waiting, also to tell
-// whether a key exists. If the namespace [Client.WritesBack], it does so as soon as the origin has not
-// answered for a second. It logs a warning about that at most once a minute.
-//
-// The view may thus miss changes that were made directly in the origin. It never misses a write to the
-// namespace or a refresh. It shares c's connections, so close only c.
-func (c *Client) CacheListings(maxAge time.Duration) *Client {
-	view := *c
-	view.objects = c.objects.CacheListings(maxAge)
-	return &view
-}
-
 // list passes items to yield until that returns false.
 func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield func(Item, error) bool) error {
 	left := cmp.Or(o.limit, math.MaxInt)

@@ -33,10 +33,6 @@ func newWriter(value *object.Writer, err error) (*Writer, error) {
 	return &Writer{value: value}, nil
 }
 
-// CheckKey returns the error with which a put of key would fail because of the key itself, such as
-// [ErrKeyTooLong] or [ErrInvalidKey], or because the namespace is read-only. It sends no request.
-func (c *Client) CheckKey(key []byte) error { return c.objects.CheckPut(c.fullKey(key)) }
-
 // Write implements [io.Writer].
 func (w *Writer) Write(p []byte) (n int, err error) { return w.value.Write(p) }
 

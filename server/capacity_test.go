@@ -18,6 +18,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -205,7 +207,7 @@ func TestReadAheadInFlight(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {
 				n := &inventedNode{budget: budgetOn(t, test.host, memory.ToFillLink(test.host))}
-				n.bucket.holdFrom = 40 * client.RunSize
+				n.bucket.holdFrom = 40 * frontend.RunSize
 				cl := startInvented(t, n)
 				read := func(ctx context.Context, file int) {
 					r, err := cl.Open(ctx, fmt.Appendf(nil, "b/%d", file))
@@ -320,7 +322,7 @@ func TestDirtyLimitFollowsTheDrives(t *testing.T) {
 
 		id := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		root := as(w.ctx, writableRoot)
-		uploads := kvdv1.NewUploadsClient(w.conns[w.leaderOf(w.runs.ShardOf([]byte("0")))])
+		uploads := kvdv1.NewUploadsClient(w.conns[w.leaderOf(diag.ShardOf(w.runs, []byte("0")))])
 		reserve := func(rank int) error {
 			key := layout.WriteBackKey(id, fmt.Append(nil, rank))
 			begun, err := uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: key})

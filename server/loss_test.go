@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -210,7 +211,7 @@ func TestHoldersUploadTheirOwnPieces(t *testing.T) {
 			want[key] = randomValue((i + 1) * smallPiece)
 			w.writeFrom(i, key, want[key])
 		}
-		leader := w.leaderOf(w.runs.ShardOf([]byte("k")))
+		leader := w.leaderOf(diag.ShardOf(w.runs, []byte("k")))
 		w.broken[(leader+1)%4].Store(true) // its partner sends for it
 		before := w.peerBytes()
 		w.refusal.Store(nil)

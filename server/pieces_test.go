@@ -15,6 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -62,7 +63,7 @@ func (w placedFixture) records() (pieces []*kvdv1.Piece) {
 			if n == nil {
 				continue
 			}
-			if r := n.store.Replicas.Get(w.runs.ShardOf([]byte("k"))); r != nil && r.ServedTerm() != 0 {
+			if r := n.store.Replicas.Get(diag.ShardOf(w.runs, []byte("k"))); r != nil && r.ServedTerm() != 0 {
 				return r.ScanPieces(func(p *kvdv1.Piece) bool {
 					pieces = append(pieces, p)
 					return true
@@ -393,7 +394,7 @@ func TestSaveNeedsOnlyItsOwnShard(t *testing.T) {
 	testutil.Slow(t)
 	const shards = 12
 	withPlaced(t, 7, func(t *testing.T, w placedFixture) {
-		own := w.replicasOf(w.runs.ShardOf([]byte("k")))
+		own := w.replicasOf(diag.ShardOf(w.runs, []byte("k")))
 		var victims []uint64
 		for shard := uint32(1); len(victims) < 2; shard++ {
 			require.LessOrEqual(t, shard, uint32(shards), "no shard has two other nodes")

@@ -14,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
@@ -247,7 +248,7 @@ func TestClientsFollowASuccessor(t *testing.T) {
 		w.refresh("")
 		view := w.at("")
 		replicated := w.dial("default")
-		require.NoError(t, w.runs.Lock(w.ctx, []byte("lock"), client.Exclusive))
+		require.NoError(t, frontend.Lock(w.ctx, w.runs, []byte("lock"), frontend.Exclusive))
 		writer := w.dial("runs")
 		w.cfg.ClusterID = w.sdk.ClusterID()
 		pinned := w.dial("data")

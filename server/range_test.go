@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -235,7 +236,7 @@ func TestGetRangesOfReplacedObject(t *testing.T) {
 }
 
 func TestHintContinuesAfterError(t *testing.T) {
-	const size = 2 * client.RunSize // more than one request may fetch
+	const size = 2 * frontend.RunSize // more than one request may fetch
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("shard.tar", size)
 		c.refresh("")
@@ -343,7 +344,7 @@ func TestColdReadOutlastsPauses(t *testing.T) {
 
 // With the hints of a read-only token, data several times as large as the cache leaves the origin once per epoch.
 func TestPrefetchedWindows(t *testing.T) {
-	const window, windows, sample = client.RunSize, 12, 110 << 10
+	const window, windows, sample = frontend.RunSize, 12, 110 << 10
 	rootFile := secretFile(t, admin.NewRootToken())
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key, value := c.write("shard.tar", windows*window), randomValue(windows*window)

@@ -19,6 +19,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
@@ -440,7 +441,7 @@ func TestInvalidNamesAreSkippedAndCounted(t *testing.T) {
 			require.Equal(t, count > 0, skipped.Example != "")
 		}
 		slash := client.Delimiter([]byte("/"))
-		cached := c.sdk.CacheListings(time.Hour)
+		cached := frontend.CacheListings(c.sdk, time.Hour)
 		requireSkipped(cached, "d/", 1, slash)
 		requireSkipped(cached, "d/", 1, slash)
 		requireSkipped(c.sdk, "d/", 1, client.Limit(10))

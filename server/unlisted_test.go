@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -55,13 +56,13 @@ func TestUnlistedKeys(t *testing.T) {
 func TestOwnerOfNamesTheNodeThatCaches(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(30)
-		owners, err := c.sdk.Owners(c.ctx)
+		owners, err := frontend.Owners(c.ctx, c.sdk)
 		require.NoError(t, err)
 		require.Len(t, owners, 3)
 		want := make([]float64, len(owners)) // the owners are in the order of the nodes
 		for _, key := range keys {
 			c.epoch(c.sdk, key)
-			want[c.sdk.OwnerOf(key, 0, owners)] += float64(c.sizes[string(key)])
+			want[frontend.OwnerOf(c.sdk, key, 0, owners)] += float64(c.sizes[string(key)])
 		}
 		for i, n := range c.nodes {
 			require.Equal(t, i == 1, owners[i].Local)
@@ -70,7 +71,7 @@ func TestOwnerOfNamesTheNodeThatCaches(t *testing.T) {
 
 		c.stopNode(2)
 		eventually(t, "the stopped node owns nothing", func() bool {
-			owners, err := c.sdk.Owners(c.ctx)
+			owners, err := frontend.Owners(c.ctx, c.sdk)
 			return err == nil && len(owners) == 2
 		})
 	}, func(cfg *Config) {

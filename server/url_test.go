@@ -17,6 +17,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -378,7 +379,7 @@ func TestReadOnlyURLContainsAWritableOne(t *testing.T) {
 			require.ErrorContains(t, err, u.url("out/a"))
 		}
 		dirs := client.Delimiter([]byte("/"))
-		for _, c := range []*client.Client{before, u.mustOpen("out"), u.dial(before.Namespace()).CacheListings(time.Hour)} {
+		for _, c := range []*client.Client{before, u.mustOpen("out"), frontend.CacheListings(u.dial(before.Namespace()), time.Hour)} {
 			requireRefused(c.Get(u.ctx, []byte("a/0")))
 			requireRefused(c.Stat(u.ctx, []byte("a/missing")))
 			requireRefused(c.Open(u.ctx, []byte("a/0")))

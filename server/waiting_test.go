@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -47,7 +48,7 @@ func TestSaveWaitsForUploadsToMakeRoom(t *testing.T) {
 	withSmallDrives(t, 10*time.Second, func(t *testing.T, w placedFixture) {
 		value := randomValue(3 * smallPiece)
 		w.store("first", value)
-		shard := w.runs.ShardOf([]byte("k"))
+		shard := diag.ShardOf(w.runs, []byte("k"))
 		replica := w.nodes[w.leaderOf(shard)].store.Replicas.Get(shard)
 		before := replica.AppliedIndex()
 		_, err := w.runs.Put(w.ctx, []byte("second"), value)

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
@@ -32,7 +33,7 @@ func asBucket(s *origin.Store) {
 }
 
 func (w *writableFixture) queueUsage() fsm.Usage {
-	shard := w.runs.ShardOf([]byte("k"))
+	shard := diag.ShardOf(w.runs, []byte("k"))
 	node := w.nodes[w.leaderOf(shard)]
 	return node.store.Replicas.Get(shard).Usage(node.cluster.Namespaces.ByName("runs").GetId())
 }
@@ -108,7 +109,7 @@ func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
 		w.store("a", nil)
 		w.flush()
 
-		w.stopNode(w.leaderOf(w.runs.ShardOf([]byte("a"))))
+		w.stopNode(w.leaderOf(diag.ShardOf(w.runs, []byte("a"))))
 		require.NoError(t, os.RemoveAll(marks))
 		time.Sleep(10 * time.Second) // the nodes have just seen it
 		w.store("b", nil)

@@ -18,6 +18,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
@@ -418,7 +419,7 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 		require.NoError(t, err)
 		require.EqualValues(t, 2*len(value), backlogs["runs"].Bytes)
 		require.Equal(t, "a", backlogs["runs"].BlockedKey)
-		leader := w.leaderOf(w.runs.ShardOf([]byte("a")))
+		leader := w.leaderOf(diag.ShardOf(w.runs, []byte("a")))
 
 		// The next leader continues, and a write that waits at the limit succeeds then.
 		w.stopNode(leader)
@@ -562,7 +563,7 @@ func TestSharedBytesAreDirtyOnce(t *testing.T) {
 func TestLeaderThatCannotWriteHandsOver(t *testing.T) {
 	testutil.Slow(t)
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
-		w.broken[w.leaderOf(w.runs.ShardOf([]byte("k")))].Store(true)
+		w.broken[w.leaderOf(diag.ShardOf(w.runs, []byte("k")))].Store(true)
 		w.store("k", []byte("value"))
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginDenied)
 		within(t, time.Minute, "another node to upload", func() bool { return !w.info("k").Dirty })

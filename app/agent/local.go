@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // A localNode serves a backend that has no cluster.
@@ -104,7 +105,7 @@ func (n *localNode) refreshOnce(ctx context.Context, c *client.Client, prefix []
 			return nil
 		}
 	}
-	if err := c.CatchUp(ctx, prefix); err != nil {
+	if err := frontend.CatchUp(ctx, c, prefix); err != nil {
 		return err
 	}
 	n.refreshed = slices.DeleteFunc(n.refreshed, func(r refresh) bool { return bytes.Equal(r.prefix, prefix) })

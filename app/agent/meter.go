@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -78,10 +79,10 @@ type meter struct {
 }
 
 // sample returns the usage since the previous sample, without Elapsed.
-func (m *meter) sample(now time.Duration) client.LoaderUsage {
+func (m *meter) sample(now time.Duration) frontend.LoaderUsage {
 	waitWord := m.words.wait.Load()
 	// Python reads the time before it stops a clock, so a total can appear to step back.
-	u := client.LoaderUsage{
+	u := frontend.LoaderUsage{
 		Wait:      max(0, readClock(waitWord, now)-m.wait),
 		Transform: max(0, readClock(m.words.transform.Load(), now)-m.transform),
 		Samples:   uint64(max(0, m.words.samples.Load()-m.samples)),
@@ -89,7 +90,7 @@ func (m *meter) sample(now time.Duration) client.LoaderUsage {
 	m.wait += u.Wait
 	m.transform += u.Transform
 	m.samples += int64(u.Samples)
-	if u != (client.LoaderUsage{}) {
+	if u != (frontend.LoaderUsage{}) {
 		m.changed = now
 	}
 	if waitWord != m.waitWord {
@@ -103,11 +104,11 @@ func (m *meter) sample(now time.Duration) client.LoaderUsage {
 }
 
 // usageByRank accumulates the usage of data loaders.
-type usageByRank map[rankID]client.LoaderUsage
+type usageByRank map[rankID]frontend.LoaderUsage
 
-func (r usageByRank) add(id rankID, u client.LoaderUsage) {
+func (r usageByRank) add(id rankID, u frontend.LoaderUsage) {
 	sum := r[id]
-	r[id] = client.LoaderUsage{
+	r[id] = frontend.LoaderUsage{
 		Job: id.Job, Rank: id.Rank,
 		Samples:   sum.Samples + u.Samples,
 		Elapsed:   sum.Elapsed + u.Elapsed,
@@ -120,8 +121,8 @@ func (r usageByRank) add(id rankID, u client.LoaderUsage) {
 	}
 }
 
-func (r usageByRank) sorted() []client.LoaderUsage {
-	return slices.SortedFunc(maps.Values(r), func(a, b client.LoaderUsage) int {
+func (r usageByRank) sorted() []frontend.LoaderUsage {
+	return slices.SortedFunc(maps.Values(r), func(a, b frontend.LoaderUsage) int {
 		return cmp.Or(cmp.Compare(a.Job, b.Job), cmp.Compare(a.Rank, b.Rank))
 	})
 }
@@ -168,7 +169,7 @@ func (s *meterSet) sampleLocked() {
 			u.Elapsed = now - s.sampled
 		}
 		if m.id.Loop {
-			u = client.LoaderUsage{LoopElapsed: u.Elapsed, LoopWait: u.Wait}
+			u = frontend.LoaderUsage{LoopElapsed: u.Elapsed, LoopWait: u.Wait}
 		}
 		s.total.add(m.id.rankID, u)
 		s.unreported.add(m.id.rankID, u)
@@ -177,7 +178,7 @@ func (s *meterSet) sampleLocked() {
 }
 
 // totals returns the usage since the set was created.
-func (s *meterSet) totals() []client.LoaderUsage {
+func (s *meterSet) totals() []frontend.LoaderUsage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.sampleLocked()
@@ -185,7 +186,7 @@ func (s *meterSet) totals() []client.LoaderUsage {
 }
 
 // drain returns the usage since the previous call.
-func (s *meterSet) drain() []client.LoaderUsage {
+func (s *meterSet) drain() []frontend.LoaderUsage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.sampleLocked()
@@ -199,7 +200,7 @@ func (s *meterSet) runReports(ctx context.Context, c *client.Client) {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		if usage := s.drain(); len(usage) > 0 {
-			_ = c.ReportLoaders(ctx, usage) // a lost report affects only statistics
+			_ = frontend.ReportLoaders(ctx, c, usage) // a lost report affects only statistics
 		}
 	}
 	for syncutil.Sleep(ctx, reportInterval) {
@@ -229,7 +230,7 @@ func (c *conn) meter(context.Context) error {
 }
 
 // loaderStats returns the fields of the Python class kvd.LoaderStats for each rank.
-func loaderStats(totals []client.LoaderUsage) []map[string]any {
+func loaderStats(totals []frontend.LoaderUsage) []map[string]any {
 	stats := []map[string]any{}
 	for _, u := range totals {
 		stats = append(stats, map[string]any{

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // rangeSize is the size of an encoded range: the length of its key, its offset and its length.
@@ -85,7 +86,7 @@ func (c *conn) prefetch(ctx context.Context) error {
 
 // runOwners responds with an index into the given owners, in 16 bits, for each run that each range overlaps.
 func (c *conn) runOwners(context.Context) error {
-	var args struct{ Owners []client.Owner }
+	var args struct{ Owners []frontend.Owner }
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
@@ -95,14 +96,14 @@ func (c *conn) runOwners(context.Context) error {
 	}
 	for _, rg := range ranges {
 		end := rg.Offset + rg.Length
-		if rg.Offset < 0 || end < rg.Offset || rg.Length/client.RunSize > int64(maxRequestBytes-len(c.resp.buf))/2 {
+		if rg.Offset < 0 || end < rg.Offset || rg.Length/frontend.RunSize > int64(maxRequestBytes-len(c.resp.buf))/2 {
 			return errMalformed
 		}
 		if rg.Length == 0 {
 			continue
 		}
-		for run := rg.Offset / client.RunSize; run <= (end-1)/client.RunSize; run++ {
-			owner := c.client.OwnerOf(rg.Key, run*client.RunSize, args.Owners)
+		for run := rg.Offset / frontend.RunSize; run <= (end-1)/frontend.RunSize; run++ {
+			owner := frontend.OwnerOf(c.client, rg.Key, run*frontend.RunSize, args.Owners)
 			c.resp.buf = binary.NativeEndian.AppendUint16(c.resp.buf, uint16(owner))
 		}
 	}

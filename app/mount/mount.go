@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/app/mount/filesystem"
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -92,7 +93,7 @@ func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mou
 		return nil, err
 	}
 	cfg.ReadOnly = readOnly
-	cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
+	cfg.Client = frontend.CacheListings(cfg.Client, min(cfg.TTL, listingTTL))
 	fs := filesystem.New(cfg.Config, session.conn)
 	if !session.resumed {
 		if err := check(ctx, fs, point, cfg); err != nil {
@@ -100,7 +101,7 @@ func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mou
 		}
 	}
 	// Programs such as os.walk take an error for a missing file, and would see part of a dataset.
-	cfg.Client.AwaitCredentials()
+	frontend.AwaitCredentials(cfg.Client)
 	if err := fs.Restore(session.state.fileSystem()); err != nil {
 		return nil, err
 	}
@@ -138,7 +139,7 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 	}
 	// Probe for write permission by testing the lock of an arbitrary key. That request needs the
 	// permission but changes nothing.
-	_, err := cfg.Client.ConflictingLock(ctx, []byte("any"), client.Shared)
+	_, err := frontend.ConflictingLock(ctx, cfg.Client, []byte("any"), frontend.Shared)
 	if errors.Is(err, client.ErrDenied) {
 		cfg.Logger.Warn("mounting read-only; to write, mount with a token that has write permission", "err", err)
 		return true, nil

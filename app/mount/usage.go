@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -25,7 +26,7 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 		if usage.Reads == 0 && usage.Wait <= usage.Elapsed/10 {
 			continue
 		}
-		loader := client.LoaderUsage{
+		loader := frontend.LoaderUsage{
 			Job:     job,
 			Wait:    usage.Wait,
 			Elapsed: usage.Elapsed,
@@ -33,7 +34,7 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 		}
 		report, cancel := context.WithTimeout(ctx, reportInterval)
 		// The error is ignored, because a lost report affects only statistics.
-		_ = cluster.ReportLoaders(report, []client.LoaderUsage{loader})
+		_ = frontend.ReportLoaders(report, cluster, []frontend.LoaderUsage{loader})
 		cancel()
 	}
 }

@@ -164,3 +164,11 @@ func Locate(ctx context.Context, c *client.Client, key []byte) (Residency, error
 	}
 	return res, nil
 }
+
+// ShardOf returns the key's shard, numbered from 1. The mapping never changes for a cluster.
+func ShardOf(c *client.Client, key []byte) uint32 {
+	layers := stack.Of(c)
+	namespace := layers.Objects.Info()
+	_, shard := namespace.HashKey(namespace.StoredKey(layers.Key(key)))
+	return shard.ID
+}

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
@@ -99,7 +100,7 @@ exits with code 8 if the objects do not all fit in the cache.`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		opts.BytesPerSecond = int64(min(rate, math.MaxInt64))
 		if revision == "" && !opts.MeasureOnly {
-			if err := c.CatchUp(ctx, prefix); err != nil {
+			if err := frontend.CatchUp(ctx, c, prefix); err != nil {
 				return err
 			}
 		}

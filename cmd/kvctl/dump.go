@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // A dump of a cache namespace may have to wait for the origin, so it gets at least minWindowBytes for each
@@ -91,7 +92,7 @@ func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) 
 			return nil, err
 		}
 		c = view
-	} else if err := c.CatchUp(ctx, []byte(prefix)); err != nil {
+	} else if err := frontend.CatchUp(ctx, c, []byte(prefix)); err != nil {
 		return nil, err
 	}
 	if c.Writable() {

@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
@@ -258,7 +259,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		return explainSource(err, source, s.revision)
 	}
 	defer func() { _ = c.Close() }()
-	if cfg.AllowOther && c.Unconfined() {
+	if cfg.AllowOther && frontend.Unconfined(c) {
 		return usageError{fmt.Errorf("--allow-other: the cluster follows symbolic links that leave %s, so other users "+
 			"could read any file that its user can; start the cluster with --credentials, or stop it to use the local cache",
 			cfg.Source)}
@@ -365,7 +366,7 @@ func (s *mountSettings) view(ctx context.Context, c *client.Client, source, pref
 	case s.revision != "":
 		return openRevision(ctx, c, s.revision)
 	}
-	if err := c.CatchUp(ctx, []byte(prefix)); err != nil {
+	if err := frontend.CatchUp(ctx, c, []byte(prefix)); err != nil {
 		return nil, err
 	}
 	listing, err := c.Listing(ctx, []byte(prefix))

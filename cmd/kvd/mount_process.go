@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -170,7 +171,7 @@ func (p *servingProcess) reopenRevision(
 	if isLocal && errors.Is(err, client.ErrUnknownRevision) {
 		// The local cache has been deleted. An ID is a hash of the listing, so listing an origin that
 		// has not changed brings the revision back.
-		if err = c.CatchUp(ctx, nil); err == nil {
+		if err = frontend.CatchUp(ctx, c, nil); err == nil {
 			view, err = openRevision(ctx, c, id)
 		}
 	}

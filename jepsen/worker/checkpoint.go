@@ -34,7 +34,7 @@ func runWriteBack(ctx context.Context, c *client.Client, op *history.Op) {
 	case history.Relist:
 		_, err = c.Refresh(ctx, []byte(history.CheckpointPrefix), client.RefreshOptions{Force: true})
 	case history.Load:
-		err = get(ctx, c, op)
+		err = get(ctx, sdkStore{c}, op)
 	case history.Survey:
 		err = survey(ctx, c, op)
 	}

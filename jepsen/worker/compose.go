@@ -9,6 +9,7 @@ import (
 	"strconv"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -24,7 +25,7 @@ func ComposedMetadata(op *history.Op) map[string]string {
 // RunComposed executes an operation for which [history.Op.Composed] is true, and fills in its
 // result. It leaves the timestamps to the caller.
 func RunComposed(ctx context.Context, c *client.Client, op *history.Op) {
-	op.Shard = c.ShardOf([]byte(op.Key))
+	op.Shard = diag.ShardOf(c, []byte(op.Key))
 	var err error
 	if op.Kind == history.Get {
 		err = getComposed(ctx, c, op)

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -256,7 +257,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 			RunComposed(ctx, s.clientFor(req), req.Op)
 			req.Op.Return = Now()
 		default:
-			run(ctx, s.clientFor(req), req.Op)
+			run(ctx, sdkStore{s.clientFor(req)}, req.Op)
 		}
 		r.Op = req.Op
 	case req.Status:
@@ -269,7 +270,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		err = s.admin.TransferLeader(short, req.Transfer.Shard, req.Transfer.To)
 		cancel()
 	case req.Fill != nil:
-		r.Count, err = fillShard(context.WithoutCancel(ctx), s.clients[0], *req.Fill)
+		r.Count, err = fillShard(context.WithoutCancel(ctx), sdkStore{s.clients[0]}, *req.Fill)
 	case req.DeleteAll:
 		err = deleteAll(context.WithoutCancel(ctx), s.clientFor(req))
 	case req.Members:
@@ -317,7 +318,7 @@ func (s *server) read(ctx context.Context, shards []uint32) (map[string]uint64, 
 	}
 	var keys [][]byte
 	for n := 0; len(keys) < len(shards); n++ {
-		if key := fmt.Appendf(nil, "nothing/%d", n); s.reader.ShardOf(key) == shards[len(keys)] {
+		if key := fmt.Appendf(nil, "nothing/%d", n); diag.ShardOf(s.reader, key) == shards[len(keys)] {
 			keys = append(keys, key)
 		}
 	}
@@ -494,6 +495,11 @@ type store interface {
 	Delete(ctx context.Context, key []byte, opts ...client.WriteOption) (version uint64, err error)
 	ShardOf(key []byte) uint32
 }
+
+// sdkStore is the store of a real client.
+type sdkStore struct{ *client.Client }
+
+func (s sdkStore) ShardOf(key []byte) uint32 { return diag.ShardOf(s.Client, key) }
 
 // run executes op and fills in its result and timestamps.
 func run(ctx context.Context, c store, op *history.Op) {

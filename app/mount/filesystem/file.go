@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // errReplaced means that the cluster no longer has the version of a file that a program has opened.
@@ -93,7 +94,7 @@ type file struct {
 	appendBuf *appendBuffer
 	// reservation keeps other hosts from creating the file with O_EXCL too. It is set from such an open
 	// until the file is committed, discarded or removed.
-	reservation *client.Reservation
+	reservation *frontend.Reservation
 
 	writers       int           // the number of handles that are open for writing
 	appenders     int           // the number of writable handles whose appends are committed periodically
@@ -237,7 +238,7 @@ func clip(p []byte, off, size int64) []byte { return p[:max(0, min(int64(len(p))
 
 // create starts the empty write buffer of a new file. flags are those of the call to open. The file
 // takes ownership of reservation, which may be nil.
-func (f *file) create(flags uint32, reservation *client.Reservation) {
+func (f *file) create(flags uint32, reservation *frontend.Reservation) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	c := always

@@ -97,7 +97,7 @@ func New(cfg Config, kernel Kernel) *FS {
 	fs.renames = newRenameLock(fs.inodes)
 	var service lockService = noopLockService{}
 	if sharesLocks(cfg) {
-		service = cfg.Client
+		service = clusterLockService{cfg.Client}
 	}
 	fs.locks = newLockTable(fs.tree, service, fs.inodes)
 	return fs

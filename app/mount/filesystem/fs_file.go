@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // maxFileSize is the size in bytes of the largest file that can be written.
@@ -115,10 +116,10 @@ func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fus
 	}
 	// Reject an invalid key now instead of at the commit in close. Programs check the result of
 	// open far more often than that of close.
-	if err := fs.tree.client.CheckKey([]byte(key)); err != nil {
+	if err := frontend.CheckKey(fs.tree.client, []byte(key)); err != nil {
 		return fs.status("create a file", l.parent, err)
 	}
-	var reservation *client.Reservation
+	var reservation *frontend.Reservation
 	if in.Flags&syscall.O_EXCL != 0 && sharesLocks(fs.cfg) {
 		var err error
 		reservation, err = fs.tree.reserve(key)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/backoff"
 )
 
@@ -57,9 +58,9 @@ func (fs *FS) lockOf(in *fuse.LkIn) lock {
 	}
 	switch in.Lk.Typ {
 	case syscall.F_RDLCK:
-		l.mode = client.Shared
+		l.mode = frontend.Shared
 	case syscall.F_WRLCK:
-		l.mode = client.Exclusive
+		l.mode = frontend.Exclusive
 	}
 	return l
 }
@@ -77,9 +78,9 @@ func (fs *FS) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Stat
 		found.mode, err = fs.locks.service.ConflictingLock(ctx, []byte(want.key), want.mode)
 	}
 	types := [...]uint32{
-		client.Unlocked:  syscall.F_UNLCK,
-		client.Shared:    syscall.F_RDLCK,
-		client.Exclusive: syscall.F_WRLCK,
+		frontend.Unlocked:  syscall.F_UNLCK,
+		frontend.Shared:    syscall.F_RDLCK,
+		frontend.Exclusive: syscall.F_WRLCK,
 	}
 	out.Lk = fuse.FileLock{Start: found.start, End: found.end, Typ: types[found.mode], Pid: found.pid}
 	return fs.status("test a lock", want.node, err)
@@ -117,7 +118,7 @@ type lockCall struct {
 // fails leaves the owner's locks as they were, except for the upgrade of a flock.
 func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
 	want := fs.lockOf(in)
-	unlocksAll := want.mode == client.Unlocked && want.start == 0 && want.end == lastByte
+	unlocksAll := want.mode == frontend.Unlocked && want.start == 0 && want.end == lastByte
 	if fs.locks.handles.isLost(in.Fh, unlocksAll) {
 		return fs.status("use a lock", want.node, errLockLostInRestart)
 	}
@@ -126,7 +127,7 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 	defer fs.lockCalls.remove(callID)
 	f := fs.files.acquire(want.node)
 	defer fs.files.release(f)
-	if want.mode == client.Unlocked {
+	if want.mode == frontend.Unlocked {
 		return fs.status("unlock", f.node, fs.unlock(want))
 	}
 	if sharesLocks(fs.cfg) {
@@ -137,7 +138,7 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 	switch {
 	case held > want.mode:
 		err = fs.commitBeforeUnlock(f.node, held)
-	case held == client.Shared && want.mode == client.Exclusive && want.owner.flock:
+	case held == frontend.Shared && want.mode == frontend.Exclusive && want.owner.flock:
 		// Release a shared flock before upgrading it, as Linux does. Two owners that both upgrade
 		// would otherwise wait for each other.
 		err = fs.unlock(want)
@@ -192,9 +193,9 @@ func (fs *FS) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time)
 // unlock releases the locks of l's owner in l's range. The locks are released even if unlock
 // returns an error.
 func (fs *FS) unlock(l lock) error {
-	l.mode = client.Unlocked
+	l.mode = frontend.Unlocked
 	held := fs.locks.superseded(l)
-	if held == client.Unlocked {
+	if held == frontend.Unlocked {
 		return nil
 	}
 	err := fs.commitBeforeUnlock(l.node, held)
@@ -208,7 +209,7 @@ func (fs *FS) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 		return nil
 	}
 	whole := lock{owner: lockOwner{id: in.LockOwner}, node: n, key: fs.inodes.key(n), end: lastByte}
-	exclusive := sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive
+	exclusive := sharesLocks(fs.cfg) && fs.locks.superseded(whole) == frontend.Exclusive
 	if exclusive && fuseconn.Thread(in.Pid).Status().Killed() {
 		// Unlocking normally commits the file, but a killed process may have written only half of
 		// it. The commit is left to the file's opener, and fails if the lock's next holder on
@@ -226,13 +227,13 @@ func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 			call.released.Store(true)
 		}
 	}
-	var held client.LockMode
+	var held frontend.LockMode
 	for _, l := range fs.locks.all() {
 		if l.handle == handle {
 			held = max(held, l.mode)
 		}
 	}
-	if held == client.Unlocked {
+	if held == frontend.Unlocked {
 		return nil
 	}
 	err := fs.commitBeforeUnlock(n, held)
@@ -243,8 +244,8 @@ func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 // exclusive lock, it commits what the lock's next owner expects to see: the locked file and all
 // files that are open for appending. It does not commit other open files, because they may be half
 // written.
-func (fs *FS) commitBeforeUnlock(n *inode, held client.LockMode) error {
-	if held != client.Exclusive || !sharesLocks(fs.cfg) {
+func (fs *FS) commitBeforeUnlock(n *inode, held frontend.LockMode) error {
+	if held != frontend.Exclusive || !sharesLocks(fs.cfg) {
 		return nil
 	}
 	f := fs.files.acquire(n)
@@ -350,7 +351,7 @@ func (fs *FS) refreshNames(locked *inode) error {
 	}
 	fs.nameCheck.mu.Lock()
 	defer fs.nameCheck.mu.Unlock()
-	current := fs.tree.client.LockState().Handovers
+	current := frontend.LockStateOf(fs.tree.client).Handovers
 	if current == fs.nameCheck.handovers {
 		return nil
 	}

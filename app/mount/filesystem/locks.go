@@ -11,6 +11,7 @@ import (
 	"syscall"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -23,7 +24,7 @@ import (
 //
 // Locks have two levels. The lockTable resolves conflicts among this host's programs, including
 // byte ranges. In the cluster, the mount's client locks the whole key, in the strongest mode that
-// any local program holds. The client keeps its locks under a lease; see client.Client.Lock. A
+// any local program holds. The client keeps its locks under a lease; see frontend.Lock. A
 // mount without a cluster has only the first level. A read-only mount leaves locks to the
 // kernel, and so does any mount for directories, whose locks FUSE does not forward.
 //
@@ -95,7 +96,7 @@ type lock struct {
 	node       *inode
 	key        string
 	start, end uint64 // the offsets of the first and the last locked byte
-	mode       client.LockMode
+	mode       frontend.LockMode
 	pid        uint32
 }
 
@@ -118,7 +119,7 @@ func (l lock) without(hole lock) (parts []lock) {
 
 // strongest returns the strongest mode among the given locks on key. That is the mode in which the
 // mount must hold the key's lock in the cluster.
-func strongest(locks []lock, key string) (mode client.LockMode) {
+func strongest(locks []lock, key string) (mode frontend.LockMode) {
 	for _, l := range locks {
 		if l.key == key {
 			mode = max(mode, l.mode)
@@ -127,21 +128,33 @@ func strongest(locks []lock, key string) (mode client.LockMode) {
 	return mode
 }
 
-// A lockService grants the locks of keys to hosts. [client.Client] implements the interface and
-// documents its methods.
+// A lockService grants the locks of keys to hosts. Package frontend documents its methods.
 type lockService interface {
-	Lock(ctx context.Context, key []byte, mode client.LockMode) error
-	ConflictingLock(ctx context.Context, key []byte, mode client.LockMode) (client.LockMode, error)
+	Lock(ctx context.Context, key []byte, mode frontend.LockMode) error
+	ConflictingLock(ctx context.Context, key []byte, mode frontend.LockMode) (frontend.LockMode, error)
+}
+
+// clusterLockService takes locks in the client's cluster.
+type clusterLockService struct{ client *client.Client }
+
+func (s clusterLockService) Lock(ctx context.Context, key []byte, mode frontend.LockMode) error {
+	return frontend.Lock(ctx, s.client, key, mode)
+}
+
+func (s clusterLockService) ConflictingLock(
+	ctx context.Context, key []byte, mode frontend.LockMode,
+) (frontend.LockMode, error) {
+	return frontend.ConflictingLock(ctx, s.client, key, mode)
 }
 
 // noopLockService grants every lock. A mount uses it when its locks do not exclude other hosts, as
-// when it runs its own kvd node instead of using a cluster.
+// when there is no cluster.
 type noopLockService struct{}
 
-func (noopLockService) Lock(context.Context, []byte, client.LockMode) error { return nil }
+func (noopLockService) Lock(context.Context, []byte, frontend.LockMode) error { return nil }
 
-func (noopLockService) ConflictingLock(context.Context, []byte, client.LockMode) (client.LockMode, error) {
-	return client.Unlocked, nil
+func (noopLockService) ConflictingLock(context.Context, []byte, frontend.LockMode) (frontend.LockMode, error) {
+	return frontend.Unlocked, nil
 }
 
 // A lockTable holds the locks of this host's programs, and resolves conflicts among them as the
@@ -206,7 +219,7 @@ func (t *lockTable) supersedes(want, l lock) bool {
 
 // superseded returns the strongest mode among the existing locks that the request want would
 // replace in whole or in part, or client.Unlocked if there are none.
-func (t *lockTable) superseded(want lock) (mode client.LockMode) {
+func (t *lockTable) superseded(want lock) (mode frontend.LockMode) {
 	for _, l := range t.all() {
 		if t.supersedes(want, l) {
 			mode = max(mode, l.mode)
@@ -220,8 +233,8 @@ func (t *lockTable) superseded(want lock) (mode client.LockMode) {
 func (t *lockTable) conflict(want lock) (lock, bool) {
 	for _, l := range t.all() {
 		otherOwner := l.owner.flock == want.owner.flock && l.owner != want.owner
-		exclusive := max(l.mode, want.mode) == client.Exclusive
-		if want.mode != client.Unlocked && otherOwner && exclusive && l.overlaps(want) && t.sameFile(l, want) {
+		exclusive := max(l.mode, want.mode) == frontend.Exclusive
+		if want.mode != frontend.Unlocked && otherOwner && exclusive && l.overlaps(want) && t.sameFile(l, want) {
 			return l, true
 		}
 	}
@@ -243,15 +256,15 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 		return client.ErrLocked
 	}
 	old := t.all()
-	if want.mode != client.Unlocked && t.handles.full() {
+	if want.mode != frontend.Unlocked && t.handles.full() {
 		return errTooManyLocks
 	}
 	next := t.withoutRange(old, want)
-	if want.mode != client.Unlocked {
+	if want.mode != frontend.Unlocked {
 		next = append(next, want)
 	}
 	mode := strongest(next, want.key)
-	weakens := want.mode == client.Unlocked || mode < strongest(old, want.key)
+	weakens := want.mode == frontend.Unlocked || mode < strongest(old, want.key)
 	if !weakens {
 		if err := t.service.Lock(ctx, []byte(want.key), mode); err != nil {
 			return err
@@ -311,7 +324,7 @@ func (t *lockTable) drop(handle uint64) error {
 // mount currently holds locks in the cluster. The only error that releaseUnneeded returns is
 // client.ErrLockLost. The caller must hold t.updateSem.
 func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
-	excess := map[string]client.LockMode{}
+	excess := map[string]frontend.LockMode{}
 	for _, l := range held {
 		excess[l.key] = max(excess[l.key], l.mode)
 	}
@@ -463,7 +476,7 @@ func (t *lockedHandleTable) isLost(handle uint64, released bool) bool {
 // Writer only for a loss after its creation, so checking first would miss a loss between the two
 // steps.
 func (t tree) checkLockLosses(losses uint64) error {
-	if t.client.LockState().Losses != losses {
+	if frontend.LockStateOf(t.client).Losses != losses {
 		return client.ErrLockLost
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/backoff"
 )
 
@@ -100,7 +101,7 @@ type appendBuffer struct {
 // appends committed periodically. That is never so in a namespace that forbids overwriting keys,
 // which would reject every commit after the first.
 func (e *fileEnv) isLog(flags uint32) bool {
-	return flags&syscall.O_APPEND != 0 && flags&syscall.O_ACCMODE != syscall.O_RDONLY && !e.tree.client.Immutable()
+	return flags&syscall.O_APPEND != 0 && flags&syscall.O_ACCMODE != syscall.O_RDONLY && !frontend.Immutable(e.tree.client)
 }
 
 // append adds p to the end of the file, and returns the file's previous size.
@@ -135,7 +136,7 @@ func (f *file) append(p []byte) (oldSize int64, err error) {
 // beginAppendsLocked starts an empty append buffer. If the file is new and empty, the append buffer
 // replaces its write buffer.
 func (f *file) beginAppendsLocked() {
-	f.appendBuf = &appendBuffer{lockLosses: f.tree.client.LockState().Losses}
+	f.appendBuf = &appendBuffer{lockLosses: frontend.LockStateOf(f.tree.client).Losses}
 	if f.writeBuf != nil {
 		f.appendBuf.lockLosses = f.writeBuf.lockLosses
 		f.writeBuf.close()

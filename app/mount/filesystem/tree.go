@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 const (
@@ -182,7 +183,7 @@ func (t tree) lookup(path string) (attr, error) {
 // lookupByListing is like lookup, but lists the keys that start with path.
 func (t tree) lookupByListing(path string) (attr, error) {
 	name := path[strings.LastIndexByte(path, '/')+1:]
-	if _, isAlias := cutAlias(name); isAlias || t.client.CheckKey([]byte(path)) != nil {
+	if _, isAlias := cutAlias(name); isAlias || frontend.CheckKey(t.client, []byte(path)) != nil {
 		return t.lookup(path)
 	}
 	items, err := t.list(path, "", pageSize)
@@ -321,10 +322,10 @@ func (t tree) remove(key string) (found bool, err error) {
 
 // reserve claims the right to create key. It returns client.ErrConflict if the key exists or is being
 // created.
-func (t tree) reserve(key string) (*client.Reservation, error) {
+func (t tree) reserve(key string) (*frontend.Reservation, error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	return t.client.Reserve(ctx, []byte(key))
+	return frontend.Reserve(ctx, t.client, []byte(key))
 }
 
 // writeSymlink stores a symbolic link under key. It returns client.ErrConflict if the key exists.

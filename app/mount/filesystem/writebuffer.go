@@ -9,6 +9,7 @@ import (
 	"syscall"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 
@@ -60,7 +61,7 @@ type writeBuffer struct {
 	original   client.Info // describes the opened version; zero for a new file or after truncation to zero
 	lockLosses uint64      // how often the mount had lost its file locks when the buffer was created
 	// reservation, if set, is that of a new file's name, and ends with the commit. The file owns it.
-	reservation *client.Reservation
+	reservation *frontend.Reservation
 
 	size    int64
 	spooled spoolFile
@@ -78,7 +79,7 @@ type writeBuffer struct {
 // file. The caller must keep base open until the buffer is closed.
 func newWriteBuffer(t tree, area *spoolArea, key string, base *client.Reader, c condition) *writeBuffer {
 	b := &writeBuffer{tree: t, key: key, condition: c, base: base, spooled: spoolFile{area: area}}
-	b.lockLosses = t.client.LockState().Losses
+	b.lockLosses = frontend.LockStateOf(t.client).Losses
 	if base != nil {
 		b.original = base.Info()
 		b.size = base.Size()
@@ -174,7 +175,7 @@ func (b *writeBuffer) begin(appending bool) error {
 // ifAbsent returns the write option that keeps a new file from replacing another.
 func (b *writeBuffer) ifAbsent() client.WriteOption {
 	if b.reservation != nil {
-		return client.Reserved(b.reservation)
+		return frontend.Reserved(b.reservation)
 	}
 	return client.IfAbsent()
 }

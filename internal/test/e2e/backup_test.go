@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -85,13 +86,13 @@ func TestBackupRestore(t *testing.T) {
 	_, err := load.Put(ctx, []byte("large"), large)
 	require.NoError(t, err)
 	// Write keys to one shard in sequence. A consistent backup contains a prefix of the sequence.
-	shard := load.ShardOf([]byte("chain/0"))
+	shard := diag.ShardOf(load, []byte("chain/0"))
 	var written, stop atomic.Int64
 	chain := make(chan error, 1)
 	go func() {
 		for i := int64(0); stop.Load() == 0; i++ {
 			key := fmt.Appendf(nil, "chain/%d", i)
-			if load.ShardOf(key) != shard {
+			if diag.ShardOf(load, key) != shard {
 				continue
 			}
 			if _, err := load.Put(ctx, key, binary.BigEndian.AppendUint64(nil, uint64(i))); err != nil {
@@ -144,7 +145,7 @@ func TestBackupRestore(t *testing.T) {
 	last := true
 	for i := range written.Load() {
 		key := fmt.Sprintf("chain/%d", i)
-		if load.ShardOf([]byte(key)) != shard {
+		if diag.ShardOf(load, []byte(key)) != shard {
 			continue
 		}
 		value, present := got["default/"+key]

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -90,7 +91,7 @@ func TestShardsAndTransfer(t *testing.T) {
 	c.kvctl(t, "shards", "x").failed(t, 2, `"x"`)
 
 	key := []byte("key/0")
-	shard := cl.ShardOf(key)
+	shard := diag.ShardOf(cl, key)
 	number := strconv.Itoa(int(shard))
 	var stop atomic.Bool
 	var done atomic.Int64

@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -135,7 +136,7 @@ func TestSaveWhileAnotherShardIsDown(t *testing.T) {
 	testutil.Slow(t)
 	c := newSavingCluster(t, devcluster.Config{Nodes: 12, Shards: 24, Args: []string{"--tick=200ms"}}, 0)
 	shards := c.shards(t)
-	ownShard := c.runs.ShardOf([]byte("model.pt"))
+	ownShard := diag.ShardOf(c.runs, []byte("model.pt"))
 	own := shards[slices.IndexFunc(shards, func(s shardJSON) bool { return s.Shard == ownShard })].Voters
 	var victims []uint64
 	for _, s := range shards {

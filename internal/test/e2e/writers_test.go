@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -120,7 +121,7 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, devcluster.Config{})
 	cl := c.dial(t, nil)
-	w := &rawWriter{c: c, key: []byte("once"), shard: cl.ShardOf([]byte("once")), admin: c.admin(t)}
+	w := &rawWriter{c: c, key: []byte("once"), shard: diag.ShardOf(cl, []byte("once")), admin: c.admin(t)}
 	var writer uint64
 	w.atLeader(t, func(ctx context.Context, kv kvdv1.KVClient) error {
 		r, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: w.shard})

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // A writer that is killed right after its request has invalidated nothing, like another program.
@@ -58,7 +59,7 @@ func TestWriterInvalidatesItsKey(t *testing.T) {
 	c, err := handle.Dial(t.Context(), client.Config{})
 	require.NoError(t, err)
 	defer func() { _ = c.Close() }()
-	reader := c.CacheListings(time.Hour)
+	reader := frontend.CacheListings(c, time.Hour)
 	get := func(key string) string {
 		value, err := reader.Get(t.Context(), []byte(key))
 		require.NoError(t, err)

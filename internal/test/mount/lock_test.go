@@ -18,8 +18,8 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -168,8 +168,8 @@ func TestFailedLockCallChangesNoLock(t *testing.T) {
 	require.DirExists(t, m.path("dir"))
 
 	// After another host has held a lock, a new one checks the known names, which the bucket now prevents.
-	require.NoError(t, ns.Lock(t.Context(), []byte("other"), client.Exclusive))
-	require.NoError(t, ns.Lock(t.Context(), []byte("other"), client.Unlocked))
+	require.NoError(t, frontend.Lock(t.Context(), ns.Client, []byte("other"), frontend.Exclusive))
+	require.NoError(t, frontend.Lock(t.Context(), ns.Client, []byte("other"), frontend.Unlocked))
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Denied})
 	time.Sleep(time.Second) // for which the mount reuses a listing
 	require.ErrorIs(t, lockRange(owner, unix.F_WRLCK, 5, 10), syscall.EACCES)
@@ -179,9 +179,9 @@ func TestFailedLockCallChangesNoLock(t *testing.T) {
 		require.NoError(t, unix.FcntlFlock(rival.Fd(), unix.F_OFD_GETLK, probe))
 		require.Equal(t, want, probe.Type, "at %d", start)
 	}
-	held, err := ns.ConflictingLock(t.Context(), []byte("f"), client.Exclusive)
+	held, err := frontend.ConflictingLock(t.Context(), ns.Client, []byte("f"), frontend.Exclusive)
 	require.NoError(t, err)
-	require.Equal(t, client.Shared, held)
+	require.Equal(t, frontend.Shared, held)
 }
 
 func TestRangeLocksCoverTheFileBetweenHosts(t *testing.T) {

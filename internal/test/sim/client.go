@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -179,7 +180,7 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	case history.Drop:
 		op.Version, err = a.c.Delete(ctx, key, client.IfVersion(op.Expect))
 	}
-	op.Shard = a.c.ShardOf(key)
+	op.Shard = diag.ShardOf(a.c, key)
 	var conflict *client.ConflictError
 	switch {
 	case err == nil && op.Kind == history.Get:

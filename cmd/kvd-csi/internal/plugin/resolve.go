@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 )
 
@@ -68,7 +69,7 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error)
 		return spec, nil
 	}
 	// Testing the lock of any key needs write permission, and changes nothing.
-	_, err = c.ConflictingLock(ctx, []byte("any"), client.Shared)
+	_, err = frontend.ConflictingLock(ctx, c, []byte("any"), frontend.Shared)
 	if errors.Is(err, client.ErrDenied) {
 		return spec, fmt.Errorf("%w, but %w", errNoWrite, err)
 	}

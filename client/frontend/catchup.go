@@ -1,4 +1,4 @@
-package client
+package frontend
 
 import (
 	"context"
@@ -8,57 +8,60 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/stack"
 )
 
-// catchUpPatience is how long [Client.CatchUp] bears with an origin that does not answer. It is about as long
+// catchUpPatience is how long [CatchUp] bears with an origin that does not answer. It is about as long
 // as the origins' own SDKs retry.
 const catchUpPatience = 5 * time.Second
 
 // CatchUp makes the current revision of a prefix as recent as what reads see. Call it before taking a
-// snapshot with [Client.Listing].
+// snapshot with [client.Client.Listing].
 //
 // In a cluster, reads see the current revision, so CatchUp does nothing. Without a cluster, reads follow
-// the origin and nobody else refreshes, so CatchUp is a forced [Client.Refresh]. The exception is a commit of
+// the origin and nobody else refreshes, so CatchUp is a forced [client.Client.Refresh]. The exception is a commit of
 // the Hugging Face Hub, which cannot change.
 //
-// Unlike Refresh, it does not wait out an outage of the origin, but returns [ErrOriginUnavailable] after a few
-// seconds. The error names the last revision that has the prefix, which [Client.At] opens without the origin.
+// Unlike Refresh, it does not wait out an outage of the origin, but returns [client.ErrOriginUnavailable] after a few
+// seconds. The error names the last revision that has the prefix, which [client.Client.At] opens without the origin.
 // If the origin neither answers nor fails, CatchUp logs the same and waits.
-func (c *Client) CatchUp(ctx context.Context, prefix []byte) error {
-	c, err := c.connect(ctx)
+func CatchUp(ctx context.Context, c *client.Client, prefix []byte) error {
+	layers, err := stack.Of(c).Connect(ctx)
 	if err != nil {
 		return err
 	}
-	if !c.cluster.Namespace().FollowsOrigin() {
+	if !layers.Cluster.Namespace().FollowsOrigin() {
 		return nil
 	}
-	remedy, err := c.offlineRemedy(ctx, prefix)
+	remedy, err := offlineRemedy(ctx, c, prefix)
 	if err != nil {
 		return err
 	}
 	ctx, giveUp := context.WithCancelCause(ctx)
 	defer giveUp(nil)
 	warn := sync.OnceFunc(func() {
-		c.cluster.Config().Logger.Warn("waiting for a listing of " + c.Origin() + remedy)
+		layers.Cluster.Config().Logger.Warn("waiting for a listing of " + layers.Objects.Info().Origin + remedy)
 	})
 	start := time.Now()
-	watch := func(j Job) {
+	watch := func(j client.Job) {
 		switch {
 		case time.Since(start) < catchUpPatience:
-		case errors.Is(j.Err, ErrOriginUnavailable):
+		case errors.Is(j.Err, client.ErrOriginUnavailable):
 			giveUp(j.Err)
 		case j.Objects == 0 && j.Finished.IsZero():
 			warn()
 		}
 	}
-	_, err = c.Refresh(ctx, prefix, RefreshOptions{Force: true, Progress: watch})
+	_, err = c.Refresh(ctx, prefix, client.RefreshOptions{Force: true, Progress: watch})
 	if err == nil {
 		return nil
 	}
-	if cause := context.Cause(ctx); errors.Is(cause, ErrOriginUnavailable) {
+	if cause := context.Cause(ctx); errors.Is(cause, client.ErrOriginUnavailable) {
 		err = cause
 	}
-	if errors.Is(err, ErrOriginUnavailable) {
+	if errors.Is(err, client.ErrOriginUnavailable) {
 		return fmt.Errorf("take a snapshot: %w%s", err, remedy)
 	}
 	return err
@@ -66,12 +69,12 @@ func (c *Client) CatchUp(ctx context.Context, prefix []byte) error {
 
 // offlineRemedy returns the end of a message that names the last revision that lists a prefix, or "" if there
 // is none.
-func (c *Client) offlineRemedy(ctx context.Context, prefix []byte) (string, error) {
+func offlineRemedy(ctx context.Context, c *client.Client, prefix []byte) (string, error) {
 	revisions, err := c.Revisions(ctx)
 	if err != nil {
 		return "", err
 	}
-	full := string(c.fullPrefix(prefix))
+	full := c.Prefix() + string(prefix)
 	covers := func(listed string) bool { return strings.HasPrefix(full, listed) }
 	for _, r := range revisions {
 		if slices.ContainsFunc(r.Prefixes, covers) {

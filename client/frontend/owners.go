@@ -1,4 +1,4 @@
-package client
+package frontend
 
 import (
 	"cmp"
@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/stack"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -25,26 +27,26 @@ type Owner struct {
 // Owners returns the nodes that this Client can reach in a cache namespace, in order of their IDs. Other
 // clients may see other nodes, so a job that divides its work by owner must share one result. Owners
 // connects to every node.
-func (c *Client) Owners(ctx context.Context) ([]Owner, error) {
-	c, err := c.connect(ctx)
+func Owners(ctx context.Context, c *client.Client) ([]Owner, error) {
+	layers, err := stack.Of(c).Connect(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if _, err := c.objects.Origin("get owners"); err != nil {
+	if _, err := layers.Objects.Origin("get owners"); err != nil {
 		return nil, err
 	}
-	ctx, cancel := c.cluster.WithDeadline(ctx)
+	ctx, cancel := layers.Cluster.WithDeadline(ctx)
 	defer cancel()
-	c.cluster.Members.ConnectAll(ctx)
-	local := c.cluster.Members.Local(ctx)
+	layers.Cluster.Members.ConnectAll(ctx)
+	local := layers.Cluster.Members.Local(ctx)
 	var owners []Owner
-	for _, n := range c.cluster.Members.All() {
+	for _, n := range layers.Cluster.Members.All() {
 		if n.Health() != nodehealth.Failed {
 			owners = append(owners, describeOwner(n, slices.Contains(local, n)))
 		}
 	}
 	if len(owners) == 0 {
-		return nil, fmt.Errorf("get owners: %w: no node is reachable", ErrUnavailable)
+		return nil, fmt.Errorf("get owners: %w: no node is reachable", client.ErrUnavailable)
 	}
 	slices.SortFunc(owners, func(a, b Owner) int { return cmp.Compare(a.ID, b.ID) })
 	return owners, nil
@@ -60,11 +62,12 @@ const RunSize = layout.RunChunks * layout.ChunkSize
 
 // OwnerOf returns the index in owners of the node that caches the byte at an offset of an origin object, or -1
 // if there are no owners. It sends no request, and gives the same result in every Client of the namespace.
-func (c *Client) OwnerOf(key []byte, offset int64, owners []Owner) int {
-	if c.direct != nil { // the local cache has one node
+func OwnerOf(c *client.Client, key []byte, offset int64, owners []Owner) int {
+	layers := stack.Of(c)
+	if layers.Direct != nil { // the local cache has one node
 		return min(0, len(owners)-1)
 	}
-	placement := c.chunks.Scope().Placement(c.fullKey(key), offset/layout.ChunkSize)
+	placement := layers.Chunks.Scope().Placement(layers.Key(key), offset/layout.ChunkSize)
 	best := -1
 	bestScore := 0.0
 	for i, o := range owners {

@@ -1,10 +1,12 @@
-package client
+package frontend
 
 import (
 	"context"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/stack"
 )
 
 // LoaderUsage describes how the data loader workers of one rank of a training job spent an interval.
@@ -30,8 +32,9 @@ type LoaderUsage struct {
 // ReportLoaders adds to the cluster's metrics, from which the status page determines what limits a
 // training job. Call it every two seconds with the usage since the previous call. The report goes to
 // one node and is not retried; after an error, the next one goes to another node.
-func (c *Client) ReportLoaders(ctx context.Context, loaders []LoaderUsage) error {
-	if c = c.connected(); c == nil {
+func ReportLoaders(ctx context.Context, c *client.Client, loaders []LoaderUsage) error {
+	layers, ok := stack.Of(c).Connected()
+	if !ok {
 		return nil
 	}
 	reports := make([]*kvdv1.LoaderUsage, len(loaders))
@@ -47,5 +50,5 @@ func (c *Client) ReportLoaders(ctx context.Context, loaders []LoaderUsage) error
 			LoopWaitNs:    uint64(max(0, l.LoopWait)),
 		}
 	}
-	return c.cluster.ReportLoaders(ctx, reports)
+	return layers.Cluster.ReportLoaders(ctx, reports)
 }

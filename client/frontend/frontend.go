@@ -1,0 +1,50 @@
+// Package frontend has the calls that only kvd's own front ends need: the mount, the S3 endpoint,
+// the Python agent and kvctl. It is not part of the SDK, and may change in any release.
+package frontend
+
+import (
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/stack"
+)
+
+// AwaitCredentials makes later calls of the Client and its views treat [client.ErrUnauthenticated] and
+// [client.ErrOriginCredentials] like an outage: they log a warning, and wait until the credentials are renewed
+// or their time is up. Call it once the credentials have worked, so that a mistake still fails at once.
+func AwaitCredentials(c *client.Client) {
+	layers := stack.Of(c)
+	if layers.Direct != nil {
+		layers.Direct.AwaitCredentials()
+		return
+	}
+	layers.Cluster.Renewal().Enable()
+}
+
+// Unconfined reports whether the origin is a directory, and the cluster follows symbolic links that
+// leave it. Whoever can create a link there and read through this Client can then read any file
+// that the cluster's user can, so a program must not serve such a namespace to other users.
+func Unconfined(c *client.Client) bool { return stack.Of(c).Objects.Info().Unconfined }
+
+// Immutable reports whether the namespace lets each key be written only once.
+func Immutable(c *client.Client) bool { return stack.Of(c).Objects.Info().Immutable }
+
+// CheckKey returns the error with which a put of key would fail because of the key itself, such as
+// [client.ErrKeyTooLong] or [client.ErrInvalidKey], or because the namespace is read-only. It sends no request.
+func CheckKey(c *client.Client, key []byte) error {
+	layers := stack.Of(c)
+	return layers.Objects.CheckPut(layers.Key(key))
+}
+
+// CacheListings returns a view of a cache namespace that remembers what the origin had in the directories
+// that it has listed lately: the first 1000 items of each prefix that ends in a slash. It reuses a
+// listing for maxAge. While the origin is unavailable, it uses older ones instead of waiting, also to tell
+// whether a key exists. If the namespace [client.Client.WritesBack], it does so as soon as the origin has not
+// answered for a second. It logs a warning about that at most once a minute.
+//
+// The view may thus miss changes that were made directly in the origin. It never misses a write to the
+// namespace or a refresh. It shares c's connections, so close only c.
+func CacheListings(c *client.Client, maxAge time.Duration) *client.Client {
+	objects := stack.Of(c).Objects.CacheListings(maxAge)
+	return stack.View(c, objects).(*client.Client)
+}

@@ -1,0 +1,35 @@
+package client
+
+import (
+	"github.com/kvd-io/kvd/client/internal/lock"
+	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/stack"
+)
+
+func init() {
+	stack.Of = func(c any) stack.Layers { return c.(*Client).layers() }
+	stack.View = func(c any, objects *object.Namespace) any {
+		view := *c.(*Client)
+		view.objects = objects
+		return &view
+	}
+	stack.Reserved = func(r *lock.Reservation) any {
+		option := IfAbsent()
+		option.reservation = r
+		return option
+	}
+}
+
+func (c *Client) layers() stack.Layers {
+	if c.direct != nil {
+		return stack.Layers{Objects: c.objects, Direct: c.direct}
+	}
+	return stack.Layers{
+		Cluster: c.cluster,
+		Records: c.records,
+		Chunks:  c.chunks,
+		Locks:   c.locks,
+		Objects: c.objects,
+		Prefix:  c.prefix,
+	}
+}
