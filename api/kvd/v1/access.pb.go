@@ -1768,6 +1768,7 @@ type NamespaceInfo struct {
 	// One more than the generation of the cluster that last began a rollback of the namespace, or zero.
 	// A successor fences the clients of lower generations.
 	MinGeneration uint64 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
+	RolledBack    bool   `protobuf:"varint,80,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // Set before the first rollback. Until then, the namespace's Losses are empty.
 	// How long a write may count as lost before the namespace rolls back by itself; zero means never.
 	RollbackAfterMs uint64 `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -1928,6 +1929,13 @@ func (x *NamespaceInfo) GetMinGeneration() uint64 {
 		return x.MinGeneration
 	}
 	return 0
+}
+
+func (x *NamespaceInfo) GetRolledBack() bool {
+	if x != nil {
+		return x.RolledBack
+	}
+	return false
 }
 
 func (x *NamespaceInfo) GetRollbackAfterMs() uint64 {
@@ -2092,7 +2100,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\x92\x05\n" +
+	"intervalMs\"\xb3\x05\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2113,7 +2121,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12#\n" +
 	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss\x12&\n" +
 	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs\x12%\n" +
-	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12*\n" +
+	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12\x1f\n" +
+	"\vrolled_back\x18P \x01(\bR\n" +
+	"rolledBack\x12*\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs*'\n" +
 	"\x04Role\x12\x0f\n" +
 	"\vROLE_SERVER\x10\x00\x12\x0e\n" +

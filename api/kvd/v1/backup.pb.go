@@ -154,6 +154,7 @@ type StateSnapshot struct {
 	Cluster       *BackupCluster        `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	Catalogs      map[uint32]*Catalog   `protobuf:"bytes,2,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // By namespace ID. They have no jobs.
 	Indexes       map[uint64]*StateBlob `protobuf:"bytes,3,rep,name=indexes,proto3" json:"indexes,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`  // Those that the catalogs name, by ID.
+	Losses        map[uint32]*Losses    `protobuf:"bytes,80,rep,name=losses,proto3" json:"losses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`    // By namespace ID.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -205,6 +206,13 @@ func (x *StateSnapshot) GetCatalogs() map[uint32]*Catalog {
 func (x *StateSnapshot) GetIndexes() map[uint64]*StateBlob {
 	if x != nil {
 		return x.Indexes
+	}
+	return nil
+}
+
+func (x *StateSnapshot) GetLosses() map[uint32]*Losses {
+	if x != nil {
+		return x.Losses
 	}
 	return nil
 }
@@ -1009,7 +1017,7 @@ var File_kvd_v1_backup_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/backup.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x10kvd/v1/log.proto\x1a\x12kvd/v1/state.proto\"\x85\x03\n" +
+	"\x13kvd/v1/backup.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x10kvd/v1/log.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\x85\x03\n" +
 	"\rBackupCluster\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -1025,17 +1033,21 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\rtaken_unix_ms\x18\t \x01(\x03R\vtakenUnixMs\x12(\n" +
 	"\x10max_inline_bytes\x18\n" +
 	" \x01(\x04R\x0emaxInlineBytes\x12*\n" +
-	"\x11last_namespace_id\x18\v \x01(\rR\x0flastNamespaceId\"\xdc\x02\n" +
+	"\x11last_namespace_id\x18\v \x01(\rR\x0flastNamespaceId\"\xe2\x03\n" +
 	"\rStateSnapshot\x12/\n" +
 	"\acluster\x18\x01 \x01(\v2\x15.kvd.v1.BackupClusterR\acluster\x12?\n" +
 	"\bcatalogs\x18\x02 \x03(\v2#.kvd.v1.StateSnapshot.CatalogsEntryR\bcatalogs\x12<\n" +
-	"\aindexes\x18\x03 \x03(\v2\".kvd.v1.StateSnapshot.IndexesEntryR\aindexes\x1aL\n" +
+	"\aindexes\x18\x03 \x03(\v2\".kvd.v1.StateSnapshot.IndexesEntryR\aindexes\x129\n" +
+	"\x06losses\x18P \x03(\v2!.kvd.v1.StateSnapshot.LossesEntryR\x06losses\x1aL\n" +
 	"\rCatalogsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12%\n" +
 	"\x05value\x18\x02 \x01(\v2\x0f.kvd.v1.CatalogR\x05value:\x028\x01\x1aM\n" +
 	"\fIndexesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.StateBlobR\x05value:\x028\x01\"w\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.StateBlobR\x05value:\x028\x01\x1aI\n" +
+	"\vLossesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12$\n" +
+	"\x05value\x18\x02 \x01(\v2\x0e.kvd.v1.LossesR\x05value:\x028\x01\"w\n" +
 	"\vBackupShard\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
@@ -1115,7 +1127,7 @@ func file_kvd_v1_backup_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_backup_proto_rawDescData
 }
 
-var file_kvd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_kvd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_kvd_v1_backup_proto_goTypes = []any{
 	(*BackupCluster)(nil),         // 0: kvd.v1.BackupCluster
 	(*StateSnapshot)(nil),         // 1: kvd.v1.StateSnapshot
@@ -1135,42 +1147,46 @@ var file_kvd_v1_backup_proto_goTypes = []any{
 	(*ImportClusterResponse)(nil), // 15: kvd.v1.ImportClusterResponse
 	nil,                           // 16: kvd.v1.StateSnapshot.CatalogsEntry
 	nil,                           // 17: kvd.v1.StateSnapshot.IndexesEntry
-	(*NamespaceInfo)(nil),         // 18: kvd.v1.NamespaceInfo
-	(*TokenRecord)(nil),           // 19: kvd.v1.TokenRecord
-	(*Catalog)(nil),               // 20: kvd.v1.Catalog
-	(*StateBlob)(nil),             // 21: kvd.v1.StateBlob
+	nil,                           // 18: kvd.v1.StateSnapshot.LossesEntry
+	(*NamespaceInfo)(nil),         // 19: kvd.v1.NamespaceInfo
+	(*TokenRecord)(nil),           // 20: kvd.v1.TokenRecord
+	(*Catalog)(nil),               // 21: kvd.v1.Catalog
+	(*StateBlob)(nil),             // 22: kvd.v1.StateBlob
+	(*Losses)(nil),                // 23: kvd.v1.Losses
 }
 var file_kvd_v1_backup_proto_depIdxs = []int32{
-	18, // 0: kvd.v1.BackupCluster.namespaces:type_name -> kvd.v1.NamespaceInfo
-	19, // 1: kvd.v1.BackupCluster.tokens:type_name -> kvd.v1.TokenRecord
+	19, // 0: kvd.v1.BackupCluster.namespaces:type_name -> kvd.v1.NamespaceInfo
+	20, // 1: kvd.v1.BackupCluster.tokens:type_name -> kvd.v1.TokenRecord
 	0,  // 2: kvd.v1.StateSnapshot.cluster:type_name -> kvd.v1.BackupCluster
 	16, // 3: kvd.v1.StateSnapshot.catalogs:type_name -> kvd.v1.StateSnapshot.CatalogsEntry
 	17, // 4: kvd.v1.StateSnapshot.indexes:type_name -> kvd.v1.StateSnapshot.IndexesEntry
-	3,  // 5: kvd.v1.BackupItems.items:type_name -> kvd.v1.BackupItem
-	2,  // 6: kvd.v1.OpenExportResponse.shard:type_name -> kvd.v1.BackupShard
-	0,  // 7: kvd.v1.OpenExportResponse.cluster:type_name -> kvd.v1.BackupCluster
-	3,  // 8: kvd.v1.ReadExportResponse.items:type_name -> kvd.v1.BackupItem
-	3,  // 9: kvd.v1.ImportRequest.items:type_name -> kvd.v1.BackupItem
-	18, // 10: kvd.v1.ImportClusterRequest.namespaces:type_name -> kvd.v1.NamespaceInfo
-	19, // 11: kvd.v1.ImportClusterRequest.tokens:type_name -> kvd.v1.TokenRecord
-	18, // 12: kvd.v1.ImportClusterResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	20, // 13: kvd.v1.StateSnapshot.CatalogsEntry.value:type_name -> kvd.v1.Catalog
-	21, // 14: kvd.v1.StateSnapshot.IndexesEntry.value:type_name -> kvd.v1.StateBlob
-	6,  // 15: kvd.v1.Backup.OpenExport:input_type -> kvd.v1.OpenExportRequest
-	8,  // 16: kvd.v1.Backup.ReadExport:input_type -> kvd.v1.ReadExportRequest
-	10, // 17: kvd.v1.Backup.CloseExport:input_type -> kvd.v1.CloseExportRequest
-	12, // 18: kvd.v1.Backup.Import:input_type -> kvd.v1.ImportRequest
-	14, // 19: kvd.v1.Backup.ImportCluster:input_type -> kvd.v1.ImportClusterRequest
-	7,  // 20: kvd.v1.Backup.OpenExport:output_type -> kvd.v1.OpenExportResponse
-	9,  // 21: kvd.v1.Backup.ReadExport:output_type -> kvd.v1.ReadExportResponse
-	11, // 22: kvd.v1.Backup.CloseExport:output_type -> kvd.v1.CloseExportResponse
-	13, // 23: kvd.v1.Backup.Import:output_type -> kvd.v1.ImportResponse
-	15, // 24: kvd.v1.Backup.ImportCluster:output_type -> kvd.v1.ImportClusterResponse
-	20, // [20:25] is the sub-list for method output_type
-	15, // [15:20] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	18, // 5: kvd.v1.StateSnapshot.losses:type_name -> kvd.v1.StateSnapshot.LossesEntry
+	3,  // 6: kvd.v1.BackupItems.items:type_name -> kvd.v1.BackupItem
+	2,  // 7: kvd.v1.OpenExportResponse.shard:type_name -> kvd.v1.BackupShard
+	0,  // 8: kvd.v1.OpenExportResponse.cluster:type_name -> kvd.v1.BackupCluster
+	3,  // 9: kvd.v1.ReadExportResponse.items:type_name -> kvd.v1.BackupItem
+	3,  // 10: kvd.v1.ImportRequest.items:type_name -> kvd.v1.BackupItem
+	19, // 11: kvd.v1.ImportClusterRequest.namespaces:type_name -> kvd.v1.NamespaceInfo
+	20, // 12: kvd.v1.ImportClusterRequest.tokens:type_name -> kvd.v1.TokenRecord
+	19, // 13: kvd.v1.ImportClusterResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	21, // 14: kvd.v1.StateSnapshot.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	22, // 15: kvd.v1.StateSnapshot.IndexesEntry.value:type_name -> kvd.v1.StateBlob
+	23, // 16: kvd.v1.StateSnapshot.LossesEntry.value:type_name -> kvd.v1.Losses
+	6,  // 17: kvd.v1.Backup.OpenExport:input_type -> kvd.v1.OpenExportRequest
+	8,  // 18: kvd.v1.Backup.ReadExport:input_type -> kvd.v1.ReadExportRequest
+	10, // 19: kvd.v1.Backup.CloseExport:input_type -> kvd.v1.CloseExportRequest
+	12, // 20: kvd.v1.Backup.Import:input_type -> kvd.v1.ImportRequest
+	14, // 21: kvd.v1.Backup.ImportCluster:input_type -> kvd.v1.ImportClusterRequest
+	7,  // 22: kvd.v1.Backup.OpenExport:output_type -> kvd.v1.OpenExportResponse
+	9,  // 23: kvd.v1.Backup.ReadExport:output_type -> kvd.v1.ReadExportResponse
+	11, // 24: kvd.v1.Backup.CloseExport:output_type -> kvd.v1.CloseExportResponse
+	13, // 25: kvd.v1.Backup.Import:output_type -> kvd.v1.ImportResponse
+	15, // 26: kvd.v1.Backup.ImportCluster:output_type -> kvd.v1.ImportClusterResponse
+	22, // [22:27] is the sub-list for method output_type
+	17, // [17:22] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_backup_proto_init() }
@@ -1182,13 +1198,14 @@ func file_kvd_v1_backup_proto_init() {
 	file_kvd_v1_catalog_proto_init()
 	file_kvd_v1_log_proto_init()
 	file_kvd_v1_state_proto_init()
+	file_kvd_v1_writeback_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_backup_proto_rawDesc), len(file_kvd_v1_backup_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

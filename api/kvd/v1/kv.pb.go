@@ -815,11 +815,14 @@ func (x *WriterStamp) GetOpenedAt() uint64 {
 // opened. The client sends it with every change and flush, which fail with REASON_CLIENT_FENCED if
 // acknowledged writes may have been lost since. See server/internal/state/timeline.go.
 type Timeline struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	HashSeed      uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`             // Equal in the clusters that descend from one another.
-	Generation    uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`                         // The cluster's position among those.
-	LastRollback  uint64                 `protobuf:"varint,4,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // The log index of the namespace's latest rollback, or zero.
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId    string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	HashSeed     uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`             // Equal in the clusters that descend from one another.
+	Generation   uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`                         // The cluster's position among those.
+	LastRollback uint64                 `protobuf:"varint,4,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // See Losses.last_rollback.
+	// The client relays the changes of jobs that it cannot tell apart. No rollback fences it. Instead, it may
+	// change nothing in the directory of an unresolved Loss.
+	Gateway       bool `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -880,6 +883,13 @@ func (x *Timeline) GetLastRollback() uint64 {
 		return x.LastRollback
 	}
 	return 0
+}
+
+func (x *Timeline) GetGateway() bool {
+	if x != nil {
+		return x.Gateway
+	}
+	return false
 }
 
 type PutRequest struct {
@@ -2139,7 +2149,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
 	"ackedBelow\x12\x1b\n" +
-	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\x8b\x01\n" +
+	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\xa5\x01\n" +
 	"\bTimeline\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -2147,7 +2157,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12#\n" +
-	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\"\xdd\x04\n" +
+	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\x12\x18\n" +
+	"\agateway\x18P \x01(\bR\agateway\"\xdd\x04\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +

@@ -383,8 +383,9 @@ type PutOp struct {
 	LockedAt       uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`                     // See PutRequest.locked_at.
 	ReservedBy     uint64                 `protobuf:"varint,41,opt,name=reserved_by,json=reservedBy,proto3" json:"reserved_by,omitempty"`               // See PutRequest.reserved_by.
 	Source         *CopySource            `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                                          // See PutRequest.source.
-	// For a layout.WriteBackKey. The put has no effect unless this is the namespace's latest rollback.
+	// For a layout.WriteBackKey. The put has no effect if a later rollback has fenced its directory.
 	LastRollback  uint64 `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`
+	Gateway       bool   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`       // See Timeline.gateway.
 	Generation    uint64 `protobuf:"varint,61,opt,name=generation,proto3" json:"generation,omitempty"` // See Change.generation.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -553,6 +554,13 @@ func (x *PutOp) GetLastRollback() uint64 {
 	return 0
 }
 
+func (x *PutOp) GetGateway() bool {
+	if x != nil {
+		return x.Gateway
+	}
+	return false
+}
+
 func (x *PutOp) GetGeneration() uint64 {
 	if x != nil {
 		return x.Generation
@@ -571,6 +579,7 @@ type DeleteOp struct {
 	Arrival       *Arrival               `protobuf:"bytes,7,opt,name=arrival,proto3" json:"arrival,omitempty"`                                 // Set for a layout.WriteBackKey.
 	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`             // See PutRequest.locked_at.
 	LastRollback  uint64                 `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // See PutOp.last_rollback.
+	Gateway       bool                   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`                               // See Timeline.gateway.
 	Generation    uint64                 `protobuf:"varint,61,opt,name=generation,proto3" json:"generation,omitempty"`                         // See Change.generation.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -667,6 +676,13 @@ func (x *DeleteOp) GetLastRollback() uint64 {
 		return x.LastRollback
 	}
 	return 0
+}
+
+func (x *DeleteOp) GetGateway() bool {
+	if x != nil {
+		return x.Gateway
+	}
+	return false
 }
 
 func (x *DeleteOp) GetGeneration() uint64 {
@@ -1756,7 +1772,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
 	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
-	"\x02op\"\xb7\x05\n" +
+	"\x02op\"\xd1\x05\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1781,10 +1797,11 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\vreserved_by\x18) \x01(\x04R\n" +
 	"reservedBy\x12*\n" +
 	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\x12#\n" +
-	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12\x1e\n" +
+	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12\x18\n" +
+	"\agateway\x18P \x01(\bR\agateway\x12\x1e\n" +
 	"\n" +
 	"generation\x18= \x01(\x04R\n" +
-	"generation\"\xe7\x02\n" +
+	"generation\"\x81\x03\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1794,7 +1811,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05owner\x18\x06 \x01(\tR\x05owner\x12)\n" +
 	"\aarrival\x18\a \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\x12\x1b\n" +
 	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12#\n" +
-	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12\x1e\n" +
+	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12\x18\n" +
+	"\agateway\x18P \x01(\bR\agateway\x12\x1e\n" +
 	"\n" +
 	"generation\x18= \x01(\x04R\n" +
 	"generation\"\x0f\n" +

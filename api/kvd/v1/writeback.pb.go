@@ -120,7 +120,7 @@ func (x Change_Condition) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Change_Condition.Descriptor instead.
 func (Change_Condition) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26, 0}
 }
 
 type WriteBackOp_Action int32
@@ -137,9 +137,11 @@ const (
 	WriteBackOp_ACTION_EVICT         WriteBackOp_Action = 8  // Replace a clean value by a stub.
 	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
 	WriteBackOp_ACTION_FREEZE        WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
-	// Discard all queued changes and fence the namespace's clients, if no change is older than the index.
-	WriteBackOp_ACTION_ROLLBACK  WriteBackOp_Action = 11
-	WriteBackOp_ACTION_SET_PARTS WriteBackOp_Action = 30 // The origin has these parts of the multipart upload with the given ID.
+	// Discard the lost changes and those that wait for them, unless one has a version above the index.
+	WriteBackOp_ACTION_ROLLBACK         WriteBackOp_Action = 11
+	WriteBackOp_ACTION_ACKNOWLEDGE_LOSS WriteBackOp_Action = 80 // Resolve the losses under the prefix in key.
+	WriteBackOp_ACTION_RESTORE_LOSSES   WriteBackOp_Action = 81 // Add the losses of the snapshot whose number is the index.
+	WriteBackOp_ACTION_SET_PARTS        WriteBackOp_Action = 30 // The origin has these parts of the multipart upload with the given ID.
 )
 
 // Enum value maps for WriteBackOp_Action.
@@ -157,22 +159,26 @@ var (
 		9:  "ACTION_FORGET",
 		10: "ACTION_FREEZE",
 		11: "ACTION_ROLLBACK",
+		80: "ACTION_ACKNOWLEDGE_LOSS",
+		81: "ACTION_RESTORE_LOSSES",
 		30: "ACTION_SET_PARTS",
 	}
 	WriteBackOp_Action_value = map[string]int32{
-		"ACTION_UNSPECIFIED":   0,
-		"ACTION_LEARN":         1,
-		"ACTION_OVERWRITE":     2,
-		"ACTION_SET_UPLOAD_ID": 3,
-		"ACTION_ATTEMPT":       4,
-		"ACTION_ANSWERED":      5,
-		"ACTION_FINISH":        6,
-		"ACTION_DISCARD":       7,
-		"ACTION_EVICT":         8,
-		"ACTION_FORGET":        9,
-		"ACTION_FREEZE":        10,
-		"ACTION_ROLLBACK":      11,
-		"ACTION_SET_PARTS":     30,
+		"ACTION_UNSPECIFIED":      0,
+		"ACTION_LEARN":            1,
+		"ACTION_OVERWRITE":        2,
+		"ACTION_SET_UPLOAD_ID":    3,
+		"ACTION_ATTEMPT":          4,
+		"ACTION_ANSWERED":         5,
+		"ACTION_FINISH":           6,
+		"ACTION_DISCARD":          7,
+		"ACTION_EVICT":            8,
+		"ACTION_FORGET":           9,
+		"ACTION_FREEZE":           10,
+		"ACTION_ROLLBACK":         11,
+		"ACTION_ACKNOWLEDGE_LOSS": 80,
+		"ACTION_RESTORE_LOSSES":   81,
+		"ACTION_SET_PARTS":        30,
 	}
 )
 
@@ -200,7 +206,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30, 0}
 }
 
 type BacklogRequest struct {
@@ -215,8 +221,10 @@ type BacklogRequest struct {
 	Wait bool `protobuf:"varint,4,opt,name=wait,proto3" json:"wait,omitempty"`
 	// The caller is flushing. If the whole queue is empty, the cluster's state is told so before the
 	// response.
-	Flush         bool      `protobuf:"varint,5,opt,name=flush,proto3" json:"flush,omitempty"`
-	Timeline      *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a flush, which fails if its client is fenced.
+	Flush    bool      `protobuf:"varint,5,opt,name=flush,proto3" json:"flush,omitempty"`
+	Timeline *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a flush, which fails if its client is fenced.
+	// The caller was opened for writing, so Backlog.loss omits the keys that were discarded before that.
+	Writer        bool `protobuf:"varint,80,opt,name=writer,proto3" json:"writer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -293,6 +301,13 @@ func (x *BacklogRequest) GetTimeline() *Timeline {
 	return nil
 }
 
+func (x *BacklogRequest) GetWriter() bool {
+	if x != nil {
+		return x.Writer
+	}
+	return false
+}
+
 // Backlog describes the oldest changes of a queue.
 type Backlog struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -312,7 +327,7 @@ type Backlog struct {
 	// The remaining fields describe the whole namespace.
 	WritersWaiting bool       `protobuf:"varint,21,opt,name=writers_waiting,json=writersWaiting,proto3" json:"writers_waiting,omitempty"` // A write has had to wait for room in the last few seconds.
 	OpenBytes      int64      `protobuf:"varint,22,opt,name=open_bytes,json=openBytes,proto3" json:"open_bytes,omitempty"`                // Reserved by uploads that have not been committed.
-	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while the namespace has a possible_loss.
+	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while there is a possible_loss, or an unresolved Loss under the prefix.
 	// Changes whose data no node can serve. While there are any, the namespace refuses writes.
 	LostChanges int64 `protobuf:"varint,24,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
 	// The pieces that the changes and the open uploads need, grouped by their holders. It is unset until the
@@ -892,6 +907,7 @@ type RollbackRequest struct {
 	// Nothing is discarded unless these are those of the current plan.
 	From          uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	Through       uint64 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
+	Prefix        []byte `protobuf:"bytes,80,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -947,6 +963,13 @@ func (x *RollbackRequest) GetThrough() uint64 {
 	return 0
 }
 
+func (x *RollbackRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
 // RollbackPlan describes the changes that a rollback discards. It is empty if none is lost.
 type RollbackPlan struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -955,7 +978,7 @@ type RollbackPlan struct {
 	Changes        int64                  `protobuf:"varint,3,opt,name=changes,proto3" json:"changes,omitempty"`
 	Bytes          int64                  `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Listed         []*RollbackPlan_Change `protobuf:"bytes,5,rep,name=listed,proto3" json:"listed,omitempty"`                                        // The oldest of them, in order.
-	EarlierChanges int64                  `protobuf:"varint,6,opt,name=earlier_changes,json=earlierChanges,proto3" json:"earlier_changes,omitempty"` // These are kept, and must reach the origin first.
+	EarlierChanges int64                  `protobuf:"varint,6,opt,name=earlier_changes,json=earlierChanges,proto3" json:"earlier_changes,omitempty"` // Of the same keys. They are kept, and must reach the origin first.
 	Done           bool                   `protobuf:"varint,7,opt,name=done,proto3" json:"done,omitempty"`                                           // This request has discarded the changes.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1040,6 +1063,381 @@ func (x *RollbackPlan) GetDone() bool {
 	return false
 }
 
+// Losses is the record of the keys whose changes a namespace's rollbacks have discarded.
+type Losses struct {
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	LastRollback uint64                 `protobuf:"varint,1,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // Rollbacks are numbered from 1, and a successor continues the count.
+	// Both lists are sorted by rollback. A loss is resolved once it is acknowledged or its key is replaced.
+	Unresolved       []*Loss `protobuf:"bytes,2,rep,name=unresolved,proto3" json:"unresolved,omitempty"`
+	Resolved         []*Loss `protobuf:"bytes,3,rep,name=resolved,proto3" json:"resolved,omitempty"`
+	RestoredSnapshot uint64  `protobuf:"varint,4,opt,name=restored_snapshot,json=restoredSnapshot,proto3" json:"restored_snapshot,omitempty"` // The highest RestoreLossesRequest.snapshot that has been applied.
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *Losses) Reset() {
+	*x = Losses{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Losses) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Losses) ProtoMessage() {}
+
+func (x *Losses) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Losses.ProtoReflect.Descriptor instead.
+func (*Losses) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Losses) GetLastRollback() uint64 {
+	if x != nil {
+		return x.LastRollback
+	}
+	return 0
+}
+
+func (x *Losses) GetUnresolved() []*Loss {
+	if x != nil {
+		return x.Unresolved
+	}
+	return nil
+}
+
+func (x *Losses) GetResolved() []*Loss {
+	if x != nil {
+		return x.Resolved
+	}
+	return nil
+}
+
+func (x *Losses) GetRestoredSnapshot() uint64 {
+	if x != nil {
+		return x.RestoredSnapshot
+	}
+	return 0
+}
+
+// Loss describes a discarded key, or summarizes several. Its names are relative to the namespace.
+type Loss struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Directory     []byte                 `protobuf:"bytes,2,opt,name=directory,proto3" json:"directory,omitempty"` // The one that the writer declared.
+	Rollback      uint64                 `protobuf:"varint,3,opt,name=rollback,proto3" json:"rollback,omitempty"`
+	OtherKeys     int64                  `protobuf:"varint,4,opt,name=other_keys,json=otherKeys,proto3" json:"other_keys,omitempty"` // Positive in a summary.
+	Parent        []byte                 `protobuf:"bytes,5,opt,name=parent,proto3" json:"parent,omitempty"`                         // In a summary, the closest directory that contains all of its keys.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Loss) Reset() {
+	*x = Loss{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Loss) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Loss) ProtoMessage() {}
+
+func (x *Loss) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Loss.ProtoReflect.Descriptor instead.
+func (*Loss) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *Loss) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *Loss) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
+	}
+	return nil
+}
+
+func (x *Loss) GetRollback() uint64 {
+	if x != nil {
+		return x.Rollback
+	}
+	return 0
+}
+
+func (x *Loss) GetOtherKeys() int64 {
+	if x != nil {
+		return x.OtherKeys
+	}
+	return 0
+}
+
+func (x *Loss) GetParent() []byte {
+	if x != nil {
+		return x.Parent
+	}
+	return nil
+}
+
+type AcknowledgeLossRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcknowledgeLossRequest) Reset() {
+	*x = AcknowledgeLossRequest{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeLossRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeLossRequest) ProtoMessage() {}
+
+func (x *AcknowledgeLossRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeLossRequest.ProtoReflect.Descriptor instead.
+func (*AcknowledgeLossRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *AcknowledgeLossRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *AcknowledgeLossRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+type AcknowledgeLossResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcknowledgeLossResponse) Reset() {
+	*x = AcknowledgeLossResponse{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeLossResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeLossResponse) ProtoMessage() {}
+
+func (x *AcknowledgeLossResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeLossResponse.ProtoReflect.Descriptor instead.
+func (*AcknowledgeLossResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+}
+
+type GetLossesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetLossesRequest) Reset() {
+	*x = GetLossesRequest{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetLossesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetLossesRequest) ProtoMessage() {}
+
+func (x *GetLossesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetLossesRequest.ProtoReflect.Descriptor instead.
+func (*GetLossesRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *GetLossesRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+type RestoreLossesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Losses        *Losses                `protobuf:"bytes,2,opt,name=losses,proto3" json:"losses,omitempty"`
+	Snapshot      uint64                 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // The number of the snapshot that has them. Each takes effect only once.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreLossesRequest) Reset() {
+	*x = RestoreLossesRequest{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreLossesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreLossesRequest) ProtoMessage() {}
+
+func (x *RestoreLossesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreLossesRequest.ProtoReflect.Descriptor instead.
+func (*RestoreLossesRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *RestoreLossesRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *RestoreLossesRequest) GetLosses() *Losses {
+	if x != nil {
+		return x.Losses
+	}
+	return nil
+}
+
+func (x *RestoreLossesRequest) GetSnapshot() uint64 {
+	if x != nil {
+		return x.Snapshot
+	}
+	return 0
+}
+
+type RestoreLossesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreLossesResponse) Reset() {
+	*x = RestoreLossesResponse{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreLossesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreLossesResponse) ProtoMessage() {}
+
+func (x *RestoreLossesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreLossesResponse.ProtoReflect.Descriptor instead.
+func (*RestoreLossesResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
+}
+
 type PruneRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -1050,7 +1448,7 @@ type PruneRequest struct {
 
 func (x *PruneRequest) Reset() {
 	*x = PruneRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1062,7 +1460,7 @@ func (x *PruneRequest) String() string {
 func (*PruneRequest) ProtoMessage() {}
 
 func (x *PruneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1075,7 +1473,7 @@ func (x *PruneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PruneRequest.ProtoReflect.Descriptor instead.
 func (*PruneRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PruneRequest) GetNamespaceId() uint32 {
@@ -1100,7 +1498,7 @@ type PruneResponse struct {
 
 func (x *PruneResponse) Reset() {
 	*x = PruneResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1112,7 +1510,7 @@ func (x *PruneResponse) String() string {
 func (*PruneResponse) ProtoMessage() {}
 
 func (x *PruneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1125,7 +1523,7 @@ func (x *PruneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PruneResponse.ProtoReflect.Descriptor instead.
 func (*PruneResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
 }
 
 type EvictRequest struct {
@@ -1140,7 +1538,7 @@ type EvictRequest struct {
 
 func (x *EvictRequest) Reset() {
 	*x = EvictRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1152,7 +1550,7 @@ func (x *EvictRequest) String() string {
 func (*EvictRequest) ProtoMessage() {}
 
 func (x *EvictRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1165,7 +1563,7 @@ func (x *EvictRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictRequest.ProtoReflect.Descriptor instead.
 func (*EvictRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *EvictRequest) GetNamespaceId() uint32 {
@@ -1204,7 +1602,7 @@ type EvictResponse struct {
 
 func (x *EvictResponse) Reset() {
 	*x = EvictResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1614,7 @@ func (x *EvictResponse) String() string {
 func (*EvictResponse) ProtoMessage() {}
 
 func (x *EvictResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1627,7 @@ func (x *EvictResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictResponse.ProtoReflect.Descriptor instead.
 func (*EvictResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
 }
 
 type SendPartRequest struct {
@@ -1238,15 +1636,16 @@ type SendPartRequest struct {
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	UploadId      string                 `protobuf:"bytes,3,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"` // The origin's.
 	Number        int32                  `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
-	Offset        int64                  `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`    // Within the value.
-	Manifest      []byte                 `protobuf:"bytes,6,opt,name=manifest,proto3" json:"manifest,omitempty"` // Of the part's bytes only.
+	Offset        int64                  `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`     // Within the value.
+	Manifest      []byte                 `protobuf:"bytes,6,opt,name=manifest,proto3" json:"manifest,omitempty"`  // Of the part's bytes only.
+	Uploaded      *UploadedPrefix        `protobuf:"bytes,80,opt,name=uploaded,proto3" json:"uploaded,omitempty"` // If set, these bytes of the value are read from the origin.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SendPartRequest) Reset() {
 	*x = SendPartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1657,7 @@ func (x *SendPartRequest) String() string {
 func (*SendPartRequest) ProtoMessage() {}
 
 func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1670,7 @@ func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartRequest.ProtoReflect.Descriptor instead.
 func (*SendPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SendPartRequest) GetNamespaceId() uint32 {
@@ -1316,6 +1715,66 @@ func (x *SendPartRequest) GetManifest() []byte {
 	return nil
 }
 
+func (x *SendPartRequest) GetUploaded() *UploadedPrefix {
+	if x != nil {
+		return x.Uploaded
+	}
+	return nil
+}
+
+// UploadedPrefix says that a log begins with the same bytes as a version of its object in the origin.
+type UploadedPrefix struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Object        *OriginState           `protobuf:"bytes,1,opt,name=object,proto3" json:"object,omitempty"`
+	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UploadedPrefix) Reset() {
+	*x = UploadedPrefix{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UploadedPrefix) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UploadedPrefix) ProtoMessage() {}
+
+func (x *UploadedPrefix) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UploadedPrefix.ProtoReflect.Descriptor instead.
+func (*UploadedPrefix) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *UploadedPrefix) GetObject() *OriginState {
+	if x != nil {
+		return x.Object
+	}
+	return nil
+}
+
+func (x *UploadedPrefix) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 type SendPartResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Tag           string                 `protobuf:"bytes,1,opt,name=tag,proto3" json:"tag,omitempty"`
@@ -1325,7 +1784,7 @@ type SendPartResponse struct {
 
 func (x *SendPartResponse) Reset() {
 	*x = SendPartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1337,7 +1796,7 @@ func (x *SendPartResponse) String() string {
 func (*SendPartResponse) ProtoMessage() {}
 
 func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1350,7 +1809,7 @@ func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartResponse.ProtoReflect.Descriptor instead.
 func (*SendPartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SendPartResponse) GetTag() string {
@@ -1370,7 +1829,7 @@ type ProbeOriginRequest struct {
 
 func (x *ProbeOriginRequest) Reset() {
 	*x = ProbeOriginRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1841,7 @@ func (x *ProbeOriginRequest) String() string {
 func (*ProbeOriginRequest) ProtoMessage() {}
 
 func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1854,7 @@ func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
 func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
@@ -1420,7 +1879,7 @@ type ProbeOriginResponse struct {
 
 func (x *ProbeOriginResponse) Reset() {
 	*x = ProbeOriginResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1432,7 +1891,7 @@ func (x *ProbeOriginResponse) String() string {
 func (*ProbeOriginResponse) ProtoMessage() {}
 
 func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1445,7 +1904,7 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
 }
 
 // Change is a write or delete in an upload queue.
@@ -1474,13 +1933,16 @@ type Change struct {
 	// If only the origin has the bytes, the manifest of the object that has them at present.
 	Stub []byte `protobuf:"bytes,30,opt,name=stub,proto3" json:"stub,omitempty"`
 	// The later changes whose stubs were copied from this one's.
-	Copies          []uint64 `protobuf:"varint,31,rep,packed,name=copies,proto3" json:"copies,omitempty"`
-	After           uint64   `protobuf:"varint,8,opt,name=after,proto3" json:"after,omitempty"`                                             // The changes up to this index were committed before it arrived.
-	Next            uint64   `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`                                               // The index of the key's next change, if it has one.
-	Frozen          bool     `protobuf:"varint,14,opt,name=frozen,proto3" json:"frozen,omitempty"`                                          // Its upload has begun, so nothing more is merged into it.
-	UploadId        string   `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`                       // The multipart upload that was last created for it in the origin.
-	Attempts        uint32   `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                                      // Requests to make it visible, from the first that got no error as its answer.
-	ReplacesOutside bool     `protobuf:"varint,20,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // One of them was to replace another program's object.
+	Copies []uint64 `protobuf:"varint,31,rep,packed,name=copies,proto3" json:"copies,omitempty"`
+	// A large log begins with base_bytes of base_version, the version of the key that the change replaces.
+	BaseVersion     uint64 `protobuf:"varint,80,opt,name=base_version,json=baseVersion,proto3" json:"base_version,omitempty"`
+	BaseBytes       int64  `protobuf:"varint,81,opt,name=base_bytes,json=baseBytes,proto3" json:"base_bytes,omitempty"`
+	After           uint64 `protobuf:"varint,8,opt,name=after,proto3" json:"after,omitempty"`                                             // The changes up to this index were committed before it arrived.
+	Next            uint64 `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`                                               // The index of the key's next change, if it has one.
+	Frozen          bool   `protobuf:"varint,14,opt,name=frozen,proto3" json:"frozen,omitempty"`                                          // Its upload has begun, so nothing more is merged into it.
+	UploadId        string `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`                       // The multipart upload that was last created for it in the origin.
+	Attempts        uint32 `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                                      // Requests to make it visible, from the first that got no error as its answer.
+	ReplacesOutside bool   `protobuf:"varint,20,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // One of them was to replace another program's object.
 	// The tags of that upload's parts, in order. A part whose tag is empty or missing must still be sent.
 	PartTags      []string `protobuf:"bytes,40,rep,name=part_tags,json=partTags,proto3" json:"part_tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1489,7 +1951,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1501,7 +1963,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1514,7 +1976,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -1636,6 +2098,20 @@ func (x *Change) GetCopies() []uint64 {
 	return nil
 }
 
+func (x *Change) GetBaseVersion() uint64 {
+	if x != nil {
+		return x.BaseVersion
+	}
+	return 0
+}
+
+func (x *Change) GetBaseBytes() int64 {
+	if x != nil {
+		return x.BaseBytes
+	}
+	return 0
+}
+
 func (x *Change) GetAfter() uint64 {
 	if x != nil {
 		return x.After
@@ -1696,7 +2172,7 @@ type KeyChanges struct {
 
 func (x *KeyChanges) Reset() {
 	*x = KeyChanges{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +2184,7 @@ func (x *KeyChanges) String() string {
 func (*KeyChanges) ProtoMessage() {}
 
 func (x *KeyChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +2197,7 @@ func (x *KeyChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
 func (*KeyChanges) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *KeyChanges) GetFirst() uint64 {
@@ -1749,7 +2225,7 @@ type Replacements struct {
 
 func (x *Replacements) Reset() {
 	*x = Replacements{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +2237,7 @@ func (x *Replacements) String() string {
 func (*Replacements) ProtoMessage() {}
 
 func (x *Replacements) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1774,7 +2250,7 @@ func (x *Replacements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
 func (*Replacements) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Replacements) GetObjects() int64 {
@@ -1807,7 +2283,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1819,7 +2295,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1832,7 +2308,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -1891,7 +2367,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +2379,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +2392,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -1958,7 +2434,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1970,7 +2446,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1983,7 +2459,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -2010,7 +2486,7 @@ type DirtyPieces_Group struct {
 
 func (x *DirtyPieces_Group) Reset() {
 	*x = DirtyPieces_Group{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2022,7 +2498,7 @@ func (x *DirtyPieces_Group) String() string {
 func (*DirtyPieces_Group) ProtoMessage() {}
 
 func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2064,7 +2540,7 @@ type RollbackPlan_Change struct {
 
 func (x *RollbackPlan_Change) Reset() {
 	*x = RollbackPlan_Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2552,7 @@ func (x *RollbackPlan_Change) String() string {
 func (*RollbackPlan_Change) ProtoMessage() {}
 
 func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2131,7 +2607,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2143,7 +2619,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2156,7 +2632,7 @@ func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
 func (*Change_Chunks) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26, 0}
 }
 
 func (x *Change_Chunks) GetUploadId() []byte {
@@ -2183,7 +2659,7 @@ type WriteBackOp_Part struct {
 
 func (x *WriteBackOp_Part) Reset() {
 	*x = WriteBackOp_Part{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2671,7 @@ func (x *WriteBackOp_Part) String() string {
 func (*WriteBackOp_Part) ProtoMessage() {}
 
 func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2684,7 @@ func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Part.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Part) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30, 0}
 }
 
 func (x *WriteBackOp_Part) GetNumber() uint32 {
@@ -2227,21 +2703,24 @@ func (x *WriteBackOp_Part) GetTag() string {
 
 // A step does nothing if its change or version no longer exists.
 type WriteBackOp_Step struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Action          WriteBackOp_Action     `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.WriteBackOp_Action" json:"action,omitempty"`
-	Index           uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // Of the change, or the version to evict or forget.
-	Key             []byte                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`      // To forget.
-	Origin          *OriginState           `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
-	UploadId        string                 `protobuf:"bytes,5,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
-	ReplacesOutside bool                   `protobuf:"varint,6,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // Of an attempt.
-	Parts           []*WriteBackOp_Part    `protobuf:"bytes,20,rep,name=parts,proto3" json:"parts,omitempty"`
+	state           protoimpl.MessageState  `protogen:"open.v1"`
+	Action          WriteBackOp_Action      `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.WriteBackOp_Action" json:"action,omitempty"`
+	Index           uint64                  `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // Of the change, or the version to evict or forget.
+	Key             []byte                  `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`      // To forget.
+	Origin          *OriginState            `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
+	UploadId        string                  `protobuf:"bytes,5,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	ReplacesOutside bool                    `protobuf:"varint,6,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // Of an attempt.
+	Parts           []*WriteBackOp_Part     `protobuf:"bytes,20,rep,name=parts,proto3" json:"parts,omitempty"`
+	Lost            []uint64                `protobuf:"varint,80,rep,packed,name=lost,proto3" json:"lost,omitempty"`                                                                          // The sorted indexes of the changes with which a rollback begins.
+	Origins         map[uint64]*OriginState `protobuf:"bytes,81,rep,name=origins,proto3" json:"origins,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // For a rollback, by the index of a change. Each is optional.
+	Losses          *Losses                 `protobuf:"bytes,82,opt,name=losses,proto3" json:"losses,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2732,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2745,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22, 1}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30, 1}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -2318,18 +2797,40 @@ func (x *WriteBackOp_Step) GetParts() []*WriteBackOp_Part {
 	return nil
 }
 
+func (x *WriteBackOp_Step) GetLost() []uint64 {
+	if x != nil {
+		return x.Lost
+	}
+	return nil
+}
+
+func (x *WriteBackOp_Step) GetOrigins() map[uint64]*OriginState {
+	if x != nil {
+		return x.Origins
+	}
+	return nil
+}
+
+func (x *WriteBackOp_Step) GetLosses() *Losses {
+	if x != nil {
+		return x.Losses
+	}
+	return nil
+}
+
 var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xbd\x01\n" +
+	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xd5\x01\n" +
 	"\x0eBacklogRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x12\n" +
 	"\x04wait\x18\x04 \x01(\bR\x04wait\x12\x14\n" +
 	"\x05flush\x18\x05 \x01(\bR\x05flush\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\xc5\x05\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
+	"\x06writer\x18P \x01(\bR\x06writer\"\xc5\x05\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -2400,11 +2901,12 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x14RESOLUTION_OVERWRITE\x10\x01\x12\x16\n" +
 	"\x12RESOLUTION_DISCARD\x10\x02\"'\n" +
 	"\x0fResolveResponse\x12\x14\n" +
-	"\x05found\x18\x01 \x01(\bR\x05found\"b\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\"z\n" +
 	"\x0fRollbackRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
-	"\athrough\x18\x03 \x01(\x04R\athrough\"\xba\x02\n" +
+	"\athrough\x18\x03 \x01(\x04R\athrough\x12\x16\n" +
+	"\x06prefix\x18P \x01(\fR\x06prefix\"\xba\x02\n" +
 	"\fRollbackPlan\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x04R\x04from\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -2417,7 +2919,32 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
 	"\x06delete\x18\x02 \x01(\bR\x06delete\x12\x12\n" +
 	"\x04size\x18\x03 \x01(\x03R\x04size\x12\x12\n" +
-	"\x04lost\x18\x04 \x01(\bR\x04lost\"I\n" +
+	"\x04lost\x18\x04 \x01(\bR\x04lost\"\xb2\x01\n" +
+	"\x06Losses\x12#\n" +
+	"\rlast_rollback\x18\x01 \x01(\x04R\flastRollback\x12,\n" +
+	"\n" +
+	"unresolved\x18\x02 \x03(\v2\f.kvd.v1.LossR\n" +
+	"unresolved\x12(\n" +
+	"\bresolved\x18\x03 \x03(\v2\f.kvd.v1.LossR\bresolved\x12+\n" +
+	"\x11restored_snapshot\x18\x04 \x01(\x04R\x10restoredSnapshot\"\x89\x01\n" +
+	"\x04Loss\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1c\n" +
+	"\tdirectory\x18\x02 \x01(\fR\tdirectory\x12\x1a\n" +
+	"\brollback\x18\x03 \x01(\x04R\brollback\x12\x1d\n" +
+	"\n" +
+	"other_keys\x18\x04 \x01(\x03R\totherKeys\x12\x16\n" +
+	"\x06parent\x18\x05 \x01(\fR\x06parent\"S\n" +
+	"\x16AcknowledgeLossRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"\x19\n" +
+	"\x17AcknowledgeLossResponse\"5\n" +
+	"\x10GetLossesRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"}\n" +
+	"\x14RestoreLossesRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12&\n" +
+	"\x06losses\x18\x02 \x01(\v2\x0e.kvd.v1.LossesR\x06losses\x12\x1a\n" +
+	"\bsnapshot\x18\x03 \x01(\x04R\bsnapshot\"\x17\n" +
+	"\x15RestoreLossesResponse\"I\n" +
 	"\fPruneRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"\x0f\n" +
@@ -2429,20 +2956,24 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x1f\n" +
 	"\vhas_replica\x18\x04 \x01(\bR\n" +
 	"hasReplica\"\x0f\n" +
-	"\rEvictResponse\"\xaf\x01\n" +
+	"\rEvictResponse\"\xe3\x01\n" +
 	"\x0fSendPartRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
 	"\tupload_id\x18\x03 \x01(\tR\buploadId\x12\x16\n" +
 	"\x06number\x18\x04 \x01(\x05R\x06number\x12\x16\n" +
 	"\x06offset\x18\x05 \x01(\x03R\x06offset\x12\x1a\n" +
-	"\bmanifest\x18\x06 \x01(\fR\bmanifest\"$\n" +
+	"\bmanifest\x18\x06 \x01(\fR\bmanifest\x122\n" +
+	"\buploaded\x18P \x01(\v2\x16.kvd.v1.UploadedPrefixR\buploaded\"S\n" +
+	"\x0eUploadedPrefix\x12+\n" +
+	"\x06object\x18\x01 \x01(\v2\x13.kvd.v1.OriginStateR\x06object\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"$\n" +
 	"\x10SendPartResponse\x12\x10\n" +
 	"\x03tag\x18\x01 \x01(\tR\x03tag\"T\n" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
 	"\tmark_only\x18\x02 \x01(\bR\bmarkOnly\"\x15\n" +
-	"\x13ProbeOriginResponse\"\xdc\x06\n" +
+	"\x13ProbeOriginResponse\"\x9e\a\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
@@ -2466,7 +2997,10 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	" \x01(\fR\tsourceKey\x12!\n" +
 	"\fsource_index\x18\v \x01(\x04R\vsourceIndex\x12\x12\n" +
 	"\x04stub\x18\x1e \x01(\fR\x04stub\x12\x16\n" +
-	"\x06copies\x18\x1f \x03(\x04R\x06copies\x12\x14\n" +
+	"\x06copies\x18\x1f \x03(\x04R\x06copies\x12!\n" +
+	"\fbase_version\x18P \x01(\x04R\vbaseVersion\x12\x1d\n" +
+	"\n" +
+	"base_bytes\x18Q \x01(\x03R\tbaseBytes\x12\x14\n" +
 	"\x05after\x18\b \x01(\x04R\x05after\x12\x12\n" +
 	"\x04next\x18\t \x01(\x04R\x04next\x12\x16\n" +
 	"\x06frozen\x18\x0e \x01(\bR\x06frozen\x12\x1b\n" +
@@ -2495,7 +3029,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
 	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf0\x05\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf6\a\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
@@ -2503,7 +3037,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x05steps\x18\x04 \x03(\v2\x18.kvd.v1.WriteBackOp.StepR\x05steps\x1a0\n" +
 	"\x04Part\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x10\n" +
-	"\x03tag\x18\x02 \x01(\tR\x03tag\x1a\x87\x02\n" +
+	"\x03tag\x18\x02 \x01(\tR\x03tag\x1a\xd5\x03\n" +
 	"\x04Step\x122\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x1a.kvd.v1.WriteBackOp.ActionR\x06action\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x10\n" +
@@ -2511,7 +3045,13 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06origin\x18\x04 \x01(\v2\x13.kvd.v1.OriginStateR\x06origin\x12\x1b\n" +
 	"\tupload_id\x18\x05 \x01(\tR\buploadId\x12)\n" +
 	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\x12.\n" +
-	"\x05parts\x18\x14 \x03(\v2\x18.kvd.v1.WriteBackOp.PartR\x05parts\"\x95\x02\n" +
+	"\x05parts\x18\x14 \x03(\v2\x18.kvd.v1.WriteBackOp.PartR\x05parts\x12\x12\n" +
+	"\x04lost\x18P \x03(\x04R\x04lost\x12?\n" +
+	"\aorigins\x18Q \x03(\v2%.kvd.v1.WriteBackOp.Step.OriginsEntryR\aorigins\x12&\n" +
+	"\x06losses\x18R \x01(\v2\x0e.kvd.v1.LossesR\x06losses\x1aO\n" +
+	"\fOriginsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12)\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.OriginStateR\x05value:\x028\x01\"\xcd\x02\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
@@ -2525,17 +3065,22 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FORGET\x10\t\x12\x11\n" +
 	"\rACTION_FREEZE\x10\n" +
 	"\x12\x13\n" +
-	"\x0fACTION_ROLLBACK\x10\v\x12\x14\n" +
+	"\x0fACTION_ROLLBACK\x10\v\x12\x1b\n" +
+	"\x17ACTION_ACKNOWLEDGE_LOSS\x10P\x12\x19\n" +
+	"\x15ACTION_RESTORE_LOSSES\x10Q\x12\x14\n" +
 	"\x10ACTION_SET_PARTS\x10\x1e\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xdf\x03\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xb8\x05\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
 	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse\x129\n" +
-	"\bRollback\x12\x17.kvd.v1.RollbackRequest\x1a\x14.kvd.v1.RollbackPlan\x124\n" +
-	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x124\n" +
+	"\bRollback\x12\x17.kvd.v1.RollbackRequest\x1a\x14.kvd.v1.RollbackPlan\x12R\n" +
+	"\x0fAcknowledgeLoss\x12\x1e.kvd.v1.AcknowledgeLossRequest\x1a\x1f.kvd.v1.AcknowledgeLossResponse\x124\n" +
+	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x125\n" +
+	"\tGetLosses\x12\x18.kvd.v1.GetLossesRequest\x1a\x0e.kvd.v1.Losses\x12L\n" +
+	"\rRestoreLosses\x12\x1c.kvd.v1.RestoreLossesRequest\x1a\x1d.kvd.v1.RestoreLossesResponse\x124\n" +
 	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x127\n" +
 	"\x06Depart\x12\x15.kvd.v1.DepartRequest\x1a\x16.kvd.v1.DepartResponse\x12=\n" +
 	"\bSendPart\x12\x17.kvd.v1.SendPartRequest\x1a\x18.kvd.v1.SendPartResponse\x12@\n" +
@@ -2554,81 +3099,104 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_kvd_v1_writeback_proto_goTypes = []any{
-	(ResolveRequest_Resolution)(0), // 0: kvd.v1.ResolveRequest.Resolution
-	(Change_Condition)(0),          // 1: kvd.v1.Change.Condition
-	(WriteBackOp_Action)(0),        // 2: kvd.v1.WriteBackOp.Action
-	(*BacklogRequest)(nil),         // 3: kvd.v1.BacklogRequest
-	(*Backlog)(nil),                // 4: kvd.v1.Backlog
-	(*DirtyPieces)(nil),            // 5: kvd.v1.DirtyPieces
-	(*DepartRequest)(nil),          // 6: kvd.v1.DepartRequest
-	(*DepartResponse)(nil),         // 7: kvd.v1.DepartResponse
-	(*Dependence)(nil),             // 8: kvd.v1.Dependence
-	(*ResolveRequest)(nil),         // 9: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),        // 10: kvd.v1.ResolveResponse
-	(*RollbackRequest)(nil),        // 11: kvd.v1.RollbackRequest
-	(*RollbackPlan)(nil),           // 12: kvd.v1.RollbackPlan
-	(*PruneRequest)(nil),           // 13: kvd.v1.PruneRequest
-	(*PruneResponse)(nil),          // 14: kvd.v1.PruneResponse
-	(*EvictRequest)(nil),           // 15: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),          // 16: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),        // 17: kvd.v1.SendPartRequest
-	(*SendPartResponse)(nil),       // 18: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),     // 19: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),    // 20: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                 // 21: kvd.v1.Change
-	(*KeyChanges)(nil),             // 22: kvd.v1.KeyChanges
-	(*Replacements)(nil),           // 23: kvd.v1.Replacements
-	(*OriginState)(nil),            // 24: kvd.v1.OriginState
-	(*WriteBackOp)(nil),            // 25: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                // 26: kvd.v1.Arrival
-	(*DirtyPieces_Group)(nil),      // 27: kvd.v1.DirtyPieces.Group
-	(*RollbackPlan_Change)(nil),    // 28: kvd.v1.RollbackPlan.Change
-	(*Change_Chunks)(nil),          // 29: kvd.v1.Change.Chunks
-	(*WriteBackOp_Part)(nil),       // 30: kvd.v1.WriteBackOp.Part
-	(*WriteBackOp_Step)(nil),       // 31: kvd.v1.WriteBackOp.Step
-	(*Timeline)(nil),               // 32: kvd.v1.Timeline
-	(*ItemError)(nil),              // 33: kvd.v1.ItemError
+	(ResolveRequest_Resolution)(0),  // 0: kvd.v1.ResolveRequest.Resolution
+	(Change_Condition)(0),           // 1: kvd.v1.Change.Condition
+	(WriteBackOp_Action)(0),         // 2: kvd.v1.WriteBackOp.Action
+	(*BacklogRequest)(nil),          // 3: kvd.v1.BacklogRequest
+	(*Backlog)(nil),                 // 4: kvd.v1.Backlog
+	(*DirtyPieces)(nil),             // 5: kvd.v1.DirtyPieces
+	(*DepartRequest)(nil),           // 6: kvd.v1.DepartRequest
+	(*DepartResponse)(nil),          // 7: kvd.v1.DepartResponse
+	(*Dependence)(nil),              // 8: kvd.v1.Dependence
+	(*ResolveRequest)(nil),          // 9: kvd.v1.ResolveRequest
+	(*ResolveResponse)(nil),         // 10: kvd.v1.ResolveResponse
+	(*RollbackRequest)(nil),         // 11: kvd.v1.RollbackRequest
+	(*RollbackPlan)(nil),            // 12: kvd.v1.RollbackPlan
+	(*Losses)(nil),                  // 13: kvd.v1.Losses
+	(*Loss)(nil),                    // 14: kvd.v1.Loss
+	(*AcknowledgeLossRequest)(nil),  // 15: kvd.v1.AcknowledgeLossRequest
+	(*AcknowledgeLossResponse)(nil), // 16: kvd.v1.AcknowledgeLossResponse
+	(*GetLossesRequest)(nil),        // 17: kvd.v1.GetLossesRequest
+	(*RestoreLossesRequest)(nil),    // 18: kvd.v1.RestoreLossesRequest
+	(*RestoreLossesResponse)(nil),   // 19: kvd.v1.RestoreLossesResponse
+	(*PruneRequest)(nil),            // 20: kvd.v1.PruneRequest
+	(*PruneResponse)(nil),           // 21: kvd.v1.PruneResponse
+	(*EvictRequest)(nil),            // 22: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),           // 23: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),         // 24: kvd.v1.SendPartRequest
+	(*UploadedPrefix)(nil),          // 25: kvd.v1.UploadedPrefix
+	(*SendPartResponse)(nil),        // 26: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),      // 27: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),     // 28: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                  // 29: kvd.v1.Change
+	(*KeyChanges)(nil),              // 30: kvd.v1.KeyChanges
+	(*Replacements)(nil),            // 31: kvd.v1.Replacements
+	(*OriginState)(nil),             // 32: kvd.v1.OriginState
+	(*WriteBackOp)(nil),             // 33: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                 // 34: kvd.v1.Arrival
+	(*DirtyPieces_Group)(nil),       // 35: kvd.v1.DirtyPieces.Group
+	(*RollbackPlan_Change)(nil),     // 36: kvd.v1.RollbackPlan.Change
+	(*Change_Chunks)(nil),           // 37: kvd.v1.Change.Chunks
+	(*WriteBackOp_Part)(nil),        // 38: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),        // 39: kvd.v1.WriteBackOp.Step
+	nil,                             // 40: kvd.v1.WriteBackOp.Step.OriginsEntry
+	(*Timeline)(nil),                // 41: kvd.v1.Timeline
+	(*ItemError)(nil),               // 42: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	32, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
-	33, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	23, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	33, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	41, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
+	42, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	31, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	42, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
 	5,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
-	27, // 5: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
+	35, // 5: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
 	4,  // 6: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
 	8,  // 7: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
 	0,  // 8: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	28, // 9: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
-	1,  // 10: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	29, // 11: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	31, // 12: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 13: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	24, // 14: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	30, // 15: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
-	3,  // 16: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	9,  // 17: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	11, // 18: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
-	13, // 19: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	15, // 20: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	6,  // 21: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
-	17, // 22: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	19, // 23: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 24: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	10, // 25: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	12, // 26: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	14, // 27: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	16, // 28: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	7,  // 29: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
-	18, // 30: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	20, // 31: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	24, // [24:32] is the sub-list for method output_type
-	16, // [16:24] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	36, // 9: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
+	14, // 10: kvd.v1.Losses.unresolved:type_name -> kvd.v1.Loss
+	14, // 11: kvd.v1.Losses.resolved:type_name -> kvd.v1.Loss
+	13, // 12: kvd.v1.RestoreLossesRequest.losses:type_name -> kvd.v1.Losses
+	25, // 13: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
+	32, // 14: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
+	1,  // 15: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	37, // 16: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	39, // 17: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 18: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	32, // 19: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	38, // 20: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	40, // 21: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
+	13, // 22: kvd.v1.WriteBackOp.Step.losses:type_name -> kvd.v1.Losses
+	32, // 23: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
+	3,  // 24: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	9,  // 25: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	11, // 26: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	15, // 27: kvd.v1.WriteBack.AcknowledgeLoss:input_type -> kvd.v1.AcknowledgeLossRequest
+	20, // 28: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	17, // 29: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
+	18, // 30: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
+	22, // 31: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	6,  // 32: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
+	24, // 33: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	27, // 34: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 35: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	10, // 36: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	12, // 37: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	16, // 38: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
+	21, // 39: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	13, // 40: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
+	19, // 41: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
+	23, // 42: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	7,  // 43: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
+	26, // 44: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	28, // 45: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	35, // [35:46] is the sub-list for method output_type
+	24, // [24:35] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -2644,7 +3212,7 @@ func file_kvd_v1_writeback_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   29,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

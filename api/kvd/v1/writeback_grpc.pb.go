@@ -19,14 +19,17 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	WriteBack_GetBacklog_FullMethodName = "/kvd.v1.WriteBack/GetBacklog"
-	WriteBack_Resolve_FullMethodName    = "/kvd.v1.WriteBack/Resolve"
-	WriteBack_Rollback_FullMethodName   = "/kvd.v1.WriteBack/Rollback"
-	WriteBack_Prune_FullMethodName      = "/kvd.v1.WriteBack/Prune"
-	WriteBack_Evict_FullMethodName      = "/kvd.v1.WriteBack/Evict"
-	WriteBack_Depart_FullMethodName     = "/kvd.v1.WriteBack/Depart"
-	WriteBack_SendPart_FullMethodName   = "/kvd.v1.WriteBack/SendPart"
-	WriteBack_Probe_FullMethodName      = "/kvd.v1.WriteBack/Probe"
+	WriteBack_GetBacklog_FullMethodName      = "/kvd.v1.WriteBack/GetBacklog"
+	WriteBack_Resolve_FullMethodName         = "/kvd.v1.WriteBack/Resolve"
+	WriteBack_Rollback_FullMethodName        = "/kvd.v1.WriteBack/Rollback"
+	WriteBack_AcknowledgeLoss_FullMethodName = "/kvd.v1.WriteBack/AcknowledgeLoss"
+	WriteBack_Prune_FullMethodName           = "/kvd.v1.WriteBack/Prune"
+	WriteBack_GetLosses_FullMethodName       = "/kvd.v1.WriteBack/GetLosses"
+	WriteBack_RestoreLosses_FullMethodName   = "/kvd.v1.WriteBack/RestoreLosses"
+	WriteBack_Evict_FullMethodName           = "/kvd.v1.WriteBack/Evict"
+	WriteBack_Depart_FullMethodName          = "/kvd.v1.WriteBack/Depart"
+	WriteBack_SendPart_FullMethodName        = "/kvd.v1.WriteBack/SendPart"
+	WriteBack_Probe_FullMethodName           = "/kvd.v1.WriteBack/Probe"
 )
 
 // WriteBackClient is the client API for WriteBack service.
@@ -39,13 +42,18 @@ const (
 type WriteBackClient interface {
 	// GetBacklog describes the changes that the origin does not have yet, linearizably.
 	GetBacklog(ctx context.Context, in *BacklogRequest, opts ...grpc.CallOption) (*Backlog, error)
-	// Resolve unblocks the changes of one key. It requires admin rights in the namespace.
+	// Resolve unblocks the changes of one key. Like the next two, it requires the right to write.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*ResolveResponse, error)
-	// Rollback discards the oldest lost change and all later ones and fences the namespace's clients,
-	// or only describes those changes. It requires admin rights in the namespace.
+	// Rollback discards the lost changes under a prefix and those that wait for them, or only describes them.
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*RollbackPlan, error)
+	// AcknowledgeLoss ends the reports of the losses under a prefix.
+	AcknowledgeLoss(ctx context.Context, in *AcknowledgeLossRequest, opts ...grpc.CallOption) (*AcknowledgeLossResponse, error)
 	// Prune removes the write-back keys that the current revision has made obsolete.
 	Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error)
+	// GetLosses reads the record of discarded keys, linearizably. Only nodes may call it.
+	GetLosses(ctx context.Context, in *GetLossesRequest, opts ...grpc.CallOption) (*Losses, error)
+	// RestoreLosses adds the record that an earlier cluster has saved. Only nodes may call it.
+	RestoreLosses(ctx context.Context, in *RestoreLossesRequest, opts ...grpc.CallOption) (*RestoreLossesResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(ctx context.Context, in *EvictRequest, opts ...grpc.CallOption) (*EvictResponse, error)
 	// Depart says that a node is about to stop, and returns what still depends on it. Any node takes note,
@@ -95,10 +103,40 @@ func (c *writeBackClient) Rollback(ctx context.Context, in *RollbackRequest, opt
 	return out, nil
 }
 
+func (c *writeBackClient) AcknowledgeLoss(ctx context.Context, in *AcknowledgeLossRequest, opts ...grpc.CallOption) (*AcknowledgeLossResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AcknowledgeLossResponse)
+	err := c.cc.Invoke(ctx, WriteBack_AcknowledgeLoss_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *writeBackClient) Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PruneResponse)
 	err := c.cc.Invoke(ctx, WriteBack_Prune_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *writeBackClient) GetLosses(ctx context.Context, in *GetLossesRequest, opts ...grpc.CallOption) (*Losses, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Losses)
+	err := c.cc.Invoke(ctx, WriteBack_GetLosses_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *writeBackClient) RestoreLosses(ctx context.Context, in *RestoreLossesRequest, opts ...grpc.CallOption) (*RestoreLossesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RestoreLossesResponse)
+	err := c.cc.Invoke(ctx, WriteBack_RestoreLosses_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -155,13 +193,18 @@ func (c *writeBackClient) Probe(ctx context.Context, in *ProbeOriginRequest, opt
 type WriteBackServer interface {
 	// GetBacklog describes the changes that the origin does not have yet, linearizably.
 	GetBacklog(context.Context, *BacklogRequest) (*Backlog, error)
-	// Resolve unblocks the changes of one key. It requires admin rights in the namespace.
+	// Resolve unblocks the changes of one key. Like the next two, it requires the right to write.
 	Resolve(context.Context, *ResolveRequest) (*ResolveResponse, error)
-	// Rollback discards the oldest lost change and all later ones and fences the namespace's clients,
-	// or only describes those changes. It requires admin rights in the namespace.
+	// Rollback discards the lost changes under a prefix and those that wait for them, or only describes them.
 	Rollback(context.Context, *RollbackRequest) (*RollbackPlan, error)
+	// AcknowledgeLoss ends the reports of the losses under a prefix.
+	AcknowledgeLoss(context.Context, *AcknowledgeLossRequest) (*AcknowledgeLossResponse, error)
 	// Prune removes the write-back keys that the current revision has made obsolete.
 	Prune(context.Context, *PruneRequest) (*PruneResponse, error)
+	// GetLosses reads the record of discarded keys, linearizably. Only nodes may call it.
+	GetLosses(context.Context, *GetLossesRequest) (*Losses, error)
+	// RestoreLosses adds the record that an earlier cluster has saved. Only nodes may call it.
+	RestoreLosses(context.Context, *RestoreLossesRequest) (*RestoreLossesResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(context.Context, *EvictRequest) (*EvictResponse, error)
 	// Depart says that a node is about to stop, and returns what still depends on it. Any node takes note,
@@ -190,8 +233,17 @@ func (UnimplementedWriteBackServer) Resolve(context.Context, *ResolveRequest) (*
 func (UnimplementedWriteBackServer) Rollback(context.Context, *RollbackRequest) (*RollbackPlan, error) {
 	return nil, status.Error(codes.Unimplemented, "method Rollback not implemented")
 }
+func (UnimplementedWriteBackServer) AcknowledgeLoss(context.Context, *AcknowledgeLossRequest) (*AcknowledgeLossResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AcknowledgeLoss not implemented")
+}
 func (UnimplementedWriteBackServer) Prune(context.Context, *PruneRequest) (*PruneResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Prune not implemented")
+}
+func (UnimplementedWriteBackServer) GetLosses(context.Context, *GetLossesRequest) (*Losses, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetLosses not implemented")
+}
+func (UnimplementedWriteBackServer) RestoreLosses(context.Context, *RestoreLossesRequest) (*RestoreLossesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RestoreLosses not implemented")
 }
 func (UnimplementedWriteBackServer) Evict(context.Context, *EvictRequest) (*EvictResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Evict not implemented")
@@ -280,6 +332,24 @@ func _WriteBack_Rollback_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _WriteBack_AcknowledgeLoss_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcknowledgeLossRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WriteBackServer).AcknowledgeLoss(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WriteBack_AcknowledgeLoss_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WriteBackServer).AcknowledgeLoss(ctx, req.(*AcknowledgeLossRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _WriteBack_Prune_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PruneRequest)
 	if err := dec(in); err != nil {
@@ -294,6 +364,42 @@ func _WriteBack_Prune_Handler(srv interface{}, ctx context.Context, dec func(int
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(WriteBackServer).Prune(ctx, req.(*PruneRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _WriteBack_GetLosses_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetLossesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WriteBackServer).GetLosses(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WriteBack_GetLosses_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WriteBackServer).GetLosses(ctx, req.(*GetLossesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _WriteBack_RestoreLosses_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RestoreLossesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WriteBackServer).RestoreLosses(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WriteBack_RestoreLosses_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WriteBackServer).RestoreLosses(ctx, req.(*RestoreLossesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -390,8 +496,20 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _WriteBack_Rollback_Handler,
 		},
 		{
+			MethodName: "AcknowledgeLoss",
+			Handler:    _WriteBack_AcknowledgeLoss_Handler,
+		},
+		{
 			MethodName: "Prune",
 			Handler:    _WriteBack_Prune_Handler,
+		},
+		{
+			MethodName: "GetLosses",
+			Handler:    _WriteBack_GetLosses_Handler,
+		},
+		{
+			MethodName: "RestoreLosses",
+			Handler:    _WriteBack_RestoreLosses_Handler,
 		},
 		{
 			MethodName: "Evict",

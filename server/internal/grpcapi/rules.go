@@ -104,6 +104,10 @@ var rules = map[string]rule{
 	kvdv1.WriteBack_Probe_FullMethodName:      {audience: peers},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {audience: peers},
 
+	kvdv1.WriteBack_AcknowledgeLoss_FullMethodName: {audience: clients, audited: true},
+	kvdv1.WriteBack_GetLosses_FullMethodName:       {audience: peers},
+	kvdv1.WriteBack_RestoreLosses_FullMethodName:   {audience: peers},
+
 	kvdv1.State_Permit_FullMethodName:    {audience: peers},
 	kvdv1.State_Recall_FullMethodName:    {audience: peers},
 	kvdv1.State_MarkClean_FullMethodName: {audience: peers},
