@@ -204,6 +204,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Revisions_Tag_FullMethodName:       writers,
 	kvdv1.Revisions_DeleteTag_FullMethodName: writers,
 	kvdv1.Revisions_Lease_FullMethodName:     readers,
+	kvdv1.Revisions_ListTags_FullMethodName:  readers,
 
 	kvdv1.Revisions_FindOverlaps_FullMethodName:     append([]string{whoWrites}, readers...),
 	kvdv1.Revisions_GetCatalog_FullMethodName:       readers,
@@ -444,7 +445,7 @@ func callMethod(
 		_, err = uploads.FindReleased(ctx, &kvdv1.UploadSet{Shard: 1})
 	case kvdv1.Cache_Describe_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Browse_FullMethodName,
 		kvdv1.Cache_GetVersioning_FullMethodName, kvdv1.Revisions_GetCatalog_FullMethodName,
-		kvdv1.Revisions_ExchangeCatalogs_FullMethodName,
+		kvdv1.Revisions_ExchangeCatalogs_FullMethodName, kvdv1.Revisions_ListTags_FullMethodName,
 		kvdv1.Cache_Maintain_FullMethodName, kvdv1.Revisions_RunJob_FullMethodName, kvdv1.Revisions_CancelJob_FullMethodName,
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
 		kvdv1.Peer_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,

@@ -30,6 +30,7 @@ const (
 	Job_KIND_WARM        Job_Kind = 3 // List if necessary, fetch the objects, and measure.
 	Job_KIND_MEASURE     Job_Kind = 4 // List if necessary, and count the bytes that are cached.
 	Job_KIND_EVICT       Job_Kind = 5 // Remove the chunks, and the listings at or under the prefix.
+	Job_KIND_FIND        Job_Kind = 6 // Add the revision with a given ID, from another namespace or from the origin.
 )
 
 // Enum value maps for Job_Kind.
@@ -41,6 +42,7 @@ var (
 		3: "KIND_WARM",
 		4: "KIND_MEASURE",
 		5: "KIND_EVICT",
+		6: "KIND_FIND",
 	}
 	Job_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED": 0,
@@ -49,6 +51,7 @@ var (
 		"KIND_WARM":        3,
 		"KIND_MEASURE":     4,
 		"KIND_EVICT":       5,
+		"KIND_FIND":        6,
 	}
 )
 
@@ -76,7 +79,7 @@ func (x Job_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Job_Kind.Descriptor instead.
 func (Job_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{5, 0}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{6, 0}
 }
 
 // Catalog is all the mutable state of a cache namespace. It is the value of layout.CatalogKey.
@@ -95,6 +98,7 @@ type Catalog struct {
 	// Orders the catalogs that this cluster has loaded from its state. See catalog.Store.Restore.
 	Restored        uint64   `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
 	IncomingIndexes []uint64 `protobuf:"fixed64,11,rep,packed,name=incoming_indexes,json=incomingIndexes,proto3" json:"incoming_indexes,omitempty"` // Those that are being loaded.
+	UrlTags         []*Tag   `protobuf:"bytes,16,rep,name=url_tags,json=urlTags,proto3" json:"url_tags,omitempty"`                                  // In order of creation.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -206,6 +210,74 @@ func (x *Catalog) GetIncomingIndexes() []uint64 {
 	return nil
 }
 
+func (x *Catalog) GetUrlTags() []*Tag {
+	if x != nil {
+		return x.UrlTags
+	}
+	return nil
+}
+
+// Tag is a name for a revision. It belongs to a URL, and is visible at and under that URL.
+type Tag struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Url           string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Revision      string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // An ID.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Tag) Reset() {
+	*x = Tag{}
+	mi := &file_kvd_v1_catalog_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Tag) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Tag) ProtoMessage() {}
+
+func (x *Tag) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_catalog_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Tag.ProtoReflect.Descriptor instead.
+func (*Tag) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Tag) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *Tag) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Tag) GetRevision() string {
+	if x != nil {
+		return x.Revision
+	}
+	return ""
+}
+
 // Head is the part of a Catalog that every read needs. It is also the value of layout.HeadKey.
 type Head struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -222,7 +294,7 @@ type Head struct {
 
 func (x *Head) Reset() {
 	*x = Head{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[1]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -234,7 +306,7 @@ func (x *Head) String() string {
 func (*Head) ProtoMessage() {}
 
 func (x *Head) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[1]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -247,7 +319,7 @@ func (x *Head) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Head.ProtoReflect.Descriptor instead.
 func (*Head) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Head) GetRevision() string {
@@ -288,13 +360,14 @@ type Revision struct {
 	CreatedUnixMs     int64                  `protobuf:"varint,5,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
 	RetiredUnixMs     int64                  `protobuf:"varint,6,opt,name=retired_unix_ms,json=retiredUnixMs,proto3" json:"retired_unix_ms,omitempty"` // When it ceased to be the head's revision, or zero.
 	LeasedUntilUnixMs int64                  `protobuf:"varint,7,opt,name=leased_until_unix_ms,json=leasedUntilUnixMs,proto3" json:"leased_until_unix_ms,omitempty"`
+	Prefix            []byte                 `protobuf:"bytes,8,opt,name=prefix,proto3" json:"prefix,omitempty"` // The parts may also have other keys, which do not belong to the revision.
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Revision) Reset() {
 	*x = Revision{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[2]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -306,7 +379,7 @@ func (x *Revision) String() string {
 func (*Revision) ProtoMessage() {}
 
 func (x *Revision) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[2]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -319,7 +392,7 @@ func (x *Revision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revision.ProtoReflect.Descriptor instead.
 func (*Revision) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Revision) GetId() string {
@@ -371,6 +444,13 @@ func (x *Revision) GetLeasedUntilUnixMs() int64 {
 	return 0
 }
 
+func (x *Revision) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
 // IndexPart assigns to an index the keys with a prefix, unless a longer prefix has a part too.
 type IndexPart struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -388,7 +468,7 @@ type IndexPart struct {
 
 func (x *IndexPart) Reset() {
 	*x = IndexPart{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[3]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -400,7 +480,7 @@ func (x *IndexPart) String() string {
 func (*IndexPart) ProtoMessage() {}
 
 func (x *IndexPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[3]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -413,7 +493,7 @@ func (x *IndexPart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IndexPart.ProtoReflect.Descriptor instead.
 func (*IndexPart) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *IndexPart) GetPrefix() []byte {
@@ -480,7 +560,7 @@ type Listing struct {
 
 func (x *Listing) Reset() {
 	*x = Listing{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -492,7 +572,7 @@ func (x *Listing) String() string {
 func (*Listing) ProtoMessage() {}
 
 func (x *Listing) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -505,7 +585,7 @@ func (x *Listing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Listing.ProtoReflect.Descriptor instead.
 func (*Listing) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Listing) GetPrefix() []byte {
@@ -578,7 +658,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -590,7 +670,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -603,7 +683,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Job) GetId() uint64 {
@@ -725,7 +805,7 @@ type JobProgress struct {
 
 func (x *JobProgress) Reset() {
 	*x = JobProgress{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +817,7 @@ func (x *JobProgress) String() string {
 func (*JobProgress) ProtoMessage() {}
 
 func (x *JobProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +830,7 @@ func (x *JobProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgress.ProtoReflect.Descriptor instead.
 func (*JobProgress) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *JobProgress) GetRevision() string {
@@ -857,7 +937,7 @@ type CatalogOp struct {
 
 func (x *CatalogOp) Reset() {
 	*x = CatalogOp{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[7]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -869,7 +949,7 @@ func (x *CatalogOp) String() string {
 func (*CatalogOp) ProtoMessage() {}
 
 func (x *CatalogOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[7]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -882,7 +962,7 @@ func (x *CatalogOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CatalogOp.ProtoReflect.Descriptor instead.
 func (*CatalogOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CatalogOp) GetNamespaceId() uint32 {
@@ -917,7 +997,7 @@ var File_kvd_v1_catalog_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xde\x04\n" +
+	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x86\x05\n" +
 	"\aCatalog\x12 \n" +
 	"\x04head\x18\x01 \x01(\v2\f.kvd.v1.HeadR\x04head\x12.\n" +
 	"\trevisions\x18\x02 \x03(\v2\x10.kvd.v1.RevisionR\trevisions\x120\n" +
@@ -930,19 +1010,24 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x14watermark_cluster_id\x18\t \x01(\tR\x12watermarkClusterId\x12\x1a\n" +
 	"\brestored\x18\n" +
 	" \x01(\x04R\brestored\x12)\n" +
-	"\x10incoming_indexes\x18\v \x03(\x06R\x0fincomingIndexes\x1aK\n" +
+	"\x10incoming_indexes\x18\v \x03(\x06R\x0fincomingIndexes\x12&\n" +
+	"\burl_tags\x18\x10 \x03(\v2\v.kvd.v1.TagR\aurlTags\x1aK\n" +
 	"\n" +
 	"PartsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.IndexPartR\x05value:\x028\x01\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8b\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"G\n" +
+	"\x03Tag\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\"\x8b\x01\n" +
 	"\x04Head\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\tR\brevision\x12'\n" +
 	"\x05parts\x18\x02 \x03(\v2\x11.kvd.v1.IndexPartR\x05parts\x12$\n" +
 	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x18\n" +
-	"\aedition\x18\x04 \x01(\x04R\aedition\"\xe1\x01\n" +
+	"\aedition\x18\x04 \x01(\x04R\aedition\"\xf9\x01\n" +
 	"\bRevision\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05parts\x18\x02 \x03(\x04R\x05parts\x12\x18\n" +
@@ -950,7 +1035,8 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\x12&\n" +
 	"\x0fcreated_unix_ms\x18\x05 \x01(\x03R\rcreatedUnixMs\x12&\n" +
 	"\x0fretired_unix_ms\x18\x06 \x01(\x03R\rretiredUnixMs\x12/\n" +
-	"\x14leased_until_unix_ms\x18\a \x01(\x03R\x11leasedUntilUnixMs\"\xc2\x01\n" +
+	"\x14leased_until_unix_ms\x18\a \x01(\x03R\x11leasedUntilUnixMs\x12\x16\n" +
+	"\x06prefix\x18\b \x01(\fR\x06prefix\"\xc2\x01\n" +
 	"\tIndexPart\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x06R\x05index\x12\x1f\n" +
@@ -966,7 +1052,7 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x0fstarted_unix_ms\x18\x03 \x01(\x03R\rstartedUnixMs\x12\x18\n" +
 	"\askipped\x18\x04 \x01(\x03R\askipped\x12#\n" +
 	"\rrefresh_error\x18\x05 \x01(\tR\frefreshError\x12\x1c\n" +
-	"\twatermark\x18\x06 \x01(\x04R\twatermark\"\xb1\x04\n" +
+	"\twatermark\x18\x06 \x01(\x04R\twatermark\"\xc0\x04\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12$\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x10.kvd.v1.Job.KindR\x04kind\x12\x16\n" +
@@ -984,7 +1070,7 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x10finished_unix_ms\x18\v \x01(\x03R\x0efinishedUnixMs\x12'\n" +
 	"\x05error\x18\f \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12/\n" +
 	"\bprogress\x18\r \x01(\v2\x13.kvd.v1.JobProgressR\bprogress\x12\x1c\n" +
-	"\twatermark\x18\x0e \x01(\x04R\twatermark\"n\n" +
+	"\twatermark\x18\x0e \x01(\x04R\twatermark\"}\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tKIND_LIST\x10\x01\x12\x10\n" +
@@ -992,7 +1078,8 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\tKIND_WARM\x10\x03\x12\x10\n" +
 	"\fKIND_MEASURE\x10\x04\x12\x0e\n" +
 	"\n" +
-	"KIND_EVICT\x10\x05\"\x8c\x03\n" +
+	"KIND_EVICT\x10\x05\x12\r\n" +
+	"\tKIND_FIND\x10\x06\"\x8c\x03\n" +
 	"\vJobProgress\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\tR\brevision\x12\x18\n" +
 	"\aobjects\x18\x02 \x01(\x03R\aobjects\x12\x14\n" +
@@ -1029,38 +1116,40 @@ func file_kvd_v1_catalog_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_kvd_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_kvd_v1_catalog_proto_goTypes = []any{
 	(Job_Kind)(0),       // 0: kvd.v1.Job.Kind
 	(*Catalog)(nil),     // 1: kvd.v1.Catalog
-	(*Head)(nil),        // 2: kvd.v1.Head
-	(*Revision)(nil),    // 3: kvd.v1.Revision
-	(*IndexPart)(nil),   // 4: kvd.v1.IndexPart
-	(*Listing)(nil),     // 5: kvd.v1.Listing
-	(*Job)(nil),         // 6: kvd.v1.Job
-	(*JobProgress)(nil), // 7: kvd.v1.JobProgress
-	(*CatalogOp)(nil),   // 8: kvd.v1.CatalogOp
-	nil,                 // 9: kvd.v1.Catalog.PartsEntry
-	nil,                 // 10: kvd.v1.Catalog.TagsEntry
-	(*ItemError)(nil),   // 11: kvd.v1.ItemError
+	(*Tag)(nil),         // 2: kvd.v1.Tag
+	(*Head)(nil),        // 3: kvd.v1.Head
+	(*Revision)(nil),    // 4: kvd.v1.Revision
+	(*IndexPart)(nil),   // 5: kvd.v1.IndexPart
+	(*Listing)(nil),     // 6: kvd.v1.Listing
+	(*Job)(nil),         // 7: kvd.v1.Job
+	(*JobProgress)(nil), // 8: kvd.v1.JobProgress
+	(*CatalogOp)(nil),   // 9: kvd.v1.CatalogOp
+	nil,                 // 10: kvd.v1.Catalog.PartsEntry
+	nil,                 // 11: kvd.v1.Catalog.TagsEntry
+	(*ItemError)(nil),   // 12: kvd.v1.ItemError
 }
 var file_kvd_v1_catalog_proto_depIdxs = []int32{
-	2,  // 0: kvd.v1.Catalog.head:type_name -> kvd.v1.Head
-	3,  // 1: kvd.v1.Catalog.revisions:type_name -> kvd.v1.Revision
-	9,  // 2: kvd.v1.Catalog.parts:type_name -> kvd.v1.Catalog.PartsEntry
-	10, // 3: kvd.v1.Catalog.tags:type_name -> kvd.v1.Catalog.TagsEntry
-	5,  // 4: kvd.v1.Catalog.listings:type_name -> kvd.v1.Listing
-	6,  // 5: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
-	4,  // 6: kvd.v1.Head.parts:type_name -> kvd.v1.IndexPart
-	0,  // 7: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
-	11, // 8: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
-	7,  // 9: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
-	4,  // 10: kvd.v1.Catalog.PartsEntry.value:type_name -> kvd.v1.IndexPart
-	11, // [11:11] is the sub-list for method output_type
-	11, // [11:11] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	3,  // 0: kvd.v1.Catalog.head:type_name -> kvd.v1.Head
+	4,  // 1: kvd.v1.Catalog.revisions:type_name -> kvd.v1.Revision
+	10, // 2: kvd.v1.Catalog.parts:type_name -> kvd.v1.Catalog.PartsEntry
+	11, // 3: kvd.v1.Catalog.tags:type_name -> kvd.v1.Catalog.TagsEntry
+	6,  // 4: kvd.v1.Catalog.listings:type_name -> kvd.v1.Listing
+	7,  // 5: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
+	2,  // 6: kvd.v1.Catalog.url_tags:type_name -> kvd.v1.Tag
+	5,  // 7: kvd.v1.Head.parts:type_name -> kvd.v1.IndexPart
+	0,  // 8: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
+	12, // 9: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
+	8,  // 10: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
+	5,  // 11: kvd.v1.Catalog.PartsEntry.value:type_name -> kvd.v1.IndexPart
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_catalog_proto_init() }
@@ -1075,7 +1164,7 @@ func file_kvd_v1_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_catalog_proto_rawDesc), len(file_kvd_v1_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

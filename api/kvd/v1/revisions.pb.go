@@ -403,12 +403,14 @@ func (x *Overlap) GetHasRevision() bool {
 }
 
 type TagRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Revision      string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // An ID or a tag. Empty means the head's revision.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId    uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Name           string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Revision       string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"`                                   // An ID.
+	Prefix         []byte                 `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`                                       // Of the URL that the tag belongs to.
+	RevisionPrefix []byte                 `protobuf:"bytes,5,opt,name=revision_prefix,json=revisionPrefix,proto3" json:"revision_prefix,omitempty"` // At or under prefix.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *TagRequest) Reset() {
@@ -462,6 +464,20 @@ func (x *TagRequest) GetRevision() string {
 	return ""
 }
 
+func (x *TagRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *TagRequest) GetRevisionPrefix() []byte {
+	if x != nil {
+		return x.RevisionPrefix
+	}
+	return nil
+}
+
 type TagResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Revision      string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // An ID.
@@ -506,6 +522,179 @@ func (x *TagResponse) GetRevision() string {
 	return ""
 }
 
+type ListTagsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`    // Selects the tags with this name, unless it is empty.
+	Stale         bool                   `protobuf:"varint,4,opt,name=stale,proto3" json:"stale,omitempty"` // Answer from the node's mirror, which needs no quorum.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTagsRequest) Reset() {
+	*x = ListTagsRequest{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTagsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTagsRequest) ProtoMessage() {}
+
+func (x *ListTagsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTagsRequest.ProtoReflect.Descriptor instead.
+func (*ListTagsRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ListTagsRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ListTagsRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *ListTagsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ListTagsRequest) GetStale() bool {
+	if x != nil {
+		return x.Stale
+	}
+	return false
+}
+
+type ListTagsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Tags          []*TaggedRevision      `protobuf:"bytes,1,rep,name=tags,proto3" json:"tags,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTagsResponse) Reset() {
+	*x = ListTagsResponse{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTagsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTagsResponse) ProtoMessage() {}
+
+func (x *ListTagsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTagsResponse.ProtoReflect.Descriptor instead.
+func (*ListTagsResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ListTagsResponse) GetTags() []*TaggedRevision {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+// TaggedRevision is a tag, and as much of its revision as lies in the caller's namespace.
+type TaggedRevision struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Url           string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Revision      *Revision              `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // Without parts.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TaggedRevision) Reset() {
+	*x = TaggedRevision{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TaggedRevision) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TaggedRevision) ProtoMessage() {}
+
+func (x *TaggedRevision) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TaggedRevision.ProtoReflect.Descriptor instead.
+func (*TaggedRevision) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *TaggedRevision) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *TaggedRevision) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *TaggedRevision) GetRevision() *Revision {
+	if x != nil {
+		return x.Revision
+	}
+	return nil
+}
+
 type LeaseRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -516,7 +705,7 @@ type LeaseRequest struct {
 
 func (x *LeaseRequest) Reset() {
 	*x = LeaseRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -528,7 +717,7 @@ func (x *LeaseRequest) String() string {
 func (*LeaseRequest) ProtoMessage() {}
 
 func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -541,7 +730,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LeaseRequest) GetNamespaceId() uint32 {
@@ -566,7 +755,7 @@ type LeaseResponse struct {
 
 func (x *LeaseResponse) Reset() {
 	*x = LeaseResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -578,7 +767,7 @@ func (x *LeaseResponse) String() string {
 func (*LeaseResponse) ProtoMessage() {}
 
 func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -591,7 +780,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{13}
 }
 
 type GetCatalogRequest struct {
@@ -604,7 +793,7 @@ type GetCatalogRequest struct {
 
 func (x *GetCatalogRequest) Reset() {
 	*x = GetCatalogRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -616,7 +805,7 @@ func (x *GetCatalogRequest) String() string {
 func (*GetCatalogRequest) ProtoMessage() {}
 
 func (x *GetCatalogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -629,7 +818,7 @@ func (x *GetCatalogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCatalogRequest.ProtoReflect.Descriptor instead.
 func (*GetCatalogRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetCatalogRequest) GetNamespaceId() uint32 {
@@ -655,7 +844,7 @@ type GetCatalogResponse struct {
 
 func (x *GetCatalogResponse) Reset() {
 	*x = GetCatalogResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -667,7 +856,7 @@ func (x *GetCatalogResponse) String() string {
 func (*GetCatalogResponse) ProtoMessage() {}
 
 func (x *GetCatalogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -680,7 +869,7 @@ func (x *GetCatalogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCatalogResponse.ProtoReflect.Descriptor instead.
 func (*GetCatalogResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetCatalogResponse) GetCatalog() *Catalog {
@@ -702,7 +891,7 @@ type CatalogExchange struct {
 
 func (x *CatalogExchange) Reset() {
 	*x = CatalogExchange{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -714,7 +903,7 @@ func (x *CatalogExchange) String() string {
 func (*CatalogExchange) ProtoMessage() {}
 
 func (x *CatalogExchange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -727,7 +916,7 @@ func (x *CatalogExchange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CatalogExchange.ProtoReflect.Descriptor instead.
 func (*CatalogExchange) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CatalogExchange) GetCatalogs() map[uint32]*Catalog {
@@ -771,14 +960,27 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x10\n" +
 	"\x03url\x18\x03 \x01(\tR\x03url\x12\x16\n" +
 	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12!\n" +
-	"\fhas_revision\x18\x05 \x01(\bR\vhasRevision\"_\n" +
+	"\fhas_revision\x18\x05 \x01(\bR\vhasRevision\"\xa0\x01\n" +
 	"\n" +
 	"TagRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\tR\brevision\")\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\x12\x16\n" +
+	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12'\n" +
+	"\x0frevision_prefix\x18\x05 \x01(\fR\x0erevisionPrefix\")\n" +
 	"\vTagResponse\x12\x1a\n" +
-	"\brevision\x18\x01 \x01(\tR\brevision\"M\n" +
+	"\brevision\x18\x01 \x01(\tR\brevision\"v\n" +
+	"\x0fListTagsRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\x12\x14\n" +
+	"\x05stale\x18\x04 \x01(\bR\x05stale\">\n" +
+	"\x10ListTagsResponse\x12*\n" +
+	"\x04tags\x18\x01 \x03(\v2\x16.kvd.v1.TaggedRevisionR\x04tags\"d\n" +
+	"\x0eTaggedRevision\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12,\n" +
+	"\brevision\x18\x03 \x01(\v2\x10.kvd.v1.RevisionR\brevision\"M\n" +
 	"\fLeaseRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\tR\brevision\"\x0f\n" +
@@ -797,13 +999,14 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x0f.kvd.v1.CatalogR\x05value:\x028\x01\x1a9\n" +
 	"\vWantedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x012\xfa\x03\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x012\xb9\x04\n" +
 	"\tRevisions\x129\n" +
 	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12I\n" +
 	"\fFindOverlaps\x12\x1b.kvd.v1.FindOverlapsRequest\x1a\x1c.kvd.v1.FindOverlapsResponse\x12@\n" +
 	"\tCancelJob\x12\x18.kvd.v1.CancelJobRequest\x1a\x19.kvd.v1.CancelJobResponse\x12.\n" +
 	"\x03Tag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
-	"\tDeleteTag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
+	"\tDeleteTag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x12=\n" +
+	"\bListTags\x12\x17.kvd.v1.ListTagsRequest\x1a\x18.kvd.v1.ListTagsResponse\x124\n" +
 	"\x05Lease\x12\x14.kvd.v1.LeaseRequest\x1a\x15.kvd.v1.LeaseResponse\x12C\n" +
 	"\n" +
 	"GetCatalog\x12\x19.kvd.v1.GetCatalogRequest\x1a\x1a.kvd.v1.GetCatalogResponse\x12D\n" +
@@ -821,7 +1024,7 @@ func file_kvd_v1_revisions_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_revisions_proto_rawDescData
 }
 
-var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_kvd_v1_revisions_proto_goTypes = []any{
 	(*RunJobRequest)(nil),        // 0: kvd.v1.RunJobRequest
 	(*RunJobResponse)(nil),       // 1: kvd.v1.RunJobResponse
@@ -832,45 +1035,53 @@ var file_kvd_v1_revisions_proto_goTypes = []any{
 	(*Overlap)(nil),              // 6: kvd.v1.Overlap
 	(*TagRequest)(nil),           // 7: kvd.v1.TagRequest
 	(*TagResponse)(nil),          // 8: kvd.v1.TagResponse
-	(*LeaseRequest)(nil),         // 9: kvd.v1.LeaseRequest
-	(*LeaseResponse)(nil),        // 10: kvd.v1.LeaseResponse
-	(*GetCatalogRequest)(nil),    // 11: kvd.v1.GetCatalogRequest
-	(*GetCatalogResponse)(nil),   // 12: kvd.v1.GetCatalogResponse
-	(*CatalogExchange)(nil),      // 13: kvd.v1.CatalogExchange
-	nil,                          // 14: kvd.v1.CatalogExchange.CatalogsEntry
-	nil,                          // 15: kvd.v1.CatalogExchange.WantedEntry
-	(*Job)(nil),                  // 16: kvd.v1.Job
-	(*Catalog)(nil),              // 17: kvd.v1.Catalog
+	(*ListTagsRequest)(nil),      // 9: kvd.v1.ListTagsRequest
+	(*ListTagsResponse)(nil),     // 10: kvd.v1.ListTagsResponse
+	(*TaggedRevision)(nil),       // 11: kvd.v1.TaggedRevision
+	(*LeaseRequest)(nil),         // 12: kvd.v1.LeaseRequest
+	(*LeaseResponse)(nil),        // 13: kvd.v1.LeaseResponse
+	(*GetCatalogRequest)(nil),    // 14: kvd.v1.GetCatalogRequest
+	(*GetCatalogResponse)(nil),   // 15: kvd.v1.GetCatalogResponse
+	(*CatalogExchange)(nil),      // 16: kvd.v1.CatalogExchange
+	nil,                          // 17: kvd.v1.CatalogExchange.CatalogsEntry
+	nil,                          // 18: kvd.v1.CatalogExchange.WantedEntry
+	(*Job)(nil),                  // 19: kvd.v1.Job
+	(*Revision)(nil),             // 20: kvd.v1.Revision
+	(*Catalog)(nil),              // 21: kvd.v1.Catalog
 }
 var file_kvd_v1_revisions_proto_depIdxs = []int32{
-	16, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
-	16, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
+	19, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
+	19, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
 	6,  // 2: kvd.v1.FindOverlapsResponse.overlaps:type_name -> kvd.v1.Overlap
-	17, // 3: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
-	14, // 4: kvd.v1.CatalogExchange.catalogs:type_name -> kvd.v1.CatalogExchange.CatalogsEntry
-	15, // 5: kvd.v1.CatalogExchange.wanted:type_name -> kvd.v1.CatalogExchange.WantedEntry
-	17, // 6: kvd.v1.CatalogExchange.CatalogsEntry.value:type_name -> kvd.v1.Catalog
-	0,  // 7: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
-	4,  // 8: kvd.v1.Revisions.FindOverlaps:input_type -> kvd.v1.FindOverlapsRequest
-	2,  // 9: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
-	7,  // 10: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
-	7,  // 11: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
-	9,  // 12: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
-	11, // 13: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
-	13, // 14: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogExchange
-	1,  // 15: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
-	5,  // 16: kvd.v1.Revisions.FindOverlaps:output_type -> kvd.v1.FindOverlapsResponse
-	3,  // 17: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
-	8,  // 18: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
-	8,  // 19: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
-	10, // 20: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
-	12, // 21: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
-	13, // 22: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogExchange
-	15, // [15:23] is the sub-list for method output_type
-	7,  // [7:15] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	11, // 3: kvd.v1.ListTagsResponse.tags:type_name -> kvd.v1.TaggedRevision
+	20, // 4: kvd.v1.TaggedRevision.revision:type_name -> kvd.v1.Revision
+	21, // 5: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
+	17, // 6: kvd.v1.CatalogExchange.catalogs:type_name -> kvd.v1.CatalogExchange.CatalogsEntry
+	18, // 7: kvd.v1.CatalogExchange.wanted:type_name -> kvd.v1.CatalogExchange.WantedEntry
+	21, // 8: kvd.v1.CatalogExchange.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	0,  // 9: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
+	4,  // 10: kvd.v1.Revisions.FindOverlaps:input_type -> kvd.v1.FindOverlapsRequest
+	2,  // 11: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
+	7,  // 12: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
+	7,  // 13: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
+	9,  // 14: kvd.v1.Revisions.ListTags:input_type -> kvd.v1.ListTagsRequest
+	12, // 15: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
+	14, // 16: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
+	16, // 17: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogExchange
+	1,  // 18: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
+	5,  // 19: kvd.v1.Revisions.FindOverlaps:output_type -> kvd.v1.FindOverlapsResponse
+	3,  // 20: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
+	8,  // 21: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
+	8,  // 22: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
+	10, // 23: kvd.v1.Revisions.ListTags:output_type -> kvd.v1.ListTagsResponse
+	13, // 24: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
+	15, // 25: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
+	16, // 26: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogExchange
+	18, // [18:27] is the sub-list for method output_type
+	9,  // [9:18] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_revisions_proto_init() }
@@ -885,7 +1096,7 @@ func file_kvd_v1_revisions_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_revisions_proto_rawDesc), len(file_kvd_v1_revisions_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

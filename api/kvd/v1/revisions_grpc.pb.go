@@ -24,6 +24,7 @@ const (
 	Revisions_CancelJob_FullMethodName        = "/kvd.v1.Revisions/CancelJob"
 	Revisions_Tag_FullMethodName              = "/kvd.v1.Revisions/Tag"
 	Revisions_DeleteTag_FullMethodName        = "/kvd.v1.Revisions/DeleteTag"
+	Revisions_ListTags_FullMethodName         = "/kvd.v1.Revisions/ListTags"
 	Revisions_Lease_FullMethodName            = "/kvd.v1.Revisions/Lease"
 	Revisions_GetCatalog_FullMethodName       = "/kvd.v1.Revisions/GetCatalog"
 	Revisions_ExchangeCatalogs_FullMethodName = "/kvd.v1.Revisions/ExchangeCatalogs"
@@ -48,6 +49,8 @@ type RevisionsClient interface {
 	Tag(ctx context.Context, in *TagRequest, opts ...grpc.CallOption) (*TagResponse, error)
 	// DeleteTag removes a name.
 	DeleteTag(ctx context.Context, in *TagRequest, opts ...grpc.CallOption) (*TagResponse, error)
+	// ListTags returns the tags of the URLs that contain a prefix, in whichever namespace they were made.
+	ListTags(ctx context.Context, in *ListTagsRequest, opts ...grpc.CallOption) (*ListTagsResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
 	// GetCatalog returns a catalog from the node's mirror, which may be outdated. It needs no quorum.
@@ -123,6 +126,16 @@ func (c *revisionsClient) DeleteTag(ctx context.Context, in *TagRequest, opts ..
 	return out, nil
 }
 
+func (c *revisionsClient) ListTags(ctx context.Context, in *ListTagsRequest, opts ...grpc.CallOption) (*ListTagsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListTagsResponse)
+	err := c.cc.Invoke(ctx, Revisions_ListTags_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *revisionsClient) Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(LeaseResponse)
@@ -172,6 +185,8 @@ type RevisionsServer interface {
 	Tag(context.Context, *TagRequest) (*TagResponse, error)
 	// DeleteTag removes a name.
 	DeleteTag(context.Context, *TagRequest) (*TagResponse, error)
+	// ListTags returns the tags of the URLs that contain a prefix, in whichever namespace they were made.
+	ListTags(context.Context, *ListTagsRequest) (*ListTagsResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
 	// GetCatalog returns a catalog from the node's mirror, which may be outdated. It needs no quorum.
@@ -202,6 +217,9 @@ func (UnimplementedRevisionsServer) Tag(context.Context, *TagRequest) (*TagRespo
 }
 func (UnimplementedRevisionsServer) DeleteTag(context.Context, *TagRequest) (*TagResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteTag not implemented")
+}
+func (UnimplementedRevisionsServer) ListTags(context.Context, *ListTagsRequest) (*ListTagsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListTags not implemented")
 }
 func (UnimplementedRevisionsServer) Lease(context.Context, *LeaseRequest) (*LeaseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Lease not implemented")
@@ -316,6 +334,24 @@ func _Revisions_DeleteTag_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Revisions_ListTags_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListTagsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RevisionsServer).ListTags(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Revisions_ListTags_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RevisionsServer).ListTags(ctx, req.(*ListTagsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Revisions_Lease_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(LeaseRequest)
 	if err := dec(in); err != nil {
@@ -392,6 +428,10 @@ var Revisions_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteTag",
 			Handler:    _Revisions_DeleteTag_Handler,
+		},
+		{
+			MethodName: "ListTags",
+			Handler:    _Revisions_ListTags_Handler,
 		},
 		{
 			MethodName: "Lease",

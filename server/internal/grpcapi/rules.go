@@ -90,6 +90,7 @@ var rules = map[string]rule{
 	kvdv1.Revisions_Tag_FullMethodName:       {audience: clients, audited: true},
 	kvdv1.Revisions_DeleteTag_FullMethodName: {audience: clients, audited: true},
 	kvdv1.Revisions_Lease_FullMethodName:     {audience: clients},
+	kvdv1.Revisions_ListTags_FullMethodName:  {audience: clients},
 
 	kvdv1.Revisions_FindOverlaps_FullMethodName:     {audience: clients},
 	kvdv1.Revisions_GetCatalog_FullMethodName:       {audience: clients},
