@@ -267,6 +267,7 @@ func (c Config) sessionConfig() session.Config {
 		Config:              c.connConfig(),
 		Namespace:           c.Namespace,
 		Writable:            c.Writable,
+		DerivedURL:          params.DerivedURL,
 		Timeline:            timeline,
 		ClientName:          c.ClientName,
 		Transport:           c.Transport,

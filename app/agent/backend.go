@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // settings configures an SDK client, including its credentials. The agent reads no credentials for a
@@ -50,6 +51,8 @@ func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (_ *c
 		RequireTLS: s.RequireTLS, AllowPlaintextReads: s.AllowPlaintextReads,
 		ClientName: name, Logger: log,
 	}
+	// fsspec also opens the URLs that it finds in paths, but never as writable.
+	tuning.Of(&cfg).DerivedURL = !s.Writable
 	files := client.TLSFiles{CA: s.CA, Cert: s.Cert, Key: s.Key, ServerName: s.ServerName}
 	if s.TLS || files != (client.TLSFiles{}) {
 		if cfg.TLS, err = client.LoadTLS(files); err != nil {

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // The Makefile sets these at link time.
@@ -123,6 +124,7 @@ type settings struct {
 	endpoints      []string
 	namespace      string
 	writable       bool
+	derivedURL     bool // the namespace comes from an argument instead of -n
 	clusterID      string
 	transport      string
 	rdma           bool
@@ -329,6 +331,7 @@ func (s *settings) config() client.Config {
 		Dialer:         s.dialer,
 		Logger:         s.warnings,
 	}
+	tuning.Of(&cfg).DerivedURL = s.derivedURL
 	s.credentials.Apply(&cfg)
 	if s.verbose {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))

@@ -36,6 +36,7 @@ func (s *settings) withURLs(translate translation, cmd *cobra.Command) *cobra.Co
 		if err != nil {
 			return err
 		}
+		s.derivedURL = true
 		err = run(cmd, keys)
 		mayLackScheme := s.namespace == defaultNamespace && len(args) > 0 && strings.Contains(args[0], "/")
 		noCluster := !s.connected && errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrNoRDMA)

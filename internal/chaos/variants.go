@@ -56,6 +56,14 @@ const (
 	ReferenceIgnored
 	// UploadUnordered sends a change to the origin without waiting for the earlier ones of other keys.
 	UploadUnordered
+	// NestedUnordered orders two changes only if their writers have declared the same directory.
+	NestedUnordered
+	// SiblingsOrdered orders changes whatever directories their writers have declared.
+	SiblingsOrdered
+	// NewFileUnordered completes a large new file before the changes that preceded its opening.
+	NewFileUnordered
+	// OverwriteUnordered treats a large file that replaces an object like a new one.
+	OverwriteUnordered
 	// KeyUnordered lets a put overtake an earlier log of the same key.
 	KeyUnordered
 	// MergedAcross merges two changes of a key although another key's change lies between them.

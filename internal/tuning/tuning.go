@@ -40,6 +40,10 @@ type Params struct {
 	Machine machine.Size
 	// Requester is the ID under which the client's process has registered with the local cache.
 	Requester string
+	// DerivedURL means that kvd has derived the client's URL from a path, so that the user's job may
+	// also write outside it. The client then declares no directory, and its changes are ordered with
+	// all others of the namespace.
+	DerivedURL bool
 	// Direct, if set, replaces the cluster.
 	Direct *Direct
 	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or node

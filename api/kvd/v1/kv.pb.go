@@ -916,8 +916,11 @@ type PutRequest struct {
 	ReservedBy uint64 `protobuf:"varint,61,opt,name=reserved_by,json=reservedBy,proto3" json:"reserved_by,omitempty"`
 	// If set, the put has no value, and stores that of source_key. If that is the key itself, only the
 	// modification time changes. Otherwise the source must be an origin object or a stub.
-	Source        *CopySource `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
-	Timeline      *Timeline   `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a layout.WriteBackKey. Unset means this cluster, before any rollback.
+	Source   *CopySource `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
+	Timeline *Timeline   `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a layout.WriteBackKey. Unset means this cluster, before any rollback.
+	// For a layout.WriteBackKey: the directory that the writer has declared, which must contain the key. It
+	// is relative to the namespace and ends in a slash. Empty means the whole namespace.
+	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1071,6 +1074,13 @@ func (x *PutRequest) GetTimeline() *Timeline {
 	return nil
 }
 
+func (x *PutRequest) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
+	}
+	return nil
+}
+
 // Increment adds to a value that is a signed 64-bit integer in decimal. An absent key counts as zero.
 type Increment struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1187,6 +1197,7 @@ type DeleteRequest struct {
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
 	Timeline      *Timeline              `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                  // See PutRequest.timeline.
+	Directory     []byte                 `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`                // See PutRequest.directory.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1259,6 +1270,13 @@ func (x *DeleteRequest) GetLockedAt() uint64 {
 func (x *DeleteRequest) GetTimeline() *Timeline {
 	if x != nil {
 		return x.Timeline
+	}
+	return nil
+}
+
+func (x *DeleteRequest) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
 	}
 	return nil
 }
@@ -2158,7 +2176,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12#\n" +
 	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\x12\x18\n" +
-	"\agateway\x18P \x01(\bR\agateway\"\xdd\x04\n" +
+	"\agateway\x18P \x01(\bR\agateway\"\xfb\x04\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -2181,21 +2199,23 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\vreserved_by\x18= \x01(\x04R\n" +
 	"reservedBy\x12*\n" +
 	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"!\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\"!\n" +
 	"\tIncrement\x12\x14\n" +
 	"\x05delta\x18\x01 \x01(\x12R\x05delta\"a\n" +
 	"\n" +
 	"CopySource\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12%\n" +
 	"\x0eorigin_version\x18\x02 \x01(\fR\roriginVersion\x12\x12\n" +
-	"\x04size\x18\x03 \x01(\x03R\x04size\"\xf6\x01\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\"\x94\x02\n" +
 	"\rDeleteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12+\n" +
 	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1b\n" +
 	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"9\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\"9\n" +
 	"\vWriteFrames\x12*\n" +
 	"\x06frames\x18\x01 \x03(\v2\x12.kvd.v1.WriteFrameR\x06frames\"=\n" +
 	"\fWriteResults\x12-\n" +

@@ -387,6 +387,8 @@ type PutOp struct {
 	LastRollback  uint64 `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`
 	Gateway       bool   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`       // See Timeline.gateway.
 	Generation    uint64 `protobuf:"varint,61,opt,name=generation,proto3" json:"generation,omitempty"` // See Change.generation.
+	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`    // See PutRequest.directory.
+	Opened        uint64 `protobuf:"varint,71,opt,name=opened,proto3" json:"opened,omitempty"`         // See Change.opened.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -568,6 +570,20 @@ func (x *PutOp) GetGeneration() uint64 {
 	return 0
 }
 
+func (x *PutOp) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
+	}
+	return nil
+}
+
+func (x *PutOp) GetOpened() uint64 {
+	if x != nil {
+		return x.Opened
+	}
+	return 0
+}
+
 type DeleteOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -581,6 +597,7 @@ type DeleteOp struct {
 	LastRollback  uint64                 `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // See PutOp.last_rollback.
 	Gateway       bool                   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`                               // See Timeline.gateway.
 	Generation    uint64                 `protobuf:"varint,61,opt,name=generation,proto3" json:"generation,omitempty"`                         // See Change.generation.
+	Directory     []byte                 `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`                            // See PutRequest.directory.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -690,6 +707,13 @@ func (x *DeleteOp) GetGeneration() uint64 {
 		return x.Generation
 	}
 	return 0
+}
+
+func (x *DeleteOp) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
+	}
+	return nil
 }
 
 // PrepareHashOp makes each replica retain a view of its state, so that replicas can be compared.
@@ -1772,7 +1796,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
 	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
-	"\x02op\"\xd1\x05\n" +
+	"\x02op\"\x87\x06\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1801,7 +1825,9 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\agateway\x18P \x01(\bR\agateway\x12\x1e\n" +
 	"\n" +
 	"generation\x18= \x01(\x04R\n" +
-	"generation\"\x81\x03\n" +
+	"generation\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\x12\x16\n" +
+	"\x06opened\x18G \x01(\x04R\x06opened\"\x9f\x03\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1815,7 +1841,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\agateway\x18P \x01(\bR\agateway\x12\x1e\n" +
 	"\n" +
 	"generation\x18= \x01(\x04R\n" +
-	"generation\"\x0f\n" +
+	"generation\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\"\x0f\n" +
 	"\rPrepareHashOp\"$\n" +
 	"\fOpenWriterOp\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xf6\x01\n" +

@@ -151,6 +151,7 @@ type BeginUploadRequest struct {
 	Multipart     *Multipart    `protobuf:"bytes,4,opt,name=multipart,proto3" json:"multipart,omitempty"`         // Set to begin a multipart upload.
 	PartOf        []byte        `protobuf:"bytes,5,opt,name=part_of,json=partOf,proto3" json:"part_of,omitempty"` // Set to begin a part. Checked here only to fail early.
 	Timeline      *Timeline     `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`          // Checked here only to fail early.
+	Directory     []byte        `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`        // See PutRequest.directory.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -223,6 +224,13 @@ func (x *BeginUploadRequest) GetPartOf() []byte {
 func (x *BeginUploadRequest) GetTimeline() *Timeline {
 	if x != nil {
 		return x.Timeline
+	}
+	return nil
+}
+
+func (x *BeginUploadRequest) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
 	}
 	return nil
 }
@@ -1102,7 +1110,9 @@ type UploadRecord struct {
 	Queued            bool       `protobuf:"varint,12,opt,name=queued,proto3" json:"queued,omitempty"`                                                  // Its value is in an upload queue, so it does not retire.
 	Held              bool       `protobuf:"varint,13,opt,name=held,proto3" json:"held,omitempty"`                                                      // A reader has postponed the deadline since the value was replaced.
 	// While the upload of a write-back key is open, the room that its chunks or parts may take.
-	ReservedBytes int64 `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
+	ReservedBytes int64  `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
+	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"` // See PutRequest.directory.
+	Opened        uint64 `protobuf:"varint,71,opt,name=opened,proto3" json:"opened,omitempty"`      // The log index at which the upload began.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1228,6 +1238,20 @@ func (x *UploadRecord) GetReservedBytes() int64 {
 	return 0
 }
 
+func (x *UploadRecord) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
+	}
+	return nil
+}
+
+func (x *UploadRecord) GetOpened() uint64 {
+	if x != nil {
+		return x.Opened
+	}
+	return 0
+}
+
 // Reference states that one upload uses the chunks of another.
 type Reference struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1298,6 +1322,7 @@ type UploadOp struct {
 	Shared         [][]byte               `protobuf:"bytes,11,rep,name=shared,proto3" json:"shared,omitempty"`
 	SharedBytes    []int64                `protobuf:"varint,12,rep,packed,name=shared_bytes,json=sharedBytes,proto3" json:"shared_bytes,omitempty"` // When restoring references, the own_bytes of each of shared.
 	ReservedBytes  int64                  `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`  // To begin or renew.
+	Directory      []byte                 `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`                                // See PutRequest.directory.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1421,6 +1446,13 @@ func (x *UploadOp) GetReservedBytes() int64 {
 		return x.ReservedBytes
 	}
 	return 0
+}
+
+func (x *UploadOp) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
+	}
+	return nil
 }
 
 // SweepOp is the log entry that collects uploads, references and chunks.
@@ -1560,14 +1592,15 @@ var File_kvd_v1_upload_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/upload.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xfb\x01\n" +
+	"\x13kvd/v1/upload.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x99\x02\n" +
 	"\x12BeginUploadRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
 	"\fprecondition\x18\x03 \x01(\v2\x14.kvd.v1.PreconditionR\fprecondition\x12/\n" +
 	"\tmultipart\x18\x04 \x01(\v2\x11.kvd.v1.MultipartR\tmultipart\x12\x17\n" +
 	"\apart_of\x18\x05 \x01(\fR\x06partOf\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"S\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\"S\n" +
 	"\tMultipart\x12\x1e\n" +
 	"\n" +
 	"attributes\x18\x01 \x01(\fR\n" +
@@ -1630,7 +1663,7 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x03ids\x18\x02 \x03(\fR\x03ids\"E\n" +
 	"\x0fReleasedUploads\x12\x18\n" +
 	"\aretired\x18\x01 \x03(\fR\aretired\x12\x18\n" +
-	"\adeleted\x18\x02 \x03(\fR\adeleted\"\x92\x04\n" +
+	"\adeleted\x18\x02 \x03(\fR\adeleted\"\xc8\x04\n" +
 	"\fUploadRecord\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1647,7 +1680,9 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\x13part_manifest_bytes\x18\v \x01(\x03R\x11partManifestBytes\x12\x16\n" +
 	"\x06queued\x18\f \x01(\bR\x06queued\x12\x12\n" +
 	"\x04held\x18\r \x01(\bR\x04held\x12%\n" +
-	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"P\n" +
+	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\x12\x16\n" +
+	"\x06opened\x18G \x01(\x04R\x06opened\"P\n" +
 	"\x05State\x12\x0e\n" +
 	"\n" +
 	"STATE_OPEN\x10\x00\x12\x10\n" +
@@ -1656,7 +1691,7 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\rSTATE_RETIRED\x10\x03J\x04\b\x04\x10\x05\"7\n" +
 	"\tReference\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1a\n" +
-	"\breferrer\x18\x02 \x01(\fR\breferrer\"\x92\x05\n" +
+	"\breferrer\x18\x02 \x01(\fR\breferrer\"\xb0\x05\n" +
 	"\bUploadOp\x12/\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x17.kvd.v1.UploadOp.ActionR\x06action\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12!\n" +
@@ -1671,7 +1706,8 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	" \x01(\v2\f.kvd.v1.PartR\x04part\x12\x16\n" +
 	"\x06shared\x18\v \x03(\fR\x06shared\x12!\n" +
 	"\fshared_bytes\x18\f \x03(\x03R\vsharedBytes\x12%\n" +
-	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"\xc7\x01\n" +
+	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\"\xc7\x01\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_BEGIN\x10\x01\x12\x10\n" +

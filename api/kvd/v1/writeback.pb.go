@@ -67,7 +67,7 @@ func (x ResolveRequest_Resolution) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ResolveRequest_Resolution.Descriptor instead.
 func (ResolveRequest_Resolution) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7, 0}
 }
 
 // Condition says which objects in the origin the change may replace.
@@ -120,7 +120,7 @@ func (x Change_Condition) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Change_Condition.Descriptor instead.
 func (Change_Condition) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27, 0}
 }
 
 type WriteBackOp_Action int32
@@ -206,7 +206,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31, 0}
 }
 
 type BacklogRequest struct {
@@ -224,7 +224,8 @@ type BacklogRequest struct {
 	Flush    bool      `protobuf:"varint,5,opt,name=flush,proto3" json:"flush,omitempty"`
 	Timeline *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a flush, which fails if its client is fenced.
 	// The caller was opened for writing, so Backlog.loss omits the keys that were discarded before that.
-	Writer        bool `protobuf:"varint,80,opt,name=writer,proto3" json:"writer,omitempty"`
+	Writer        bool   `protobuf:"varint,80,opt,name=writer,proto3" json:"writer,omitempty"`
+	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"` // See PutRequest.directory.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -308,6 +309,13 @@ func (x *BacklogRequest) GetWriter() bool {
 	return false
 }
 
+func (x *BacklogRequest) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
+	}
+	return nil
+}
+
 // Backlog describes the oldest changes of a queue.
 type Backlog struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -338,8 +346,12 @@ type Backlog struct {
 	// A change is waiting until an earlier request can no longer arrive in the origin, which takes a
 	// bounded time.
 	AwaitsLateRequest bool `protobuf:"varint,61,opt,name=awaits_late_request,json=awaitsLateRequest,proto3" json:"awaits_late_request,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The changes by the directory that their writers have declared: first those that fail, and then the
+	// oldest. A long list is cut short, and a flush gets none.
+	Directories   []*DirectoryBacklog `protobuf:"bytes,70,rep,name=directories,proto3" json:"directories,omitempty"`
+	Watermark     uint64              `protobuf:"varint,71,opt,name=watermark,proto3" json:"watermark,omitempty"` // No change under the request's prefix has this log index or a lower one.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Backlog) Reset() {
@@ -512,6 +524,121 @@ func (x *Backlog) GetAwaitsLateRequest() bool {
 	return false
 }
 
+func (x *Backlog) GetDirectories() []*DirectoryBacklog {
+	if x != nil {
+		return x.Directories
+	}
+	return nil
+}
+
+func (x *Backlog) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
+// DirectoryBacklog describes the queued changes of the writers that have declared one directory.
+type DirectoryBacklog struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Url           string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	Changes       int64                  `protobuf:"varint,2,opt,name=changes,proto3" json:"changes,omitempty"`
+	Bytes         int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	AgeMs         int64                  `protobuf:"varint,4,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`         // Of the oldest change.
+	Error         *ItemError             `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`                       // Of one of the changes, or of one that they wait for.
+	Blocked       bool                   `protobuf:"varint,6,opt,name=blocked,proto3" json:"blocked,omitempty"`                  // See Backlog.blocked.
+	WaitsFor      string                 `protobuf:"bytes,7,opt,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"` // The URL of another directory, if one of its changes holds these up.
+	Deferred      bool                   `protobuf:"varint,8,opt,name=deferred,proto3" json:"deferred,omitempty"`                // All of the changes are logs.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DirectoryBacklog) Reset() {
+	*x = DirectoryBacklog{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DirectoryBacklog) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DirectoryBacklog) ProtoMessage() {}
+
+func (x *DirectoryBacklog) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DirectoryBacklog.ProtoReflect.Descriptor instead.
+func (*DirectoryBacklog) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *DirectoryBacklog) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *DirectoryBacklog) GetChanges() int64 {
+	if x != nil {
+		return x.Changes
+	}
+	return 0
+}
+
+func (x *DirectoryBacklog) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *DirectoryBacklog) GetAgeMs() int64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *DirectoryBacklog) GetError() *ItemError {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
+func (x *DirectoryBacklog) GetBlocked() bool {
+	if x != nil {
+		return x.Blocked
+	}
+	return false
+}
+
+func (x *DirectoryBacklog) GetWaitsFor() string {
+	if x != nil {
+		return x.WaitsFor
+	}
+	return ""
+}
+
+func (x *DirectoryBacklog) GetDeferred() bool {
+	if x != nil {
+		return x.Deferred
+	}
+	return false
+}
+
 // DirtyPieces describes the copies of the pieces that an origin does not have yet.
 type DirtyPieces struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -524,7 +651,7 @@ type DirtyPieces struct {
 
 func (x *DirtyPieces) Reset() {
 	*x = DirtyPieces{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -536,7 +663,7 @@ func (x *DirtyPieces) String() string {
 func (*DirtyPieces) ProtoMessage() {}
 
 func (x *DirtyPieces) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -549,7 +676,7 @@ func (x *DirtyPieces) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirtyPieces.ProtoReflect.Descriptor instead.
 func (*DirtyPieces) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *DirtyPieces) GetGroups() []*DirtyPieces_Group {
@@ -584,7 +711,7 @@ type DepartRequest struct {
 
 func (x *DepartRequest) Reset() {
 	*x = DepartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +723,7 @@ func (x *DepartRequest) String() string {
 func (*DepartRequest) ProtoMessage() {}
 
 func (x *DepartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +736,7 @@ func (x *DepartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DepartRequest.ProtoReflect.Descriptor instead.
 func (*DepartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DepartRequest) GetNamespaceId() uint32 {
@@ -643,7 +770,7 @@ type DepartResponse struct {
 
 func (x *DepartResponse) Reset() {
 	*x = DepartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -655,7 +782,7 @@ func (x *DepartResponse) String() string {
 func (*DepartResponse) ProtoMessage() {}
 
 func (x *DepartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -668,7 +795,7 @@ func (x *DepartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DepartResponse.ProtoReflect.Descriptor instead.
 func (*DepartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DepartResponse) GetBacklog() *Backlog {
@@ -706,7 +833,7 @@ type Dependence struct {
 
 func (x *Dependence) Reset() {
 	*x = Dependence{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -718,7 +845,7 @@ func (x *Dependence) String() string {
 func (*Dependence) ProtoMessage() {}
 
 func (x *Dependence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -731,7 +858,7 @@ func (x *Dependence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dependence.ProtoReflect.Descriptor instead.
 func (*Dependence) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Dependence) GetDirtyPieces() int64 {
@@ -808,7 +935,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -820,7 +947,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -833,7 +960,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ResolveRequest) GetNamespaceId() uint32 {
@@ -866,7 +993,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -878,7 +1005,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -891,7 +1018,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ResolveResponse) GetFound() bool {
@@ -914,7 +1041,7 @@ type RollbackRequest struct {
 
 func (x *RollbackRequest) Reset() {
 	*x = RollbackRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -926,7 +1053,7 @@ func (x *RollbackRequest) String() string {
 func (*RollbackRequest) ProtoMessage() {}
 
 func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -939,7 +1066,7 @@ func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
 func (*RollbackRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RollbackRequest) GetNamespaceId() uint32 {
@@ -986,7 +1113,7 @@ type RollbackPlan struct {
 
 func (x *RollbackPlan) Reset() {
 	*x = RollbackPlan{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -998,7 +1125,7 @@ func (x *RollbackPlan) String() string {
 func (*RollbackPlan) ProtoMessage() {}
 
 func (x *RollbackPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1011,7 +1138,7 @@ func (x *RollbackPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackPlan.ProtoReflect.Descriptor instead.
 func (*RollbackPlan) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RollbackPlan) GetFrom() uint64 {
@@ -1077,7 +1204,7 @@ type Losses struct {
 
 func (x *Losses) Reset() {
 	*x = Losses{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1089,7 +1216,7 @@ func (x *Losses) String() string {
 func (*Losses) ProtoMessage() {}
 
 func (x *Losses) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1102,7 +1229,7 @@ func (x *Losses) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Losses.ProtoReflect.Descriptor instead.
 func (*Losses) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Losses) GetLastRollback() uint64 {
@@ -1147,7 +1274,7 @@ type Loss struct {
 
 func (x *Loss) Reset() {
 	*x = Loss{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1159,7 +1286,7 @@ func (x *Loss) String() string {
 func (*Loss) ProtoMessage() {}
 
 func (x *Loss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1172,7 +1299,7 @@ func (x *Loss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Loss.ProtoReflect.Descriptor instead.
 func (*Loss) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Loss) GetKey() []byte {
@@ -1220,7 +1347,7 @@ type AcknowledgeLossRequest struct {
 
 func (x *AcknowledgeLossRequest) Reset() {
 	*x = AcknowledgeLossRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1232,7 +1359,7 @@ func (x *AcknowledgeLossRequest) String() string {
 func (*AcknowledgeLossRequest) ProtoMessage() {}
 
 func (x *AcknowledgeLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1245,7 +1372,7 @@ func (x *AcknowledgeLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeLossRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeLossRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AcknowledgeLossRequest) GetNamespaceId() uint32 {
@@ -1270,7 +1397,7 @@ type AcknowledgeLossResponse struct {
 
 func (x *AcknowledgeLossResponse) Reset() {
 	*x = AcknowledgeLossResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1282,7 +1409,7 @@ func (x *AcknowledgeLossResponse) String() string {
 func (*AcknowledgeLossResponse) ProtoMessage() {}
 
 func (x *AcknowledgeLossResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1295,7 +1422,7 @@ func (x *AcknowledgeLossResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeLossResponse.ProtoReflect.Descriptor instead.
 func (*AcknowledgeLossResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
 }
 
 type GetLossesRequest struct {
@@ -1307,7 +1434,7 @@ type GetLossesRequest struct {
 
 func (x *GetLossesRequest) Reset() {
 	*x = GetLossesRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1319,7 +1446,7 @@ func (x *GetLossesRequest) String() string {
 func (*GetLossesRequest) ProtoMessage() {}
 
 func (x *GetLossesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1332,7 +1459,7 @@ func (x *GetLossesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLossesRequest.ProtoReflect.Descriptor instead.
 func (*GetLossesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetLossesRequest) GetNamespaceId() uint32 {
@@ -1353,7 +1480,7 @@ type RestoreLossesRequest struct {
 
 func (x *RestoreLossesRequest) Reset() {
 	*x = RestoreLossesRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1365,7 +1492,7 @@ func (x *RestoreLossesRequest) String() string {
 func (*RestoreLossesRequest) ProtoMessage() {}
 
 func (x *RestoreLossesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1378,7 +1505,7 @@ func (x *RestoreLossesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreLossesRequest.ProtoReflect.Descriptor instead.
 func (*RestoreLossesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RestoreLossesRequest) GetNamespaceId() uint32 {
@@ -1410,7 +1537,7 @@ type RestoreLossesResponse struct {
 
 func (x *RestoreLossesResponse) Reset() {
 	*x = RestoreLossesResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1422,7 +1549,7 @@ func (x *RestoreLossesResponse) String() string {
 func (*RestoreLossesResponse) ProtoMessage() {}
 
 func (x *RestoreLossesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1435,7 +1562,7 @@ func (x *RestoreLossesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreLossesResponse.ProtoReflect.Descriptor instead.
 func (*RestoreLossesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
 type PruneRequest struct {
@@ -1448,7 +1575,7 @@ type PruneRequest struct {
 
 func (x *PruneRequest) Reset() {
 	*x = PruneRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1460,7 +1587,7 @@ func (x *PruneRequest) String() string {
 func (*PruneRequest) ProtoMessage() {}
 
 func (x *PruneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1473,7 +1600,7 @@ func (x *PruneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PruneRequest.ProtoReflect.Descriptor instead.
 func (*PruneRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PruneRequest) GetNamespaceId() uint32 {
@@ -1498,7 +1625,7 @@ type PruneResponse struct {
 
 func (x *PruneResponse) Reset() {
 	*x = PruneResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1510,7 +1637,7 @@ func (x *PruneResponse) String() string {
 func (*PruneResponse) ProtoMessage() {}
 
 func (x *PruneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1523,7 +1650,7 @@ func (x *PruneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PruneResponse.ProtoReflect.Descriptor instead.
 func (*PruneResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
 }
 
 type EvictRequest struct {
@@ -1538,7 +1665,7 @@ type EvictRequest struct {
 
 func (x *EvictRequest) Reset() {
 	*x = EvictRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1550,7 +1677,7 @@ func (x *EvictRequest) String() string {
 func (*EvictRequest) ProtoMessage() {}
 
 func (x *EvictRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1563,7 +1690,7 @@ func (x *EvictRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictRequest.ProtoReflect.Descriptor instead.
 func (*EvictRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *EvictRequest) GetNamespaceId() uint32 {
@@ -1602,7 +1729,7 @@ type EvictResponse struct {
 
 func (x *EvictResponse) Reset() {
 	*x = EvictResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1614,7 +1741,7 @@ func (x *EvictResponse) String() string {
 func (*EvictResponse) ProtoMessage() {}
 
 func (x *EvictResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1627,7 +1754,7 @@ func (x *EvictResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictResponse.ProtoReflect.Descriptor instead.
 func (*EvictResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
 }
 
 type SendPartRequest struct {
@@ -1645,7 +1772,7 @@ type SendPartRequest struct {
 
 func (x *SendPartRequest) Reset() {
 	*x = SendPartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1657,7 +1784,7 @@ func (x *SendPartRequest) String() string {
 func (*SendPartRequest) ProtoMessage() {}
 
 func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1670,7 +1797,7 @@ func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartRequest.ProtoReflect.Descriptor instead.
 func (*SendPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SendPartRequest) GetNamespaceId() uint32 {
@@ -1733,7 +1860,7 @@ type UploadedPrefix struct {
 
 func (x *UploadedPrefix) Reset() {
 	*x = UploadedPrefix{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1745,7 +1872,7 @@ func (x *UploadedPrefix) String() string {
 func (*UploadedPrefix) ProtoMessage() {}
 
 func (x *UploadedPrefix) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1758,7 +1885,7 @@ func (x *UploadedPrefix) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadedPrefix.ProtoReflect.Descriptor instead.
 func (*UploadedPrefix) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UploadedPrefix) GetObject() *OriginState {
@@ -1784,7 +1911,7 @@ type SendPartResponse struct {
 
 func (x *SendPartResponse) Reset() {
 	*x = SendPartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1796,7 +1923,7 @@ func (x *SendPartResponse) String() string {
 func (*SendPartResponse) ProtoMessage() {}
 
 func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1809,7 +1936,7 @@ func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartResponse.ProtoReflect.Descriptor instead.
 func (*SendPartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SendPartResponse) GetTag() string {
@@ -1829,7 +1956,7 @@ type ProbeOriginRequest struct {
 
 func (x *ProbeOriginRequest) Reset() {
 	*x = ProbeOriginRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1841,7 +1968,7 @@ func (x *ProbeOriginRequest) String() string {
 func (*ProbeOriginRequest) ProtoMessage() {}
 
 func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1854,7 +1981,7 @@ func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
 func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
@@ -1879,7 +2006,7 @@ type ProbeOriginResponse struct {
 
 func (x *ProbeOriginResponse) Reset() {
 	*x = ProbeOriginResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1891,7 +2018,7 @@ func (x *ProbeOriginResponse) String() string {
 func (*ProbeOriginResponse) ProtoMessage() {}
 
 func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1904,7 +2031,7 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26}
 }
 
 // Change is a write or delete in an upload queue.
@@ -1944,14 +2071,18 @@ type Change struct {
 	Attempts        uint32 `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                                      // Requests to make it visible, from the first that got no error as its answer.
 	ReplacesOutside bool   `protobuf:"varint,20,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // One of them was to replace another program's object.
 	// The tags of that upload's parts, in order. A part whose tag is empty or missing must still be sent.
-	PartTags      []string `protobuf:"bytes,40,rep,name=part_tags,json=partTags,proto3" json:"part_tags,omitempty"`
+	PartTags  []string `protobuf:"bytes,40,rep,name=part_tags,json=partTags,proto3" json:"part_tags,omitempty"`
+	Directory []byte   `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"` // See PutRequest.directory.
+	// For a value above the inline size, the log index at which its writer opened it. If the origin has no
+	// object under the key, the upload need not wait for later changes.
+	Opened        uint64 `protobuf:"varint,71,opt,name=opened,proto3" json:"opened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1963,7 +2094,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1976,7 +2107,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -2161,6 +2292,20 @@ func (x *Change) GetPartTags() []string {
 	return nil
 }
 
+func (x *Change) GetDirectory() []byte {
+	if x != nil {
+		return x.Directory
+	}
+	return nil
+}
+
+func (x *Change) GetOpened() uint64 {
+	if x != nil {
+		return x.Opened
+	}
+	return 0
+}
+
 // KeyChanges locates the queued changes of one key, which Change.next links.
 type KeyChanges struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2172,7 +2317,7 @@ type KeyChanges struct {
 
 func (x *KeyChanges) Reset() {
 	*x = KeyChanges{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2184,7 +2329,7 @@ func (x *KeyChanges) String() string {
 func (*KeyChanges) ProtoMessage() {}
 
 func (x *KeyChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2197,7 +2342,7 @@ func (x *KeyChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
 func (*KeyChanges) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *KeyChanges) GetFirst() uint64 {
@@ -2225,7 +2370,7 @@ type Replacements struct {
 
 func (x *Replacements) Reset() {
 	*x = Replacements{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2237,7 +2382,7 @@ func (x *Replacements) String() string {
 func (*Replacements) ProtoMessage() {}
 
 func (x *Replacements) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2250,7 +2395,7 @@ func (x *Replacements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
 func (*Replacements) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Replacements) GetObjects() int64 {
@@ -2283,7 +2428,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2295,7 +2440,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2308,7 +2453,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -2367,7 +2512,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2524,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2537,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -2434,7 +2579,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2446,7 +2591,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2459,7 +2604,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -2486,7 +2631,7 @@ type DirtyPieces_Group struct {
 
 func (x *DirtyPieces_Group) Reset() {
 	*x = DirtyPieces_Group{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2643,7 @@ func (x *DirtyPieces_Group) String() string {
 func (*DirtyPieces_Group) ProtoMessage() {}
 
 func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2656,7 @@ func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirtyPieces_Group.ProtoReflect.Descriptor instead.
 func (*DirtyPieces_Group) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3, 0}
 }
 
 func (x *DirtyPieces_Group) GetHolders() []uint64 {
@@ -2540,7 +2685,7 @@ type RollbackPlan_Change struct {
 
 func (x *RollbackPlan_Change) Reset() {
 	*x = RollbackPlan_Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2552,7 +2697,7 @@ func (x *RollbackPlan_Change) String() string {
 func (*RollbackPlan_Change) ProtoMessage() {}
 
 func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2565,7 +2710,7 @@ func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackPlan_Change.ProtoReflect.Descriptor instead.
 func (*RollbackPlan_Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10, 0}
 }
 
 func (x *RollbackPlan_Change) GetKey() []byte {
@@ -2607,7 +2752,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2619,7 +2764,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2632,7 +2777,7 @@ func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
 func (*Change_Chunks) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27, 0}
 }
 
 func (x *Change_Chunks) GetUploadId() []byte {
@@ -2659,7 +2804,7 @@ type WriteBackOp_Part struct {
 
 func (x *WriteBackOp_Part) Reset() {
 	*x = WriteBackOp_Part{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2671,7 +2816,7 @@ func (x *WriteBackOp_Part) String() string {
 func (*WriteBackOp_Part) ProtoMessage() {}
 
 func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2684,7 +2829,7 @@ func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Part.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Part) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31, 0}
 }
 
 func (x *WriteBackOp_Part) GetNumber() uint32 {
@@ -2720,7 +2865,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2732,7 +2877,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2745,7 +2890,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30, 1}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31, 1}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -2822,7 +2967,7 @@ var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xd5\x01\n" +
+	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xf3\x01\n" +
 	"\x0eBacklogRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
@@ -2830,7 +2975,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x04wait\x18\x04 \x01(\bR\x04wait\x12\x14\n" +
 	"\x05flush\x18\x05 \x01(\bR\x05flush\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
-	"\x06writer\x18P \x01(\bR\x06writer\"\xc5\x05\n" +
+	"\x06writer\x18P \x01(\bR\x06writer\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\"\x9f\x06\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -2857,7 +3003,18 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\x12'\n" +
 	"\x0fdeparting_nodes\x18\x1a \x03(\x04R\x0edepartingNodes\x12#\n" +
 	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12.\n" +
-	"\x13awaits_late_request\x18= \x01(\bR\x11awaitsLateRequest\"\xbc\x01\n" +
+	"\x13awaits_late_request\x18= \x01(\bR\x11awaitsLateRequest\x12:\n" +
+	"\vdirectories\x18F \x03(\v2\x18.kvd.v1.DirectoryBacklogR\vdirectories\x12\x1c\n" +
+	"\twatermark\x18G \x01(\x04R\twatermark\"\xe7\x01\n" +
+	"\x10DirectoryBacklog\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n" +
+	"\achanges\x18\x02 \x01(\x03R\achanges\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x15\n" +
+	"\x06age_ms\x18\x04 \x01(\x03R\x05ageMs\x12'\n" +
+	"\x05error\x18\x05 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12\x18\n" +
+	"\ablocked\x18\x06 \x01(\bR\ablocked\x12\x1b\n" +
+	"\twaits_for\x18\a \x01(\tR\bwaitsFor\x12\x1a\n" +
+	"\bdeferred\x18\b \x01(\bR\bdeferred\"\xbc\x01\n" +
 	"\vDirtyPieces\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.kvd.v1.DirtyPieces.GroupR\x06groups\x12%\n" +
 	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x12\x18\n" +
@@ -2973,7 +3130,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x12ProbeOriginRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1b\n" +
 	"\tmark_only\x18\x02 \x01(\bR\bmarkOnly\"\x15\n" +
-	"\x13ProbeOriginResponse\"\x9e\a\n" +
+	"\x13ProbeOriginResponse\"\xd4\a\n" +
 	"\x06Change\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x17\n" +
 	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
@@ -3007,7 +3164,9 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\tupload_id\x18\f \x01(\tR\buploadId\x12\x1a\n" +
 	"\battempts\x18\r \x01(\rR\battempts\x12)\n" +
 	"\x10replaces_outside\x18\x14 \x01(\bR\x0freplacesOutside\x12\x1b\n" +
-	"\tpart_tags\x18( \x03(\tR\bpartTags\x1a;\n" +
+	"\tpart_tags\x18( \x03(\tR\bpartTags\x12\x1c\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\x12\x16\n" +
+	"\x06opened\x18G \x01(\x04R\x06opened\x1a;\n" +
 	"\x06Chunks\x12\x1b\n" +
 	"\tupload_id\x18\x01 \x01(\fR\buploadId\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"l\n" +
@@ -3099,104 +3258,107 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0),  // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),           // 1: kvd.v1.Change.Condition
 	(WriteBackOp_Action)(0),         // 2: kvd.v1.WriteBackOp.Action
 	(*BacklogRequest)(nil),          // 3: kvd.v1.BacklogRequest
 	(*Backlog)(nil),                 // 4: kvd.v1.Backlog
-	(*DirtyPieces)(nil),             // 5: kvd.v1.DirtyPieces
-	(*DepartRequest)(nil),           // 6: kvd.v1.DepartRequest
-	(*DepartResponse)(nil),          // 7: kvd.v1.DepartResponse
-	(*Dependence)(nil),              // 8: kvd.v1.Dependence
-	(*ResolveRequest)(nil),          // 9: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),         // 10: kvd.v1.ResolveResponse
-	(*RollbackRequest)(nil),         // 11: kvd.v1.RollbackRequest
-	(*RollbackPlan)(nil),            // 12: kvd.v1.RollbackPlan
-	(*Losses)(nil),                  // 13: kvd.v1.Losses
-	(*Loss)(nil),                    // 14: kvd.v1.Loss
-	(*AcknowledgeLossRequest)(nil),  // 15: kvd.v1.AcknowledgeLossRequest
-	(*AcknowledgeLossResponse)(nil), // 16: kvd.v1.AcknowledgeLossResponse
-	(*GetLossesRequest)(nil),        // 17: kvd.v1.GetLossesRequest
-	(*RestoreLossesRequest)(nil),    // 18: kvd.v1.RestoreLossesRequest
-	(*RestoreLossesResponse)(nil),   // 19: kvd.v1.RestoreLossesResponse
-	(*PruneRequest)(nil),            // 20: kvd.v1.PruneRequest
-	(*PruneResponse)(nil),           // 21: kvd.v1.PruneResponse
-	(*EvictRequest)(nil),            // 22: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),           // 23: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),         // 24: kvd.v1.SendPartRequest
-	(*UploadedPrefix)(nil),          // 25: kvd.v1.UploadedPrefix
-	(*SendPartResponse)(nil),        // 26: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),      // 27: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),     // 28: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                  // 29: kvd.v1.Change
-	(*KeyChanges)(nil),              // 30: kvd.v1.KeyChanges
-	(*Replacements)(nil),            // 31: kvd.v1.Replacements
-	(*OriginState)(nil),             // 32: kvd.v1.OriginState
-	(*WriteBackOp)(nil),             // 33: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                 // 34: kvd.v1.Arrival
-	(*DirtyPieces_Group)(nil),       // 35: kvd.v1.DirtyPieces.Group
-	(*RollbackPlan_Change)(nil),     // 36: kvd.v1.RollbackPlan.Change
-	(*Change_Chunks)(nil),           // 37: kvd.v1.Change.Chunks
-	(*WriteBackOp_Part)(nil),        // 38: kvd.v1.WriteBackOp.Part
-	(*WriteBackOp_Step)(nil),        // 39: kvd.v1.WriteBackOp.Step
-	nil,                             // 40: kvd.v1.WriteBackOp.Step.OriginsEntry
-	(*Timeline)(nil),                // 41: kvd.v1.Timeline
-	(*ItemError)(nil),               // 42: kvd.v1.ItemError
+	(*DirectoryBacklog)(nil),        // 5: kvd.v1.DirectoryBacklog
+	(*DirtyPieces)(nil),             // 6: kvd.v1.DirtyPieces
+	(*DepartRequest)(nil),           // 7: kvd.v1.DepartRequest
+	(*DepartResponse)(nil),          // 8: kvd.v1.DepartResponse
+	(*Dependence)(nil),              // 9: kvd.v1.Dependence
+	(*ResolveRequest)(nil),          // 10: kvd.v1.ResolveRequest
+	(*ResolveResponse)(nil),         // 11: kvd.v1.ResolveResponse
+	(*RollbackRequest)(nil),         // 12: kvd.v1.RollbackRequest
+	(*RollbackPlan)(nil),            // 13: kvd.v1.RollbackPlan
+	(*Losses)(nil),                  // 14: kvd.v1.Losses
+	(*Loss)(nil),                    // 15: kvd.v1.Loss
+	(*AcknowledgeLossRequest)(nil),  // 16: kvd.v1.AcknowledgeLossRequest
+	(*AcknowledgeLossResponse)(nil), // 17: kvd.v1.AcknowledgeLossResponse
+	(*GetLossesRequest)(nil),        // 18: kvd.v1.GetLossesRequest
+	(*RestoreLossesRequest)(nil),    // 19: kvd.v1.RestoreLossesRequest
+	(*RestoreLossesResponse)(nil),   // 20: kvd.v1.RestoreLossesResponse
+	(*PruneRequest)(nil),            // 21: kvd.v1.PruneRequest
+	(*PruneResponse)(nil),           // 22: kvd.v1.PruneResponse
+	(*EvictRequest)(nil),            // 23: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),           // 24: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),         // 25: kvd.v1.SendPartRequest
+	(*UploadedPrefix)(nil),          // 26: kvd.v1.UploadedPrefix
+	(*SendPartResponse)(nil),        // 27: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),      // 28: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),     // 29: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                  // 30: kvd.v1.Change
+	(*KeyChanges)(nil),              // 31: kvd.v1.KeyChanges
+	(*Replacements)(nil),            // 32: kvd.v1.Replacements
+	(*OriginState)(nil),             // 33: kvd.v1.OriginState
+	(*WriteBackOp)(nil),             // 34: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                 // 35: kvd.v1.Arrival
+	(*DirtyPieces_Group)(nil),       // 36: kvd.v1.DirtyPieces.Group
+	(*RollbackPlan_Change)(nil),     // 37: kvd.v1.RollbackPlan.Change
+	(*Change_Chunks)(nil),           // 38: kvd.v1.Change.Chunks
+	(*WriteBackOp_Part)(nil),        // 39: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),        // 40: kvd.v1.WriteBackOp.Step
+	nil,                             // 41: kvd.v1.WriteBackOp.Step.OriginsEntry
+	(*Timeline)(nil),                // 42: kvd.v1.Timeline
+	(*ItemError)(nil),               // 43: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	41, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
-	42, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	31, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	42, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
-	5,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
-	35, // 5: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
-	4,  // 6: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
-	8,  // 7: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
-	0,  // 8: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	36, // 9: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
-	14, // 10: kvd.v1.Losses.unresolved:type_name -> kvd.v1.Loss
-	14, // 11: kvd.v1.Losses.resolved:type_name -> kvd.v1.Loss
-	13, // 12: kvd.v1.RestoreLossesRequest.losses:type_name -> kvd.v1.Losses
-	25, // 13: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
-	32, // 14: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
-	1,  // 15: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	37, // 16: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	39, // 17: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 18: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	32, // 19: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	38, // 20: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
-	40, // 21: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
-	13, // 22: kvd.v1.WriteBackOp.Step.losses:type_name -> kvd.v1.Losses
-	32, // 23: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
-	3,  // 24: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	9,  // 25: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	11, // 26: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
-	15, // 27: kvd.v1.WriteBack.AcknowledgeLoss:input_type -> kvd.v1.AcknowledgeLossRequest
-	20, // 28: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	17, // 29: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
-	18, // 30: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
-	22, // 31: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	6,  // 32: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
-	24, // 33: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	27, // 34: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 35: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	10, // 36: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	12, // 37: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	16, // 38: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
-	21, // 39: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	13, // 40: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
-	19, // 41: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
-	23, // 42: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	7,  // 43: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
-	26, // 44: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	28, // 45: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	35, // [35:46] is the sub-list for method output_type
-	24, // [24:35] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	42, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
+	43, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	32, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	43, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	6,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
+	5,  // 5: kvd.v1.Backlog.directories:type_name -> kvd.v1.DirectoryBacklog
+	43, // 6: kvd.v1.DirectoryBacklog.error:type_name -> kvd.v1.ItemError
+	36, // 7: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
+	4,  // 8: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
+	9,  // 9: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
+	0,  // 10: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
+	37, // 11: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
+	15, // 12: kvd.v1.Losses.unresolved:type_name -> kvd.v1.Loss
+	15, // 13: kvd.v1.Losses.resolved:type_name -> kvd.v1.Loss
+	14, // 14: kvd.v1.RestoreLossesRequest.losses:type_name -> kvd.v1.Losses
+	26, // 15: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
+	33, // 16: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
+	1,  // 17: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	38, // 18: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	40, // 19: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 20: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	33, // 21: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	39, // 22: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	41, // 23: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
+	14, // 24: kvd.v1.WriteBackOp.Step.losses:type_name -> kvd.v1.Losses
+	33, // 25: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
+	3,  // 26: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	10, // 27: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	12, // 28: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	16, // 29: kvd.v1.WriteBack.AcknowledgeLoss:input_type -> kvd.v1.AcknowledgeLossRequest
+	21, // 30: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	18, // 31: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
+	19, // 32: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
+	23, // 33: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	7,  // 34: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
+	25, // 35: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	28, // 36: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 37: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	11, // 38: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	13, // 39: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	17, // 40: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
+	22, // 41: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	14, // 42: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
+	20, // 43: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
+	24, // 44: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	8,  // 45: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
+	27, // 46: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	29, // 47: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	37, // [37:48] is the sub-list for method output_type
+	26, // [26:37] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -3205,14 +3367,14 @@ func file_kvd_v1_writeback_proto_init() {
 		return
 	}
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_writeback_proto_msgTypes[5].OneofWrappers = []any{}
+	file_kvd_v1_writeback_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   38,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

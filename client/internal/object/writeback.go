@@ -43,7 +43,13 @@ func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(con
 	if !ns.hasQueue() {
 		return nil
 	}
-	req := &kvdv1.BacklogRequest{NamespaceId: namespace.ID, Prefix: prefix, Flush: true, Timeline: namespace.Timeline}
+	req := &kvdv1.BacklogRequest{
+		NamespaceId: namespace.ID,
+		Prefix:      prefix,
+		Flush:       true,
+		Timeline:    namespace.Timeline,
+		Directory:   namespace.Directory,
+	}
 	return ns.flush(ctx, req, progress)
 }
 

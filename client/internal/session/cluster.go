@@ -24,6 +24,7 @@ type Config struct {
 	conn.Config
 	Namespace  string
 	Writable   bool
+	DerivedURL bool
 	Timeline   *kvdv1.Timeline
 	ClientName string
 

@@ -201,6 +201,9 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		OriginTTL:  time.Duration(o.GetOriginTtlMs()) * time.Millisecond,
 		shardState: make([]Shard, o.GetShards()+1),
 	}
+	if !c.cfg.DerivedURL {
+		k.Directory = []byte(k.Prefix)
+	}
 	for i := range k.shardState {
 		k.shardState[i].ID = uint32(i)
 	}

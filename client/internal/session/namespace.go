@@ -18,6 +18,7 @@ type Namespace struct {
 	ID         uint32
 	Name       string
 	Prefix     string          // of the keys under the URL that the client has asked for, if any
+	Directory  []byte          // what the client declares as a writer: Prefix, or nothing if its URL is derived
 	Origin     string          // empty for a replicated namespace
 	WritesBack bool            // has an origin and is writable
 	Unconfined bool            // reads follow symbolic links that leave the origin

@@ -60,6 +60,7 @@ type RPC = func(context.Context, *conn.Remote) error
 // An Uploader starts uploads in one namespace. It is safe for concurrent use.
 type Uploader struct {
 	Namespace uint32
+	Directory []byte // see session.Namespace
 	Timeline  *kvdv1.Timeline
 	MaxInline int // the cluster's limit in bytes on an inline value, and so on a chunk
 	// Window limits the bytes of chunks in flight. Beyond those, each upload holds only the one
@@ -92,6 +93,7 @@ type sink interface {
 func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
 	return &Uploader{
 		Namespace:   cluster.Namespace().ID,
+		Directory:   cluster.Namespace().Directory,
 		Timeline:    cluster.Namespace().Timeline,
 		MaxInline:   cluster.Namespace().MaxValue,
 		CallTimeout: cluster.Config().CallTimeout,
@@ -176,6 +178,7 @@ func (up *Uploader) open(ctx context.Context, req *kvdv1.BeginUploadRequest) (*U
 }
 
 func (up *Uploader) begin(ctx context.Context, req *kvdv1.BeginUploadRequest) (*kvdv1.UploadResponse, error) {
+	req.Directory = up.Directory
 	req.Timeline = up.Timeline
 	resp, err := call(ctx, up, up.ShardOf(req.GetKey()), kvdv1.UploadsClient.Begin, req)
 	switch {

@@ -141,6 +141,9 @@ func (s *Shard) canMerge(namespace uint32, c, next *kvdv1.Change) bool {
 	if c.Frozen || len(c.Stub) > 0 || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
 		return false
 	}
+	if !bytes.Equal(c.Directory, next.Directory) {
+		return false
+	}
 	return !s.outline.hasOrderedBetween(namespace, c.Index, next.Index) || chaos.Broken(chaos.MergedAcross)
 }
 
@@ -159,6 +162,7 @@ func (s *Shard) merge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) 
 	c.IsPrefix = next.IsPrefix
 	c.SourceKey = nil
 	c.SourceIndex = 0
+	c.Opened = 0
 	c.After = max(c.After, min(next.After, c.Index-1))
 	c.Next = next.Next
 	if c.Next == 0 {

@@ -250,7 +250,7 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 	case *kvdv1.Command_Catalog:
 		return s.replaceCatalog(b, index, now, op.Catalog)
 	case *kvdv1.Command_Upload:
-		return s.applyUpload(b, now, op.Upload)
+		return s.applyUpload(b, index, now, op.Upload)
 	case *kvdv1.Command_Piece:
 		return s.applyPieces(b, op.Piece)
 	case *kvdv1.Command_Sweep:

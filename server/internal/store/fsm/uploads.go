@@ -222,10 +222,10 @@ func hasKey(rec *kvdv1.UploadRecord, namespace uint32, key []byte) bool {
 	return rec.NamespaceId == namespace && bytes.Equal(rec.Key, key)
 }
 
-func (s *Shard) applyUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
+func (s *Shard) applyUpload(b *engine.Batch, index uint64, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
 	switch op.GetAction() {
 	case kvdv1.UploadOp_ACTION_BEGIN:
-		return s.beginUpload(b, now, op)
+		return s.beginUpload(b, index, now, op)
 	case kvdv1.UploadOp_ACTION_RENEW:
 		rec, err := openUpload(b, op.GetId(), op)
 		if rec == nil {
@@ -257,7 +257,7 @@ func (s *Shard) applyUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 
 // beginUpload creates the record of an open upload. It already checks the put's precondition, so
 // that a client does not send chunks for a commit that would fail.
-func (s *Shard) beginUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
+func (s *Shard) beginUpload(b *engine.Batch, index uint64, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
 	old, _, live, err := currentValue(b, op, now)
 	if err != nil || conflicts(op.GetPrecondition(), old, live) {
 		r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
@@ -278,8 +278,14 @@ func (s *Shard) beginUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 		}
 	}
 	return uploadApplied, s.saveUpload(b, op.GetId(), &kvdv1.UploadRecord{
-		NamespaceId: op.GetNamespaceId(), Key: op.GetKey(), Owner: op.GetOwner(),
-		DeadlineUnixMs: op.GetDeadlineUnixMs(), Multipart: op.GetMultipart(), ReservedBytes: op.GetReservedBytes(),
+		NamespaceId:    op.GetNamespaceId(),
+		Key:            op.GetKey(),
+		Owner:          op.GetOwner(),
+		DeadlineUnixMs: op.GetDeadlineUnixMs(),
+		Multipart:      op.GetMultipart(),
+		ReservedBytes:  op.GetReservedBytes(),
+		Directory:      op.GetDirectory(),
+		Opened:         index,
 	})
 }
 

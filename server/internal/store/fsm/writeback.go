@@ -81,6 +81,7 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 		c.Size = m.Size
 		c.ValueId = m.ID[:]
 		c.Chunks = chunksOf(m)
+		c.Opened = op.GetOpened()
 	}
 	if layout.IsWriteBackKey(op.GetSourceKey()) {
 		source, _, _, err := statWithManifest(b, op.GetNamespaceId(), op.GetSourceKey())
@@ -125,6 +126,7 @@ type queuedWrite interface {
 	conditionalWrite
 	GetArrival() *kvdv1.Arrival
 	GetGeneration() uint64
+	GetDirectory() []byte
 }
 
 // enqueue adds c, the record of the put or delete op, to the queue of writes that await upload to
@@ -133,6 +135,7 @@ type queuedWrite interface {
 func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data []byte) error {
 	namespace := op.GetNamespaceId()
 	c.Version = c.Index
+	c.Directory = op.GetDirectory()
 	c.Generation = op.GetGeneration()
 	c.Condition = conditionOf(op.GetPrecondition(), c.Log)
 	// Queued writes with a Raft log index up to c.After must reach the origin before this write

@@ -53,6 +53,10 @@ func (s *Service) BeginUpload(
 		if err := s.checkLinks(ctx, ns, req.GetKey(), origin.PutChange); err != nil {
 			return nil, err
 		}
+		if err := checkDirectory(req.GetDirectory(), req.GetKey()); err != nil {
+			return nil, err
+		}
+		op.Directory = req.GetDirectory()
 	}
 	if req.GetMultipart() == nil {
 		return s.updateUpload(ctx, p, req, op, s.uploadTTL)

@@ -123,11 +123,15 @@ func (s *Service) checkPut(
 		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
 			return nil, nil, err
 		}
+		if err := checkDirectory(req.GetDirectory(), req.GetKey()); err != nil {
+			return nil, nil, err
+		}
 		if err := s.checkLinks(ctx, ns, op.GetKey(), origin.PutChange); err != nil {
 			return nil, nil, err
 		}
 		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = s.arrival(op.GetKey())
+		op.Directory = req.GetDirectory()
 		op.SourceKey = req.GetSourceKey()
 		op.Log = req.GetLog()
 		return ns, op, s.checkWriteBackPut(ns, op)
@@ -201,11 +205,15 @@ func (s *Service) Delete(
 		if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
 			return nil, err
 		}
+		if err := checkDirectory(req.GetDirectory(), req.GetKey()); err != nil {
+			return nil, err
+		}
 		if err := s.checkLinks(ctx, ns, op.GetKey(), origin.DeleteChange); err != nil {
 			return nil, err
 		}
 		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = s.arrival(op.GetKey())
+		op.Directory = req.GetDirectory()
 		cmd.Format = fsm.WriteBackFormat
 	}
 	resp, err := s.write(ctx, req.GetKey(), cmd)

@@ -104,6 +104,16 @@ func checkWriteBackKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	return nil
 }
 
+// checkDirectory validates the directory that the writer of a write-back key has declared.
+func checkDirectory(directory, key []byte) error {
+	name := layout.WriteBackName(key)
+	isDirectory := len(directory) == 0 || bytes.HasSuffix(directory, []byte("/"))
+	if !isDirectory || !bytes.HasPrefix(name, directory) {
+		return rpcerr.Invalid("the writer has declared %.256q, which is not a directory above %.256q", directory, name)
+	}
+	return nil
+}
+
 // checkLinks refuses a change of a write-back key that a symbolic link in the origin forbids, because
 // the change would block all later uploads.
 func (s *Service) checkLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, kind origin.ChangeKind) error {
