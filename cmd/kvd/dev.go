@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -182,7 +182,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 // dataKept adds the remedy to an error that has left writes in dir.
 func (s *devSettings) dataKept(dir string, err error) error {
 	return fmt.Errorf("%w\nThe data is kept. To continue any uploads, "+
-		"run kvd dev --dir %s --nodes %d with the same --store flags", err, cliflags.Quote(dir), s.nodes)
+		"run kvd dev --dir %s --nodes %d with the same --store flags", err, shellword.Quote(dir), s.nodes)
 }
 
 // defaultDevStores returns a store for each kind of URL. Azure's needs an account in the environment.

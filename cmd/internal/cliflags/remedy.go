@@ -3,14 +3,13 @@ package cliflags
 import (
 	"errors"
 	"fmt"
-	"regexp"
-	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/shellword"
 )
 
 // Kvctl returns the start of a kvctl command for a namespace or URL, ready for a shell.
-func Kvctl(namespace string) string { return "kvctl -n " + Quote(namespace) }
+func Kvctl(namespace string) string { return "kvctl -n " + shellword.Quote(namespace) }
 
 // WithRemedy adds to err, which may be nil, what the user of a command can do about it. Nodes and the SDK leave
 // that to it where the remedy depends on flags, or on the namespace or URL by which the user has named the data.
@@ -31,15 +30,5 @@ func WithRemedy(err error, namespace string) error {
 // OutageRemedy says how to read a URL during an outage of its origin, which only reads of a revision never ask.
 func OutageRemedy(rawURL string) string {
 	return fmt.Sprintf("to read what is cached without the bucket, run kvctl revisions %s and pass one to --revision",
-		Quote(rawURL))
-}
-
-var plainWord = regexp.MustCompile(`^[\w./:@+=-]+$`)
-
-// Quote returns s as one word of a shell command.
-func Quote(s string) string {
-	if plainWord.MatchString(s) {
-		return s
-	}
-	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
+		shellword.Quote(rawURL))
 }

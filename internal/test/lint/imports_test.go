@@ -45,7 +45,7 @@ var utilities = []string{
 	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/protoalias",
 	"internal/backoff", "internal/connlimit", "internal/hostcheck", "internal/pki", "internal/syncutil", "internal/tuning",
 	"internal/failover", "internal/nodehealth", "internal/tcpinfo", "internal/objecturl",
-	"internal/machine",
+	"internal/machine", "internal/shellword",
 	"internal/invalidation",
 }
 
