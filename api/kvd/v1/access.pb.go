@@ -77,9 +77,10 @@ type OpenSessionRequest struct {
 	Topology      bool                   `protobuf:"varint,5,opt,name=topology,proto3" json:"topology,omitempty"`                      // Subscribes to Topology events.
 	// If set, the node ignores namespace and chooses the one that covers this URL, which it may create.
 	Url           string    `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
-	Writable      bool      `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"`                          // With a URL, the namespace must accept writes.
+	Writable      bool      `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"`                          // The client will write under its URL, or anywhere in the named namespace.
 	OmitMembers   bool      `protobuf:"varint,8,opt,name=omit_members,json=omitMembers,proto3" json:"omit_members,omitempty"` // The caller has a member list, and wants only the version of the node's.
 	Timeline      *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                          // The client's, unless it is new.
+	Prefix        string    `protobuf:"bytes,90,opt,name=prefix,proto3" json:"prefix,omitempty"`                              // Without a URL, the SessionOpened.prefix of the client's first session.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -175,6 +176,13 @@ func (x *OpenSessionRequest) GetTimeline() *Timeline {
 		return x.Timeline
 	}
 	return nil
+}
+
+func (x *OpenSessionRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
 }
 
 type SessionEvent struct {
@@ -358,7 +366,7 @@ type SessionOpened struct {
 	Namespace      string                 `protobuf:"bytes,18,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"`      // Of the keys under the request's URL, if it has one.
 	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`      // See NamespaceInfo.origin.
-	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"` // See NamespaceInfo.writable.
+	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"` // The request or NamespaceInfo has writable set, and there is an origin.
 	WritableParts  *WritableParts         `protobuf:"bytes,22,opt,name=writable_parts,json=writableParts,proto3" json:"writable_parts,omitempty"`
 	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
 	Unconfined     bool                   `protobuf:"varint,31,opt,name=unconfined,proto3" json:"unconfined,omitempty"`                           // The origin is a directory, and reads follow symbolic links that leave it.
@@ -1755,10 +1763,12 @@ type NamespaceInfo struct {
 	// Limit on the size of all keys and values in the cluster, not counting replication. For a cache
 	// namespace it limits the disk tier. Zero means no limit.
 	StorageQuotaBytes uint64 `protobuf:"varint,11,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
-	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"`                                              // At the storage quota, delete cold keys instead of rejecting writes.
-	RefreshEveryMs    uint64 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"`    // How often a cache namespace lists its origin again; zero means never.
-	Writable          bool   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                                        // A namespace with an origin accepts writes, and repeats them in the origin.
-	DirtyLimitBytes   uint64 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"` // Limit on the writes that the origin lacks; zero means the default.
+	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"`                                           // At the storage quota, delete cold keys instead of rejecting writes.
+	RefreshEveryMs    uint64 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"` // How often a cache namespace lists its origin again; zero means never.
+	// Every grant of write permission on the namespace permits writing to its origin, and clients need not ask
+	// for that when they open it. Otherwise only grants on URLs do.
+	Writable        bool   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`
+	DirtyLimitBytes uint64 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"` // Limit on the writes that the origin lacks; zero means the default.
 	// The event that may have lost writes that the origin lacked, such as "a restore from a backup".
 	// It is set until an operator acknowledges the loss.
 	PossibleLoss string `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3" json:"possible_loss,omitempty"`
@@ -1770,7 +1780,8 @@ type NamespaceInfo struct {
 	MinGeneration uint64 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
 	RolledBack    bool   `protobuf:"varint,80,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // Set before the first rollback. Until then, the namespace's Losses are empty.
 	// How long a write may count as lost before the namespace rolls back by itself; zero means never.
-	RollbackAfterMs uint64 `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
+	RollbackAfterMs uint64          `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
+	Ownership       *WriteOwnership `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"` // Unset until the namespace first acquires a prefix.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1945,11 +1956,18 @@ func (x *NamespaceInfo) GetRollbackAfterMs() uint64 {
 	return 0
 }
 
+func (x *NamespaceInfo) GetOwnership() *WriteOwnership {
+	if x != nil {
+		return x.Ownership
+	}
+	return nil
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/access.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xb4\x02\n" +
+	"\x13kvd/v1/access.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x16kvd/v1/ownership.proto\"\xcc\x02\n" +
 	"\x12OpenSessionRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
@@ -1961,7 +1979,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x03url\x18\x06 \x01(\tR\x03url\x12\x1a\n" +
 	"\bwritable\x18\a \x01(\bR\bwritable\x12!\n" +
 	"\fomit_members\x18\b \x01(\bR\vomitMembers\x12,\n" +
-	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\xec\x01\n" +
+	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
+	"\x06prefix\x18Z \x01(\tR\x06prefix\"\xec\x01\n" +
 	"\fSessionEvent\x12/\n" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
@@ -2100,7 +2119,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xb3\x05\n" +
+	"intervalMs\"\xe9\x05\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2124,7 +2143,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12\x1f\n" +
 	"\vrolled_back\x18P \x01(\bR\n" +
 	"rolledBack\x12*\n" +
-	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs*'\n" +
+	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x124\n" +
+	"\townership\x18Z \x01(\v2\x16.kvd.v1.WriteOwnershipR\townership*'\n" +
 	"\x04Role\x12\x0f\n" +
 	"\vROLE_SERVER\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -2175,6 +2195,7 @@ var file_kvd_v1_access_proto_goTypes = []any{
 	(*ReportReadsResponse)(nil), // 21: kvd.v1.ReportReadsResponse
 	(*NamespaceInfo)(nil),       // 22: kvd.v1.NamespaceInfo
 	(*Timeline)(nil),            // 23: kvd.v1.Timeline
+	(*WriteOwnership)(nil),      // 24: kvd.v1.WriteOwnership
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
 	23, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
@@ -2196,21 +2217,22 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	17, // 16: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
 	20, // 17: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
 	19, // 18: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	1,  // 19: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	8,  // 20: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	10, // 21: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	13, // 22: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	18, // 23: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	2,  // 24: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	9,  // 25: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	11, // 26: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	14, // 27: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	21, // 28: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	24, // [24:29] is the sub-list for method output_type
-	19, // [19:24] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	24, // 19: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
+	1,  // 20: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	8,  // 21: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	10, // 22: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	13, // 23: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	18, // 24: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	2,  // 25: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	9,  // 26: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	11, // 27: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	14, // 28: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	21, // 29: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	25, // [25:30] is the sub-list for method output_type
+	20, // [20:25] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -2219,6 +2241,7 @@ func file_kvd_v1_access_proto_init() {
 		return
 	}
 	file_kvd_v1_kv_proto_init()
+	file_kvd_v1_ownership_proto_init()
 	file_kvd_v1_access_proto_msgTypes[1].OneofWrappers = []any{
 		(*SessionEvent_Opened)(nil),
 		(*SessionEvent_Closing)(nil),

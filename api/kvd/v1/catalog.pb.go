@@ -287,7 +287,11 @@ type Head struct {
 	Invalidations uint64 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"`
 	// Incremented whenever something changes that readers see: the head, revisions, tags or listings.
 	// It orders the states of a catalog within one cluster, as mirrors require.
-	Edition       uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
+	Edition uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
+	// The directories in which keys may have write-back records, as a dirset.Set.
+	Written []string `protobuf:"bytes,90,rep,name=written,proto3" json:"written,omitempty"`
+	// The directories that other namespaces write to, in the same form. Only the origin knows their objects.
+	External      []string `protobuf:"bytes,91,rep,name=external,proto3" json:"external,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -348,6 +352,20 @@ func (x *Head) GetEdition() uint64 {
 		return x.Edition
 	}
 	return 0
+}
+
+func (x *Head) GetWritten() []string {
+	if x != nil {
+		return x.Written
+	}
+	return nil
+}
+
+func (x *Head) GetExternal() []string {
+	if x != nil {
+		return x.External
+	}
+	return nil
 }
 
 // Revision is an immutable listing of some prefixes of the origin.
@@ -1022,12 +1040,14 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x03Tag\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\tR\brevision\"\x8b\x01\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\"\xc1\x01\n" +
 	"\x04Head\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\tR\brevision\x12'\n" +
 	"\x05parts\x18\x02 \x03(\v2\x11.kvd.v1.IndexPartR\x05parts\x12$\n" +
 	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x18\n" +
-	"\aedition\x18\x04 \x01(\x04R\aedition\"\xf9\x01\n" +
+	"\aedition\x18\x04 \x01(\x04R\aedition\x12\x18\n" +
+	"\awritten\x18Z \x03(\tR\awritten\x12\x1a\n" +
+	"\bexternal\x18[ \x03(\tR\bexternal\"\xf9\x01\n" +
 	"\bRevision\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05parts\x18\x02 \x03(\x04R\x05parts\x12\x18\n" +

@@ -1650,8 +1650,10 @@ type CreateNamespaceRequest struct {
 	Writable          bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`
 	DirtyLimitBytes   uint64                 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"`
 	RollbackAfterMs   uint64                 `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The caller has checked the part of the origin that it needs, and may have no access to the rest.
+	OriginChecked bool `protobuf:"varint,90,opt,name=origin_checked,json=originChecked,proto3" json:"origin_checked,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CreateNamespaceRequest) Reset() {
@@ -1780,6 +1782,13 @@ func (x *CreateNamespaceRequest) GetRollbackAfterMs() uint64 {
 		return x.RollbackAfterMs
 	}
 	return 0
+}
+
+func (x *CreateNamespaceRequest) GetOriginChecked() bool {
+	if x != nil {
+		return x.OriginChecked
+	}
+	return false
 }
 
 type CreateNamespaceResponse struct {
@@ -3378,7 +3387,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vindex_bytes\x18\x05 \x01(\x04R\n" +
 	"indexBytes\x12\x18\n" +
 	"\aobjects\x18\x06 \x01(\x04R\aobjects\x12\x1c\n" +
-	"\tevictions\x18\a \x01(\x04R\tevictions\"\x8a\x04\n" +
+	"\tevictions\x18\a \x01(\x04R\tevictions\"\xb1\x04\n" +
 	"\x16CreateNamespaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x02 \x01(\bR\timmutable\x12$\n" +
@@ -3395,7 +3404,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12*\n" +
-	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\"N\n" +
+	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x12%\n" +
+	"\x0eorigin_checked\x18Z \x01(\bR\roriginChecked\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
 	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xe6\x04\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +

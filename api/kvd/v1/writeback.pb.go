@@ -224,8 +224,10 @@ type BacklogRequest struct {
 	Flush    bool      `protobuf:"varint,5,opt,name=flush,proto3" json:"flush,omitempty"`
 	Timeline *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a flush, which fails if its client is fenced.
 	// The caller was opened for writing, so Backlog.loss omits the keys that were discarded before that.
-	Writer        bool   `protobuf:"varint,80,opt,name=writer,proto3" json:"writer,omitempty"`
-	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"` // See PutRequest.directory.
+	Writer    bool   `protobuf:"varint,80,opt,name=writer,proto3" json:"writer,omitempty"`
+	Directory []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"` // See PutRequest.directory.
+	// One of Backlog.overlaps, to ask about that namespace's changes of the same objects instead.
+	Overlap       uint32 `protobuf:"varint,90,opt,name=overlap,proto3" json:"overlap,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -316,6 +318,13 @@ func (x *BacklogRequest) GetDirectory() []byte {
 	return nil
 }
 
+func (x *BacklogRequest) GetOverlap() uint32 {
+	if x != nil {
+		return x.Overlap
+	}
+	return 0
+}
+
 // Backlog describes the oldest changes of a queue.
 type Backlog struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -348,8 +357,10 @@ type Backlog struct {
 	AwaitsLateRequest bool `protobuf:"varint,61,opt,name=awaits_late_request,json=awaitsLateRequest,proto3" json:"awaits_late_request,omitempty"`
 	// The changes by the directory that their writers have declared: first those that fail, and then the
 	// oldest. A long list is cut short, and a flush gets none.
-	Directories   []*DirectoryBacklog `protobuf:"bytes,70,rep,name=directories,proto3" json:"directories,omitempty"`
-	Watermark     uint64              `protobuf:"varint,71,opt,name=watermark,proto3" json:"watermark,omitempty"` // No change under the request's prefix has this log index or a lower one.
+	Directories []*DirectoryBacklog `protobuf:"bytes,70,rep,name=directories,proto3" json:"directories,omitempty"`
+	Watermark   uint64              `protobuf:"varint,71,opt,name=watermark,proto3" json:"watermark,omitempty"` // No change under the request's prefix has this log index or a lower one.
+	// For the first request of a flush, the other namespaces that may have changes under its prefix.
+	Overlaps      []uint32 `protobuf:"varint,90,rep,packed,name=overlaps,proto3" json:"overlaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -536,6 +547,13 @@ func (x *Backlog) GetWatermark() uint64 {
 		return x.Watermark
 	}
 	return 0
+}
+
+func (x *Backlog) GetOverlaps() []uint32 {
+	if x != nil {
+		return x.Overlaps
+	}
+	return nil
 }
 
 // DirectoryBacklog describes the queued changes of the writers that have declared one directory.
@@ -2967,7 +2985,7 @@ var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xf3\x01\n" +
+	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x8d\x02\n" +
 	"\x0eBacklogRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
@@ -2976,7 +2994,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x05flush\x18\x05 \x01(\bR\x05flush\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
 	"\x06writer\x18P \x01(\bR\x06writer\x12\x1c\n" +
-	"\tdirectory\x18F \x01(\fR\tdirectory\"\x9f\x06\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\x12\x18\n" +
+	"\aoverlap\x18Z \x01(\rR\aoverlap\"\xbb\x06\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -3005,7 +3024,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12.\n" +
 	"\x13awaits_late_request\x18= \x01(\bR\x11awaitsLateRequest\x12:\n" +
 	"\vdirectories\x18F \x03(\v2\x18.kvd.v1.DirectoryBacklogR\vdirectories\x12\x1c\n" +
-	"\twatermark\x18G \x01(\x04R\twatermark\"\xe7\x01\n" +
+	"\twatermark\x18G \x01(\x04R\twatermark\x12\x1a\n" +
+	"\boverlaps\x18Z \x03(\rR\boverlaps\"\xe7\x01\n" +
 	"\x10DirectoryBacklog\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n" +
 	"\achanges\x18\x02 \x01(\x03R\achanges\x12\x14\n" +
