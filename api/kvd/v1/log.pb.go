@@ -372,7 +372,7 @@ type PutOp struct {
 	ExpiresUnixMs  int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
 	Writer         *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
 	Immutable      bool                   `protobuf:"varint,7,opt,name=immutable,proto3" json:"immutable,omitempty"`                                    // Whether the namespace is immutable.
-	Owner          string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`                                             // The caller's token ID, which must match the writer's owner.
+	Owner          string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`                                             // Identifies the calling client, and must match the writer's owner.
 	Attributes     []byte                 `protobuf:"bytes,9,opt,name=attributes,proto3" json:"attributes,omitempty"`                                   // See layout.Attributes.
 	ModifiedUnixMs int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
 	Arrival        *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WriteBackKey.
@@ -755,7 +755,7 @@ func (*PrepareHashOp) Descriptor() ([]byte, []int) {
 
 type OpenWriterOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Owner         string                 `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"` // The caller's token ID; empty if authentication is disabled.
+	Owner         string                 `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"` // Identifies the calling client; empty if authentication is disabled.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -228,9 +228,11 @@ type OpenPieceRequest struct {
 	MaxChunks   uint32                 `protobuf:"varint,6,opt,name=max_chunks,json=maxChunks,proto3" json:"max_chunks,omitempty"` // The most that the writer will send, or zero if it does not know.
 	// Higher than in all earlier requests of the upload, including those that this one retries, so that a
 	// delayed request cannot replace a piece that is in use.
-	Attempt       uint64   `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	LocalNodes    []uint64 `protobuf:"varint,8,rep,packed,name=local_nodes,json=localNodes,proto3" json:"local_nodes,omitempty"`    // The nodes on the writer's host.
-	FailedNodes   []uint64 `protobuf:"varint,9,rep,packed,name=failed_nodes,json=failedNodes,proto3" json:"failed_nodes,omitempty"` // The writer's requests to these failed, so they are chosen last.
+	Attempt     uint64   `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	LocalNodes  []uint64 `protobuf:"varint,8,rep,packed,name=local_nodes,json=localNodes,proto3" json:"local_nodes,omitempty"`    // The nodes on the writer's host.
+	FailedNodes []uint64 `protobuf:"varint,9,rep,packed,name=failed_nodes,json=failedNodes,proto3" json:"failed_nodes,omitempty"` // The writer's requests to these failed, so they are chosen last.
+	// The holders of the pieces that the writer has lately left for being slow, once for each time.
+	SlowNodes     []uint64 `protobuf:"varint,10,rep,packed,name=slow_nodes,json=slowNodes,proto3" json:"slow_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -324,6 +326,13 @@ func (x *OpenPieceRequest) GetLocalNodes() []uint64 {
 func (x *OpenPieceRequest) GetFailedNodes() []uint64 {
 	if x != nil {
 		return x.FailedNodes
+	}
+	return nil
+}
+
+func (x *OpenPieceRequest) GetSlowNodes() []uint64 {
+	if x != nil {
+		return x.SlowNodes
 	}
 	return nil
 }
@@ -772,7 +781,7 @@ func (x *Assignment) GetCopyId() uint64 {
 type PrepareCopyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Assignment    *Assignment            `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
-	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`                   // The ID of the only token that may send chunks.
+	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`                   // Identifies the only client that may send chunks.
 	DryRun        bool                   `protobuf:"varint,10,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"` // Only check that the node could create the file.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1390,7 +1399,7 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x16\n" +
 	"\x06synced\x18\x03 \x01(\bR\x06synced\x12\x18\n" +
 	"\astalled\x18\n" +
-	" \x01(\bR\astalled\"\xa1\x02\n" +
+	" \x01(\bR\astalled\"\xc0\x02\n" +
 	"\x10OpenPieceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1b\n" +
@@ -1404,7 +1413,10 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\aattempt\x18\a \x01(\x04R\aattempt\x12\x1f\n" +
 	"\vlocal_nodes\x18\b \x03(\x04R\n" +
 	"localNodes\x12!\n" +
-	"\ffailed_nodes\x18\t \x03(\x04R\vfailedNodes\"\xf2\x01\n" +
+	"\ffailed_nodes\x18\t \x03(\x04R\vfailedNodes\x12\x1d\n" +
+	"\n" +
+	"slow_nodes\x18\n" +
+	" \x03(\x04R\tslowNodes\"\xf2\x01\n" +
 	"\x10SealPieceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1b\n" +

@@ -1097,7 +1097,7 @@ type UploadRecord struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Owner       string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"` // The writer's token ID.
+	Owner       string                 `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"` // Identifies the writing client.
 	State       UploadRecord_State     `protobuf:"varint,6,opt,name=state,proto3,enum=kvd.v1.UploadRecord_State" json:"state,omitempty"`
 	// When an open upload expires or a replaced one retires. Zero until the sweeper has started the
 	// grace period of a replaced upload.
