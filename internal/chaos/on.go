@@ -31,6 +31,8 @@ var names = [variants]string{
 	ForgetTerm:          "forget-term",
 	SnapshotUnannounced: "snapshot-unannounced",
 	RetryTwice:          "retry-twice",
+	IncrementTwice:      "increment-twice",
+	TokenFromLease:      "token-from-lease",
 	ExpiryUnfenced:      "expiry-unfenced",
 	OldTermAcknowledged: "old-term-acknowledged",
 	ConfigIgnored:       "config-ignored",

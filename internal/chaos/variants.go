@@ -28,6 +28,10 @@ const (
 	SnapshotUnannounced
 	// RetryTwice applies a retried write a second time.
 	RetryTwice
+	// IncrementTwice keeps no result of an increment, so that a retry adds again.
+	IncrementTwice
+	// TokenFromLease uses the ID of a lock's lease as its fencing token.
+	TokenFromLease
 	// ExpiryUnfenced deletes an expired key without checking its version, so it can delete a newer
 	// value.
 	ExpiryUnfenced

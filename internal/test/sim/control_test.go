@@ -29,7 +29,7 @@ const checkTimeout = 5 * time.Second
 // trigger within a few hundred seeds. They run only when -variant names them;
 // "make jepsen-controls" checks them.
 var rareVariants = []string{
-	"overwrite-reversed",
+	"overwrite-reversed", "increment-twice", "token-from-lease",
 	// Unit tests catch these.
 	"rows-unfenced",
 	"upload-unordered", "key-unordered", "merged-across", "log-unordered", "delete-before-log", "late-request-ignored",
