@@ -150,6 +150,15 @@ func (s *Shard) Skip(key []byte) {
 	s.nonResidentLocked(s.table, h, key)
 }
 
+// EnsureTable publishes an empty index if the shard has none and there is memory for one.
+func (s *Shard) EnsureTable() {
+	s.beginWrite()
+	defer s.endWrite()
+	if !s.dropped && s.table == nil {
+		s.makeTableLocked(&s.table)
+	}
+}
+
 func (s *Shard) locationLocked(b block) Location {
 	head := b.header()
 	return Location{Place: b.place(), Length: head.Size(), Version: head.Version, LayoutGen: s.rec.layoutGen()}
