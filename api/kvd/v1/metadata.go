@@ -7,3 +7,7 @@ const ClusterIDHeader = "kvd-cluster-id"
 // RequesterHeader is the gRPC metadata key that names the program whose credentials the local cache uses for a
 // request. Other nodes ignore it.
 const RequesterHeader = "kvd-requester"
+
+// ClientSecretHeader is the gRPC metadata key of a random value that a client sends with its token. It
+// grants nothing, but lets the client continue its writes after the token has been replaced.
+const ClientSecretHeader = "kvd-client-secret"
