@@ -43,12 +43,16 @@ Details = dict[str, Any]
 _IGNORED_OPTIONS = {
     "asynchronous",
     "auto_mkdir",
+    "client_kwargs",
     "default_fill_cache",
     "listings_expiry_time",
     "loop",
     "max_paths",
     "use_listings_cache",
 }
+# The library datasets passes these settings of HTTP to any file system. Others, such as the
+# endpoint_url of s3fs, may select another bucket, so they must not be ignored.
+_IGNORED_CLIENT_KWARGS = {"requote_redirect_url", "trust_env"}
 
 # The directories that this process has created and that hold no file yet, by cluster address.
 # fsspec makes a file system for each thread, so they cannot belong to an instance.
@@ -100,6 +104,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self.batch_size = batch_size if batch_size and batch_size > 0 else 32
         self.default_block_size = default_block_size
         self.default_cache_type = default_cache_type or "none"
+        if unknown := (options.get("client_kwargs") or {}).keys() - _IGNORED_CLIENT_KWARGS:
+            raise InvalidError(f"kvd cannot apply the client_kwargs {sorted(unknown)}; remove them")
         self._options = {name: options[name] for name in options.keys() - _IGNORED_OPTIONS}
         inspect.signature(Client).bind("namespace", **self._options)  # reject misspelled options
         self._clients: dict[str, Client] = {}

@@ -1,6 +1,10 @@
 """Third-party libraries that reach kvd through fsspec."""
 
+import re
+from pathlib import Path
+
 import datasets
+import datasets.distributed
 import fsspec
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -9,6 +13,8 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 import webdataset
+
+import kvd
 
 
 @pytest.fixture
@@ -58,6 +64,38 @@ def test_hugging_face_streaming(url, kind, tmp_path, monkeypatch):
     )
     loader = torch.utils.data.DataLoader(stream, batch_size=None, num_workers=2)
     assert sorted(row["id"] for row in loader) == list(range(100))
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "json.gz", "jsonl.zst"])
+def test_the_guides_recipe_streams_one_revision(origin, key, suffix, tmp_path, monkeypatch):
+    monkeypatch.setattr("datasets.config.HF_UPDATE_DOWNLOAD_COUNTS", False)
+    monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", tmp_path)
+    kind = "parquet" if suffix == "parquet" else "json"
+
+    def add_file(number):
+        rows = datasets.Dataset.from_dict({"id": range(number * 50, number * 50 + 50)})
+        with fsspec.open(f"{origin}/{key}/{number}.{suffix}", "wb", compression="infer") as file:
+            getattr(rows, f"to_{kind}")(file)
+
+    add_file(0)
+    add_file(1)
+    with kvd.Client(f"file://{origin}/{key}") as client:
+        client.refresh()
+        client.tag(suffix)
+        add_file(2)
+        client.refresh()
+
+    guide = (Path(__file__).parents[3] / "docs/guides/samples.md").read_text()
+    (recipe,) = re.findall(r"```python\n(rows = datasets.*?)```", guide, re.DOTALL)
+    recipe = recipe.replace("s3://datasets/web/*.parquet", f"file://{origin}/{key}/*.{suffix}")
+    recipe = recipe.replace('"parquet"', repr(kind)).replace('"v1"', repr(suffix))
+    seen = []
+    for rank in range(2):
+        variables = {"datasets": datasets, "rank": rank, "world_size": 2}
+        exec(recipe, variables)
+        loader = torch.utils.data.DataLoader(variables["rows"], batch_size=None, num_workers=1)
+        seen += [row["id"] for row in loader]
+    assert sorted(seen) == list(range(100))
 
 
 def test_webdataset(url):
