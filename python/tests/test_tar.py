@@ -4,6 +4,7 @@ import io
 import itertools
 import os
 import random
+import subprocess
 import tarfile
 
 import pytest
@@ -56,3 +57,41 @@ def test_the_shortcut_changes_no_result():
             cases.append(good[:at] + bytes([rng.choice(b"\0\n ./_0179abxL\x80")]) + good[at + 1 :])
         for data in cases:
             assert outcome(_tar.decode, data) == outcome(_tar._interpret, data), f"KVD_SEED={SEED}"
+
+
+def samples_of(archive):
+    offsets = [*_tar.scan(io.BytesIO(archive), len(archive)), len(archive)]
+    ranges = itertools.pairwise(offsets)
+    return [_tar.decode(memoryview(archive[start:end]), "url", False) for start, end in ranges]
+
+
+def link_to_label(kind):
+    link = tarfile.TarInfo("b.cls")
+    link.type = kind
+    link.linkname = "a.cls"
+    return [("a.jpg", b"A"), ("a.cls", b"1"), ("b.jpg", b"B"), (link, None)]
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        [("a.jpg", b"A"), ("b.jpg", b"B"), ("a.cls", b"1"), ("b.cls", b"1")],
+        link_to_label(tarfile.LNKTYPE),
+        link_to_label(tarfile.SYMTYPE),
+    ],
+    ids=["unsorted", "hard link", "symbolic link"],
+)
+def test_partial_samples_are_refused_with_a_remedy_that_works(tmp_path, members):
+    archive = tar_of(members)
+    with pytest.raises(ValueError, match="repack it with") as raised:
+        samples_of(archive)
+    subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, check=True)
+    remedy = str(raised.value).partition("repack it with")[2].split()
+    samples = samples_of(subprocess.check_output([*remedy, "."], cwd=tmp_path))
+    assert [(sample["jpg"], sample["cls"]) for sample in samples] == [(b"A", b"1"), (b"B", b"1")]
+
+
+def test_whole_samples_may_share_a_name():
+    names = "a.jpg", "a.cls", "b.jpg", "a.cls", "a.jpg"
+    samples = samples_of(tar_of((name, b"") for name in names))
+    assert [sample["__key__"] for sample in samples] == ["a", "b", "a"]

@@ -11,8 +11,10 @@ their middle before it. These tell a sampler which node owns a sample without al
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import hashlib
 import json
+import posixpath
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator
@@ -20,7 +22,7 @@ from typing import BinaryIO, NamedTuple
 
 from . import _tar
 from ._client import Client
-from ._errors import DeniedError, FormatError
+from ._errors import DeniedError, FormatError, InvalidError
 from ._log import log
 from ._ranges import RUN_SIZE
 from ._types import Info, encode_key
@@ -28,37 +30,31 @@ from ._types import Info, encode_key
 OFFSET_SIZE = 8
 INDEX_PREFIX = "offsets/"
 
-TOKEN_SUFFIXES = ".bin", ".npy"
-_MAX_METADATA_SHARE = 0.05  # of the bytes of the files that hold samples
+# The names of files that describe a dataset of any format, in lowercase.
+_DESCRIPTION = re.compile(
+    r"(^|/)(readme|license)[^/]*$|\.(md|yaml|yml|idx|index|md5|sha256)$"
+    rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}-[0-9]+$"
+)
 _COMPRESSED_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|lz|lz4|lzo|zst|zstd|br|snappy|zip|z)$")
 _COMPRESSED_TAR_SUFFIX = re.compile(r"\.(tgz|tbz|tbz2|txz|tzst)$")
 _COMPRESSED_DATA = re.compile(rb"BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
-# The first bytes of formats that are often named .bin, but hold more than tokens.
-_HEADERS = {
-    rb"(\x88\xd8|\xa1\xd9|\x8a\xd8)\x34\x01[\x01-\x0f]\0\0\0": (
-        "has the header of llm.c; remove its first 1024 bytes"
-    ),
-    rb"\x93NUMPY": "has the header of NumPy; rename it to end in .npy",
-    rb"MMIDIDX\0|TNTIDX\0\0": "is an index of Megatron or fairseq; leave it out",
-    rb"LITPKDS": "has the header of a LitGPT packed dataset; remove its first 24 bytes",
-    rb"PK\x03\x04": "is a zip archive, such as torch.save writes; use numpy.save instead",
-    rb"\x80\x02\x8a\x0a\x6c\xfc\x9c\x46": "was written by torch.save; use numpy.save instead",
-    rb'....\0\0\0\0\{"[ -~]{6}': "has the header of safetensors; use numpy.save instead",
-    rb"version https://git-lfs": "is a pointer of Git LFS; run git lfs pull, and refresh",
-}
-_LITDATA_CHUNK = re.compile(r"(.*/)?chunk-[0-9]+-[0-9]+\.bin")
-# An index of Megatron or fairseq begins with a magic string, a version and the tokens' type.
-_MEGATRON_INDEX = re.compile(rb"(?:MMIDIDX|TNTIDX)\0\0\x01\0{7}(.)", re.DOTALL)
-_MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2", 9: "<u4", 10: "<u8"}
 MAGIC_SIZE = 4096
 """The bytes at the start of a file by which compression and headers are recognized."""
 _INDEX_NAME = re.compile(rf"{INDEX_PREFIX}([0-9a-f]{{32}})-([0-9]+)")
 
 
+class Suffixes(NamedTuple):
+    """How the names of a format's files end, in lowercase."""
+
+    data: tuple[str, ...]
+    metadata: tuple[str, ...] = ()
+    """Of the files that tools write beside the data, and that cannot be in its format."""
+
+
 class Format(NamedTuple):
     """A format whose samples can be found only by reading the whole file."""
 
-    suffixes: tuple[str, ...]
+    suffixes: Suffixes
     scan: Callable[[BinaryIO, int], Iterator[int]]
     """Yields the offsets of the samples in a file of the given size, or raises `ValueError`."""
 
@@ -79,36 +75,54 @@ def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
         start = end
 
 
-TAR = Format((".tar",), _tar.scan)
-JSON_LINES = Format((".jsonl", ".ndjson"), _scan_lines)
+TAR = Format(Suffixes((".tar",), metadata=(".json", ".parquet", ".csv", ".txt")), _tar.scan)
+JSON_LINES = Format(Suffixes((".jsonl", ".ndjson")), _scan_lines)
 
 
-def select_files(files: Iterable[Info], suffixes: tuple[str, ...]) -> list[Info]:
-    """Return the files that have one of `suffixes`, including compressed ones."""
-    return [file for file in files if _uncompressed_name(file.key).endswith(suffixes)]
+def list_files(
+    client: Client, prefix: str, suffixes: tuple[str, ...], pattern: str | None
+) -> tuple[list[Info], list[Info]]:
+    """Return the files under `prefix` that hold samples, and the others.
 
-
-def list_files(client: Client, prefix: str, suffixes: tuple[str, ...]) -> list[Info]:
-    """Return the files under `prefix` that have one of `suffixes`.
-
-    Like a shell's patterns, it omits hidden names, under which editors and archivers keep copies.
-    It warns if the other files are too large to be metadata, since they may be samples too.
+    The former match `pattern` after the prefix or, without a pattern, have one of `suffixes`,
+    compressed or not. Like a shell, it omits hidden names, under which editors and archivers keep
+    copies.
     """
-    visible = [file for file in client.list(prefix) if "/." not in f"/{file.key}"[len(prefix) :]]
-    files = select_files(visible, suffixes)
-    selected = {file.key for file in files}
-    ignored = [file for file in visible if file.key not in selected]
-    ignored_size = sum(file.size for file in ignored)
-    if files and ignored_size > _MAX_METADATA_SHARE * sum(file.size for file in files):
-        largest = max(ignored, key=lambda file: file.size)
-        log.warning(
-            "ignoring %d files of %d bytes in all, such as %r, because they do not end in %s",
-            len(ignored),
-            ignored_size,
-            largest.key,
-            " or ".join(suffixes),
-        )
-    return files
+    selected, others, hidden = [], [], []
+    for file in client.list(prefix):
+        if pattern is None:
+            matches = _uncompressed_name(file.key).endswith(suffixes)
+        else:
+            matches = fnmatch.fnmatchcase(file.key[len(prefix) :], pattern)
+        is_hidden = "/." in f"/{file.key}"[len(prefix) :]
+        if matches and is_hidden:
+            hidden.append(file)
+        elif matches:
+            selected.append(file)
+        elif not is_hidden:
+            others.append(file)
+    if hidden:
+        log.warning("ignoring %d hidden files, such as %r", len(hidden), hidden[0].key)
+    return selected, others
+
+
+def check_only_metadata(selected: list[Info], others: list[Info], suffixes: Suffixes) -> None:
+    """Raise `InvalidError` if one of the files that a dataset would leave out may hold samples."""
+    unknown = [file for file in others if not _is_metadata(file, suffixes)]
+    if not unknown:
+        return
+    largest = max(unknown, key=lambda file: file.size)
+    _, extension = posixpath.splitext((selected or [largest])[0].key)
+    raise InvalidError(
+        f"{len(unknown)} of {len(selected) + len(others)} files, such as {largest.key!r}, may "
+        f"hold samples but do not end in {' or '.join(suffixes.data)}; "
+        f"say which files to read, as in pattern='*{extension}'"
+    )
+
+
+def _is_metadata(file: Info, suffixes: Suffixes) -> bool:
+    name = _uncompressed_name(file.key)
+    return not file.size or name.endswith(suffixes.metadata) or bool(_DESCRIPTION.search(name))
 
 
 def check_uncompressed(key: str, start: bytes | memoryview = b"") -> None:
@@ -127,29 +141,6 @@ def _is_gzip(start: bytes | memoryview) -> bool:
         return bool(stream.decompress(start[:MAGIC_SIZE])) or stream.eof
     except zlib.error:
         return False
-
-
-def check_only_tokens(key: str, start: bytes) -> None:
-    """Raise `FormatError` if the first bytes of a .bin file are known not to be tokens."""
-    check_uncompressed(key, start)
-    for magic, problem in _HEADERS.items():
-        if re.match(magic, start, re.DOTALL):
-            raise FormatError(f"a .bin file must hold only tokens, but {key!r} {problem}")
-    # LitData has no magic number. It writes the number of items, and then their offsets.
-    items, first_offset = (int.from_bytes(start[i : i + 4], "little") for i in (0, 4))
-    if _LITDATA_CHUNK.fullmatch(key) and first_offset == 4 * (items + 2):
-        raise FormatError(f"{key!r} is a chunk of LitData; read it with LitData, on a mount")
-
-
-def megatron_dtype(key: str, start: bytes) -> str | None:
-    """Return the type of tokens that an .idx file records, if it is one of Megatron or fairseq."""
-    header = _MEGATRON_INDEX.match(start)
-    if not header:
-        return None
-    code = ord(header[1])
-    if code not in _MEGATRON_TYPES:
-        raise FormatError(f"tokens must be integers, but {key!r} records another type")
-    return _MEGATRON_TYPES[code]
 
 
 def _uncompressed_name(key: str) -> str:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import abc
 import hashlib
-import io
 import itertools
-import math
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -14,21 +12,19 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike
 
-from ._batch import batched
+from . import _tokens
 from ._client import Client
-from ._errors import Error, FormatError, InvalidError, NotFoundError, NotListedError, OriginError
+from ._errors import Error, FormatError, InvalidError, NotFoundError, OriginError
 from ._formats import (
     MAGIC_SIZE,
-    TOKEN_SUFFIXES,
     Format,
-    check_only_tokens,
+    Suffixes,
+    check_only_metadata,
     check_uncompressed,
     index_key,
     list_files,
     list_indexes,
-    megatron_dtype,
     refresh_indexes,
-    select_files,
 )
 from ._locality import Indices, Numbers, Owner
 from ._log import log
@@ -41,7 +37,6 @@ from ._types import Info, decode_key, encode_key
 # The chunk at each end of a span is fetched for two windows, which adds 3% to a span of this size.
 _MIN_SPAN = 32 << 20
 _MAX_SPANS_PER_WINDOW = 1024
-_MAX_NPY_HEADER = 16 << 10
 
 
 class FileSamples(Source):
@@ -157,8 +152,10 @@ class IndexedSamples(FileSamples):
     `revision` is the one that the user has asked for, if any, and is used only in advice.
     """
 
-    def __init__(self, source: Source, kind: Format, index: Client, revision: str | None) -> None:
-        files = _find_files(source, kind.suffixes)
+    def __init__(
+        self, source: Source, kind: Format, pattern: str | None, index: Client, revision: str | None
+    ) -> None:
+        files = _find_files(source, kind.suffixes, pattern)
         data = source.client
         indexed = list_indexes(index, data, files)
         if any(file.key not in indexed for file in files):
@@ -169,12 +166,12 @@ class IndexedSamples(FileSamples):
             raise NotFoundError(
                 f"{len(missing)} of {len(files)} files, such as {missing[0].key!r}, have no "
                 f"complete index of their current version; run "
-                f"{_index_command(source, index.namespace, revision)}"
+                f"{_index_command(source, pattern, index.namespace, revision)}"
             )
         counts = [indexed[file.key] for file in files]
         keys = [index_key(data, file, indexed[file.key]) for file in files]
         self._offsets = Offsets(index, keys, files, counts)
-        super().__init__(source, files, counts, kind.suffixes[0])
+        super().__init__(source, files, counts, kind.suffixes.data[0])
         for number, file in enumerate(files):
             if not counts[number]:
                 self._check_empty(kind, number, file)
@@ -207,7 +204,7 @@ class IndexedSamples(FileSamples):
         return self._offsets.samples_before_runs()
 
 
-def open_indexes(source: Source, url: str, revision: str | None) -> Client:
+def open_indexes(source: Source, pattern: str | None, url: str, revision: str | None) -> Client:
     """Return a client for the indexes of `source`, which the caller must close."""
     try:
         return source.client._sibling(url)
@@ -216,14 +213,18 @@ def open_indexes(source: Source, url: str, revision: str | None) -> Client:
             raise
         raise NotFoundError(
             f"failed to open the indexes: {error}; if you have yet to build them, run "
-            f"{_index_command(source, url, revision)}"
+            f"{_index_command(source, pattern, url, revision)}"
         ) from error
 
 
-def _index_command(source: Source, index_url: str, revision: str | None) -> str:
+def _index_command(
+    source: Source, pattern: str | None, index_url: str, revision: str | None
+) -> str:
     words = ["python", "-m", "kvd.index", source.client.namespace, index_url]
     if isinstance(source, Listing) and source.prefix:
         words += "--prefix", decode_key(source.prefix)
+    if pattern:
+        words += "--pattern", pattern
     if revision:
         words += "--revision", revision
     return shlex.join(words)
@@ -234,9 +235,18 @@ class TokenSamples(FileSamples):
 
     dtype: np.dtype[Any]
 
-    def __init__(self, source: Source, length: int, stride: int, dtype: DTypeLike | None) -> None:
-        files = _find_files(source, TOKEN_SUFFIXES)
-        headers = _read_npy_headers(source.client, files)
+    def __init__(
+        self,
+        source: Source,
+        pattern: str | None,
+        length: int,
+        stride: int,
+        dtype: DTypeLike | None,
+        header: int | None,
+    ) -> None:
+        files = _find_files(source, _tokens.SUFFIXES, pattern)
+        headers = _tokens.read_npy_headers(source.client, files) if header is None else {}
+        self._header = header or 0
         if dtype is None and len(headers) < len(files):
             raw = next(file.key for file in files if file.key not in headers)
             raise InvalidError(f"{raw!r} does not record the type of its tokens; pass dtype=")
@@ -246,7 +256,9 @@ class TokenSamples(FileSamples):
 
         starts, counts = [], []
         for file in files:
-            start, found = headers.get(file.key, (0, self.dtype))
+            start, found = headers.get(file.key, (self._header, self.dtype))
+            if file.size < start:
+                raise FormatError(f"{file.key!r} is shorter than a header of {start} bytes")
             if found != self.dtype:
                 raise FormatError(f"{file.key!r} has tokens of type {found}, not {self.dtype}")
             tokens, rest = divmod(file.size - start, self.dtype.itemsize)
@@ -259,7 +271,7 @@ class TokenSamples(FileSamples):
         self._starts = np.array(starts, np.int64)
         self._length = length * self.dtype.itemsize
         self._stride = stride * self.dtype.itemsize
-        super().__init__(source, files, counts, (length, stride, self.dtype.str))
+        super().__init__(source, files, counts, (length, stride, self.dtype.str, self._header))
         self._unchecked = {encode_key(f.key): f.size for f in files if f.key not in headers}
 
         short = [file.key for file, count in zip(files, counts, strict=True) if not count]
@@ -271,7 +283,7 @@ class TokenSamples(FileSamples):
             log.warning(message, len(short), len(files), short[0], length)
 
     def check_files(self, keys: Iterable[bytes]) -> None:
-        """Raise `FormatError` if one of these files is compressed, has a header or another type.
+        """Raise `FormatError` if one of these files is compressed, or has another header or type.
 
         Each file is checked when it is first used, because fetching the start of every file in
         advance would delay the job.
@@ -281,24 +293,9 @@ class TokenSamples(FileSamples):
             return
         ranges = [(key, 0, min(size, MAGIC_SIZE)) for key, size in sizes.items()]
         for key, start in zip(sizes, self.client.get_ranges(ranges), strict=True):
-            check_only_tokens(decode_key(key), start)
-            self._check_megatron_index(decode_key(key))
+            _tokens.check_header(decode_key(key), sizes[key], start, self._header, self.dtype)
+            _tokens.check_metadata(self.client, decode_key(key), self.dtype)
             self._unchecked.pop(key, None)
-
-    def _check_megatron_index(self, key: str) -> None:
-        """Compare the type of the tokens with the one in the file's .idx file, if it has one."""
-        index = key[: -len(".bin")] + ".idx"
-        try:
-            size = self.client.stat(index).size
-        except (NotFoundError, NotListedError):
-            return
-        (start,) = self.client.get_ranges([(index, 0, min(size, MAGIC_SIZE))])
-        recorded = megatron_dtype(index, start)
-        if recorded and self.dtype != recorded:
-            raise FormatError(
-                f"{key!r} has tokens of type {np.dtype(recorded)}, not {self.dtype}, "
-                f"according to {index!r}"
-            )
 
     def _locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
         return self._starts[files] + samples * self._stride, np.full(len(files), self._length)
@@ -310,37 +307,7 @@ class TokenSamples(FileSamples):
             yield np.clip(-(-distances // self._stride), 0, count)
 
 
-def _read_npy_headers(client: Client, files: list[Info]) -> dict[str, tuple[int, np.dtype[Any]]]:
-    """Return the offset and type of the array in each .npy file, by key."""
-    headers = {}
-    for batch in batched((file for file in files if file.key.lower().endswith(".npy")), 256):
-        ranges = [(file.key, 0, min(file.size, _MAX_NPY_HEADER)) for file in batch]
-        for file, start in zip(batch, client.get_ranges(ranges), strict=True):
-            check_uncompressed(file.key, start)
-            headers[file.key] = _parse_npy_header(file, io.BytesIO(start))
-    return headers
-
-
-def _parse_npy_header(file: Info, start: io.BytesIO) -> tuple[int, np.dtype[Any]]:
-    npy = np.lib.format
-    try:
-        is_first_version = npy.read_magic(start) == (1, 0)
-        read_header = npy.read_array_header_1_0 if is_first_version else npy.read_array_header_2_0
-        shape, is_fortran, dtype = read_header(start)
-    except Exception as error:  # NumPy also lets the errors of Python's tokenizer through
-        raise FormatError(f"the .npy header of {file.key!r} is damaged: {error}") from None
-    if is_fortran:
-        raise FormatError(f"{file.key!r} is in Fortran order; save np.ascontiguousarray of it")
-    size = start.tell() + math.prod(shape) * dtype.itemsize
-    if size != file.size:
-        raise FormatError(
-            f"{file.key!r} is truncated or damaged: it has {file.size} bytes, "
-            f"but its header describes {size}"
-        )
-    return start.tell(), dtype
-
-
-def _find_files(source: Source, suffixes: tuple[str, ...]) -> list[Info]:
+def _find_files(source: Source, suffixes: Suffixes, pattern: str | None) -> list[Info]:
     client = source.client
     if not source.revision:
         raise InvalidError(
@@ -348,17 +315,21 @@ def _find_files(source: Source, suffixes: tuple[str, ...]) -> list[Info]:
             "the job; use the URL of a bucket or directory, and a prefix or results of Client.list"
         )
     if isinstance(source, Listing):
-        files = list_files(client, decode_key(source.prefix), suffixes)
-        where = f"under {decode_key(source.prefix)!r}"
-    else:
-        files = select_files(map(client.stat, source.keys()), suffixes)
+        prefix = decode_key(source.prefix)
+        files, others = list_files(client, prefix, suffixes.data, pattern)
+        if pattern is None:
+            check_only_metadata(files, others, suffixes)
+        where = f"under {prefix!r} in {client.namespace!r}"
+    elif pattern is None:
+        files = list(map(client.stat, source.keys()))
+        others = []
         where = "among the keys"
-        for key in sorted(set(source.keys()) - {file.key for file in files}):
-            raise InvalidError(f"{key!r} does not end in {' or '.join(suffixes)}")
+    else:
+        raise InvalidError("pass either the keys of the files or pattern=, not both")
     if not files:
-        raise NotFoundError(
-            f"no file {where} in {client.namespace!r} ends in {' or '.join(suffixes)}"
-        )
+        rule = f"matches {pattern!r}" if pattern else f"ends in {' or '.join(suffixes.data)}"
+        example = f", but there is {others[0].key!r}" if others else ""
+        raise NotFoundError(f"no file {where} {rule}{example}")
     for file in files:
         check_uncompressed(file.key)
     return files

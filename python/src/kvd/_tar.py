@@ -21,8 +21,14 @@ _READ_SIZE = 16 << 20
 _MAX_PADDING = 4 << 20  # tar pads an archive to a whole record, of 10 KiB by default
 
 _REGULAR = b"0\x007"
+_LINKS = b"12"
 _WITHOUT_DATA = b"123456"  # links, devices, directories and pipes, whatever their size field says
 _PAX, _GLOBAL_PAX, _LONG_NAME, _SPARSE = b"xX", ord("g"), ord("L"), ord("S")
+
+_REPACK = (
+    "extract the archive, and repack it with "
+    "tar --create --sort=name --dereference --hard-dereference"
+)
 
 _RELEVANT_PAX = re.compile(rb" (?:path=|size=|GNU\.sparse\.)")
 _METADATA = re.compile(r"__[^/]*__(?:$|/)")
@@ -51,10 +57,19 @@ def scan(file: BinaryIO, size: int) -> Iterator[int]:
 
     A sample begins where the previous one ends, so it includes the members that are skipped.
     """
-    current, extensions, previous_end = None, set(), 0
+    current = None
+    extensions: set[str] = set()
+    previous_end = 0
+    # A name may return for another whole sample. If it returns with a new extension, it continues
+    # a sample that a reader would get in parts.
+    earlier: dict[str, set[str]] = {}
     for base, extension, start, end in _members(_FileSlices(file), size, is_archive=True):
         if base != current:
-            current, extensions = base, {"__key__", "__url__"}
+            if base in earlier and extension not in earlier[base]:
+                raise ValueError(f"the members of the sample {base!r} are not adjacent; {_REPACK}")
+            current = base
+            extensions = {"__key__", "__url__"}
+            earlier[base] = extensions
             yield previous_end
         if extension in extensions:
             raise ValueError(
@@ -137,7 +152,7 @@ def _members(
         if offset > length:
             break
 
-        if kind in _REGULAR:
+        if kind in _REGULAR or kind in _LINKS:
             path = name.partition(b"\0")[0]
             if has_prefix:
                 path = bytes(header[_PREFIX]).partition(b"\0")[0] + b"/" + path
@@ -147,6 +162,8 @@ def _members(
             text = path.decode("utf-8", "surrogateescape")
             parts = _BASE_AND_EXTENSION.match(text)
             if parts and not (text[0] == "_" and _METADATA.match(text)):
+                if kind in _LINKS:
+                    raise ValueError(f"the member {text!r} is a link and has no data; {_REPACK}")
                 yield parts[1], parts[2].lower(), start, end
         elif kind in _PAX:
             if _RELEVANT_PAX.search(data[start:end]):  # most hold only times

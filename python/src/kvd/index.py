@@ -34,11 +34,11 @@ from ._outage import OutagePolicy
 from ._types import Info
 
 _OUTAGE_SECONDS = 600
-_SUFFIXES = TAR.suffixes + JSON_LINES.suffixes
+_SUFFIXES = TAR.suffixes.data + JSON_LINES.suffixes.data
 
 
 def _scan(data: Client, file: Info) -> array.array[int]:
-    scan = TAR.scan if file.key.lower().endswith(TAR.suffixes) else JSON_LINES.scan
+    scan = TAR.scan if file.key.lower().endswith(TAR.suffixes.data) else JSON_LINES.scan
     with data.open(file.key) as reader:
         check_uncompressed(file.key, reader.peek())
         try:
@@ -93,10 +93,11 @@ def _index_files(data: Client, indexes: Client, files: list[Info], jobs: int) ->
 
 def _run(args: argparse.Namespace) -> None:
     with Client(args.data, revision=args.revision) as client:
-        files = list_files(client, args.prefix, _SUFFIXES)
+        files, _ = list_files(client, args.prefix, _SUFFIXES, args.pattern)
         if not files:
             where = f"{args.prefix!r} of {args.data}" if args.prefix else args.data
-            raise NotFoundError(f"found no files that end in {', '.join(_SUFFIXES)} in {where}")
+            rule = f"match {args.pattern!r}" if args.pattern else f"end in {', '.join(_SUFFIXES)}"
+            raise NotFoundError(f"found no files that {rule} in {where}; name them with --pattern")
         data = client.at(files[0].revision or client.revision or "")
         part, parts = args.part
         files = files[part - 1 :: parts]
@@ -125,6 +126,10 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("data", help="the URL or namespace of the files")
     parser.add_argument("index", help="the URL under which to store the indexes")
     parser.add_argument("--prefix", default="", help="index only the keys with this prefix")
+    parser.add_argument(
+        "--pattern",
+        help="index the files that match, such as '*.json'; all but .tar files must be JSON Lines",
+    )
     parser.add_argument("--revision", help="index this revision or tag instead of the current one")
     parser.add_argument(
         "--jobs",

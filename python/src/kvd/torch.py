@@ -42,6 +42,7 @@ from ._readahead import ReadAhead
 from ._sampler import Revisioned, Sampler, advise_revisions, placement
 from ._samples import FileSamples, IndexedSamples, TokenSamples, open_indexes
 from ._sources import KeyList, Listing, Sample, Source
+from ._tokens import check_vocabulary
 from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
 from ._windows import FetchMonitor
 
@@ -538,12 +539,14 @@ class _IndexedDataset(_FileDataset[T]):
         transform: Callable[[Any], T] | None = None,
         *,
         index: str | Client,
+        pattern: str | None = None,
         revision: str | None = None,
         timeout: Duration = 600,
         views: bool = False,
         skip_invalid: bool = False,
     ) -> None:
         self._index = index
+        self._pattern = pattern
         options = {"revision": revision, "timeout": timeout, "skip_invalid": skip_invalid}
         super().__init__(client, keys, transform, views=views, **options)
 
@@ -553,9 +556,9 @@ class _IndexedDataset(_FileDataset[T]):
             index = self._index
             if not isinstance(index, Client):
                 # An open client would keep the next attempt from seeing the URL become writable.
-                index = on_error.enter_context(open_indexes(source, index, revision))
+                index = on_error.enter_context(open_indexes(source, self._pattern, index, revision))
             index = index._view(timeout_ns=self._outages.attempt_ns)
-            samples = IndexedSamples(source, self._format, index, revision)
+            samples = IndexedSamples(source, self._format, self._pattern, index, revision)
             on_error.pop_all()
         return samples
 
@@ -566,18 +569,21 @@ class TarDataset(_IndexedDataset[T]):
     A sample is a run of members whose names are equal up to the first dot of their last component.
     As in WebDataset, it is a dictionary from the lowercase rest of each name, such as "jpg", to the
     member's bytes. "__key__" is the common part of the names, and "__url__" is the key of the file.
-    Directories, links and names without an extension are skipped.
+    Directories and names without an extension are skipped.
 
     Args:
         client: The client for the URL of a bucket or directory.
-        keys: A prefix, under which other kinds of files are ignored, or the files themselves.
+        keys: A prefix, or the files themselves.
         transform: Is applied to each sample.
         index: The URL at which `python -m kvd.index` has stored the indexes of the files, or a
             client for it. A URL is opened with the settings of `client`.
+        pattern: Selects the files by what follows the prefix, such as "train-*.tar". As in
+            `fnmatch`, a star also matches slashes.
         views: Give members as `memoryview` instead of `bytes`, which saves a copy.
         revision, timeout, skip_invalid: As for `Dataset`.
 
     Raises:
+        InvalidError: There is no pattern, and a file with another suffix may hold samples.
         NotFoundError: There are no such files, or one has no index.
         FormatError: A file is compressed or, when a sample is read, its index does not fit it.
     """
@@ -609,19 +615,24 @@ class JsonLinesDataset(_IndexedDataset[T]):
 
 
 class TokenDataset(_FileDataset[T]):
-    """Sequences of tokens from .bin or .npy files, as tensors of `torch.int64`. It needs no index.
+    """Sequences of tokens from .bin, .ds or .npy files, as tensors of `torch.int64`.
 
-    A .bin file holds only tokens. An .npy file with several dimensions is read as if flattened. No
+    It needs no index. An .npy file with several dimensions is read as if flattened. No
     sequence crosses the end of a file, so tokens after a file's last whole sequence are unused.
 
     Args:
         client: The client for the URL of a bucket or directory.
-        keys: A prefix, under which other kinds of files are ignored, or the files themselves.
+        keys: A prefix, or the files themselves.
         transform: Is applied to each sequence.
         length: The number of tokens in a sequence.
         stride: The number of tokens from the start of one sequence to the start of the next. The
             default is `length`. To predict every next token, use one less.
-        dtype: The NumPy type of the tokens, such as "uint16". It is required for .bin files.
+        dtype: The NumPy type of the tokens, such as "uint16". NumPy's header makes it optional.
+        header: The number of bytes before the tokens in each file. By default, .npy files have
+            NumPy's header and others have none.
+        vocab_size: The number of distinct tokens. Reading one outside `range(vocab_size)` is an
+            error, which usually reveals a wrong `dtype` or `header`.
+        pattern: As for `TarDataset`.
         revision, timeout, skip_invalid: As for `Dataset`.
 
     Raises:
@@ -629,7 +640,7 @@ class TokenDataset(_FileDataset[T]):
         FormatError: A file is compressed, has a damaged header or another type, or is truncated.
             A .bin file that ends after a whole token cannot be told from a shorter one. Its first
             bytes are checked for compression and well-known headers when it is first read, and its
-            type against Megatron's .idx file, if it has one.
+            type against the metadata of Megatron or datatrove.
     """
 
     _source: TokenSamples
@@ -643,6 +654,9 @@ class TokenDataset(_FileDataset[T]):
         length: int,
         stride: int | None = None,
         dtype: DTypeLike | None = None,
+        header: int | None = None,
+        vocab_size: int | None = None,
+        pattern: str | None = None,
         revision: str | None = None,
         timeout: Duration = 600,
         skip_invalid: bool = False,
@@ -650,13 +664,22 @@ class TokenDataset(_FileDataset[T]):
         self._length = operator.index(length)
         self._stride = self._length if stride is None else operator.index(stride)
         self._dtype = dtype
+        self._header = header
+        self._vocab_size = vocab_size
+        self._pattern = pattern
         require_positive(length=self._length, stride=self._stride)
+        if vocab_size is not None:
+            require_positive(vocab_size=vocab_size)
+        if header is not None and operator.index(header) < 0:
+            raise InvalidError(f"header must not be negative, got {header}")
         super().__init__(
             client, keys, transform, revision=revision, timeout=timeout, skip_invalid=skip_invalid
         )
 
     def _select(self, source: Source) -> Source:
-        return TokenSamples(source, self._length, self._stride, self._dtype)
+        return TokenSamples(
+            source, self._pattern, self._length, self._stride, self._dtype, self._header
+        )
 
     def _read(self, indices: Sequence[int]) -> list[Sample]:
         samples = super()._read(indices)
@@ -665,6 +688,8 @@ class TokenDataset(_FileDataset[T]):
 
     def _convert(self, where: EncodedRange, view: memoryview) -> T:
         stored = np.frombuffer(view, self._source.dtype)
+        if self._vocab_size is not None:
+            check_vocabulary(where, stored, self._vocab_size)
         tokens = stored.astype(np.int64)
         if stored.dtype.kind == "u" and stored.itemsize == 8 and tokens.min() < 0:
             raise FormatError(

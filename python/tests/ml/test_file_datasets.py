@@ -109,9 +109,10 @@ def random_tar(rng):
     for number in range(rng.randint(0, 12)):
         base = f"{rng.choice(directories)}{rng.choice(stems)}{number}"
         names = [base + e for e in (".jpg", ".CLS", ".seg.png", ".", "", ".v__", ".json")]
-        for name in rng.sample(
-            [*names, f"h{number}/.hidden", ".top", "__a.b__"], rng.randint(1, 5)
-        ):
+        names = rng.sample([*names, ".top", "__a.b__"], rng.randint(1, 5))
+        if rng.random() < 0.3:
+            names.append(f"h{number}/.hidden")  # a sample of its own
+        for name in names:
             info = tarfile.TarInfo(name)
             info.type = rng.choice(
                 [tarfile.REGTYPE, tarfile.AREGTYPE, tarfile.CONTTYPE] * 4 + others
@@ -120,6 +121,7 @@ def random_tar(rng):
                 info.mtime = rng.choice([0, 1.5])  # a fraction takes an extended header
             data = rng.randbytes(rng.choice([0, 1, 511, 512, 513, 3000]))
             if info.issym() or info.islnk():
+                info.name = f"link{number}"  # with an extension, it would be refused
                 info.linkname = "t" * (10 if format == tarfile.USTAR_FORMAT else 300)
             if info.type in others[:-1]:
                 info.size, data = rng.choice([0, 700]), None
@@ -152,7 +154,7 @@ def test_tar_samples_equal_those_of_webdataset(files, indexed, origin, key, tmp_
     (tree / "a.link").symlink_to("a.jpg")
     (tree / "c.jpg").hardlink_to(tree / "a.jpg")
     for format in "gnu", "oldgnu", "posix", "ustar":
-        flags = f"--format={format}", "--sort=name", "--hard-dereference", "-C", tree.parent
+        flags = f"--format={format}", "--sort=name", "-h", "--hard-dereference", "-C", tree.parent
         archives[f"{format}.tar"] = subprocess.check_output(["tar", "-c", *flags, "."])
 
     url = indexed(archives)
@@ -176,7 +178,7 @@ def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
         "a.jsonl": "\n" + "".join(lines[:16]),
         "b.jsonl": "\n",
         "c.ndjson": "\N{BYTE ORDER MARK}" + "".join(lines[16:]).rstrip(),
-        "stats.json": "not a part of the dataset",
+        "README.md": "not a part of the dataset",
     }
     url = indexed({name: text.encode() for name, text in texts.items()})
     dataset = JsonLinesDataset(files, index=url)
@@ -246,6 +248,59 @@ def test_no_sample_comes_from_a_bin_file_with_a_header(files, write, start, reas
             dataset[index]
 
 
+def llm_c_file(tokens):
+    header = np.zeros(256, "<i4")
+    header[:3] = 20240520, 1, len(tokens)  # the magic number and version for GPT-2
+    return header.tobytes() + tokens.tobytes()
+
+
+TOKENS = np.arange(50_000, 50_012, dtype="<u2")
+DOLMA = {"part-0.npy": TOKENS.tobytes(), "part-0.csv.gz": gzip.compress(b"0,12,id")}
+DATATROVE = {"0.ds": TOKENS.tobytes(), "0.ds.index": bytes(8), "0.ds.metadata": b"gpt2|2\n12\n12 T"}
+LLM_C = {"web_train_1.bin": llm_c_file(TOKENS), "web_val_0.bin": llm_c_file(TOKENS[:4])}
+
+
+@pytest.mark.parametrize(
+    ("contents", "options", "mistake", "reason"),
+    [
+        pytest.param(DOLMA, {"header": 0}, {"header": None}, "pass header=0", id="dolma"),
+        pytest.param(DATATROVE, {}, {"dtype": "uint8"}, "type uint16, not uint8", id="datatrove"),
+        pytest.param(
+            LLM_C,
+            {"header": 1024, "pattern": "*_train_*"},
+            {"dtype": "uint32"},
+            "records 12 tokens",
+            id="llm.c",
+        ),
+        pytest.param(
+            {"a/b.tok": b"head" + TOKENS.tobytes()},
+            {"header": 4, "pattern": "*.tok", "vocab_size": 50_012},
+            {"vocab_size": 50_011},
+            r"'a/b\.tok' has the token 50011 at byte 26",
+            id="other",
+        ),
+    ],
+)
+def test_tokens_are_read_as_their_tools_write_them(
+    files, write, contents, options, mistake, reason
+):
+    write(contents)
+    options = {"length": 4, "dtype": "uint16"} | options
+    assert torch.cat(read_all(TokenDataset(files, **options))).tolist() == TOKENS.tolist()
+    with pytest.raises(kvd.FormatError, match=reason):
+        read_all(TokenDataset(files, **options | mistake))
+
+
+def test_json_lines_with_another_suffix(files, write, index_url):
+    write({"a.json": b"1\n2\n", "b/c.json": b"3\n"})
+    with pytest.raises(kvd.InvalidError, match=r"pattern='\*\.json'"):
+        JsonLinesDataset(files, index=index_url)
+    with pytest.raises(kvd.NotFoundError) as raised:
+        JsonLinesDataset(files, pattern="*.json", index=index_url)
+    kvd.index.main(shlex.split(str(raised.value).partition("run python -m kvd.index")[2]))
+    assert read_all(JsonLinesDataset(files, pattern="*.json", index=index_url)) == [1, 2, 3]
+
+
 def test_unusual_tokens(files, write):
     like_gzip = np.array([35615, 264, 5, 6, 7, 8, 9, 10], "<u2")
     write({"a.bin": like_gzip.tobytes(), "b.npy": npy_of(np.array([1, 1 << 63], np.uint64))})
@@ -268,12 +323,12 @@ def test_refusals(files, write, client, key, index_url):
     options = {"length": 2, "dtype": "uint8"}
     with pytest.raises(kvd.InvalidError, match="pass dtype="):
         TokenDataset(files, length=2)
-    with pytest.raises(kvd.InvalidError, match=r"'b\.txt' does not end in"):
-        TokenDataset(files, ["a.bin", "b.txt"], **options)
+    with pytest.raises(kvd.InvalidError, match="not both"):
+        TokenDataset(files, ["a.bin"], pattern="*.bin", **options)
     with pytest.raises(kvd.FormatError, match=r"'c\.tgz' is compressed"):
-        TarDataset(files, index=index_url)
+        TarDataset(files, "c", index=index_url)
     with pytest.raises(kvd.NotFoundError, match=r"ends in \.jsonl"):
-        JsonLinesDataset(files, index=index_url)
+        JsonLinesDataset(files, "b", index=index_url)
     with pytest.raises(kvd.TransformError, match=r"byte 6 of 'a\.bin'"):
         TokenDataset(files, "", json.loads, **options)[3]
     with pytest.raises(kvd.InvalidError, match="window cannot be used"):
@@ -290,8 +345,10 @@ def test_no_file_is_added_or_left_out_silently(files, write, caplog):
     files.refresh()
     with pytest.raises(kvd.InvalidError, match="pass 'train/'"):
         TokenDataset(files, "train", **options)
-    assert read_all(TokenDataset(files, "train/", first_token, **options)) == [0]
-    assert "such as 'train/b.npz'" in caplog.text
+    with pytest.raises(kvd.InvalidError, match=r"such as 'train/b\.npz'.*pattern='\*\.bin'"):
+        TokenDataset(files, "train/", **options)
+    assert read_all(TokenDataset(files, "train/", first_token, pattern="*.bin", **options)) == [0]
+    assert "ignoring 2 hidden files" in caplog.text
     assert read_all(TokenDataset(files, "train_", first_token, **options)) == [4]
     assert read_all(TokenDataset(files, "train/.old/", first_token, **options)) == [1]
 
@@ -391,14 +448,14 @@ def test_a_replaced_file_is_never_read(files, indexed, write):
     url = indexed({"a.jsonl": b"1\n2\n"})
     write({"b.bin": bytes(8)})
     files.refresh()
-    dataset = TokenDataset(files, length=2, dtype="uint8")
+    dataset = TokenDataset(files, length=2, dtype="uint8", pattern="*.bin")
     write({"b.bin": b"12345678"})
     with pytest.raises(kvd.ChangedError, match=r"b\.bin"):
         dataset[0]
     write({"a.jsonl": b"3\n4\n"})
     files.refresh()
     with pytest.raises(kvd.NotFoundError, match=r"a\.jsonl"):
-        JsonLinesDataset(files, index=url)
+        JsonLinesDataset(files, index=url, pattern="*.jsonl")
 
 
 @pytest.mark.parametrize("kind", [TarDataset, JsonLinesDataset])
