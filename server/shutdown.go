@@ -12,6 +12,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 
@@ -74,7 +75,7 @@ func notUploaded(left []*kvdv1.Backlog) error {
 			amount = fmt.Sprintf("%s (%s)", changes, humanize.IBytes(uint64(b.GetBytes())))
 		}
 		cause := cmp.Or(b.GetError().GetMessage(), "the upload was interrupted, or made no progress for --flush-timeout")
-		fmt.Fprintf(&lines, "not uploaded: %s of namespace %s: %s\n", amount, b.GetNamespace(), cause)
+		fmt.Fprintf(&lines, "not uploaded: %s of %s: %s\n", amount, objecturl.Describe(b.GetNamespace()), cause)
 	}
 	if lines.Len() > 0 {
 		errs = append(errs, fmt.Errorf("%s%w", &lines, ErrNotUploaded))

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/shellword"
 )
 
 // get reads the values of the requested keys into a shared buffer. The response body holds each
@@ -86,7 +87,7 @@ func (c *conn) withDatasetRemedy(results []client.Result) []client.Result {
 	for i := range results {
 		if err := results[i].Err; errors.Is(err, client.ErrChanged) {
 			results[i].Err = fmt.Errorf("%w; run kvctl -n %s refresh PREFIX, then create the dataset again",
-				err, c.backend.settings.Namespace)
+				err, shellword.Quote(c.backend.settings.Namespace))
 		}
 	}
 	return results

@@ -13,6 +13,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/table"
 	"github.com/jedib0t/go-pretty/v6/text"
 
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -216,7 +217,7 @@ func rate(p verbs.Port) string {
 }
 
 func (p printer) cluster(c *Cluster) {
-	p.line("\nCLUSTER at %s, namespace %s", strings.Join(c.Endpoints, ", "), c.Namespace)
+	p.line("\nCLUSTER at %s, %s", strings.Join(c.Endpoints, ", "), objecturl.Describe(c.Namespace))
 	p.line("TLS: %s; token: %s", yesNo(c.TLS), yesNo(c.Token))
 	if c.Error != "" {
 		p.line("%s", c.Error)

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/shellword"
 )
 
 // A listing is overdue once it is older than both overduePeriods refresh intervals and
@@ -37,13 +39,15 @@ func (c *checker) checkListing(l *kvdv1.ListingStatus) {
 			level = Info // whoever asked for the refresh has seen the error
 		}
 		c.add(level, RefreshFailed, nil, fmt.Sprintf(
-			"namespace %s serves a listing from %s ago, because its refresh failed (%s); to try again, "+
-				"run kvctl -n %[1]s refresh %[4]q",
-			l.GetNamespace(), formatDuration(age), l.GetRefreshError(), l.GetFailedPrefix()))
+			"%s serves a listing from %s ago, because its refresh failed (%s); to try again, "+
+				"run kvctl -n %s refresh %q",
+			objecturl.Describe(l.GetNamespace()), formatDuration(age), l.GetRefreshError(),
+			shellword.Quote(l.GetNamespace()), l.GetFailedPrefix()))
 	case period > 0 && age > max(overduePeriods*period, minOverdueAge):
 		c.add(Degraded, ListingOverdue, nil, fmt.Sprintf(
-			"namespace %s serves a listing from %s ago, but should refresh every %s; see kvctl -n %[1]s jobs, "+
+			"%s serves a listing from %s ago, but should refresh every %s; see kvctl -n %s jobs, "+
 				"or raise --refresh-every",
-			l.GetNamespace(), formatDuration(age), formatDuration(period)))
+			objecturl.Describe(l.GetNamespace()), formatDuration(age), formatDuration(period),
+			shellword.Quote(l.GetNamespace())))
 	}
 }

@@ -38,8 +38,8 @@ func (c *checker) checkOrigins() {
 			effect = "only cached objects can be read"
 		}
 		c.add(Degraded, OriginFailing, g.nodes,
-			fmt.Sprintf("origin %s of namespace %s has been failing on %s for %s, so %s: %s",
-				g.fault.GetOrigin(), namespace, formatNodes(g.nodes),
+			fmt.Sprintf("origin %s has been failing on %s for %s, so %s: %s",
+				g.fault.GetOrigin(), formatNodes(g.nodes),
 				formatDuration(time.Duration(g.fault.GetDurationMs())*time.Millisecond), effect, g.fault.GetCause()))
 	}
 }

@@ -27,14 +27,14 @@ func TestCheckOrigins(t *testing.T) {
 			Level: Degraded,
 			Code:  OriginFailing,
 			Nodes: []uint64{1, 2},
-			Text: "origin s3/a of namespace a has been failing on nodes 1, 2 " +
+			Text: "origin s3/a has been failing on nodes 1, 2 " +
 				"for 5s, so only cached objects can be read: down; wait",
 		},
 		{
 			Level: Degraded,
 			Code:  OriginFailing,
 			Nodes: []uint64{2},
-			Text: "origin nfs of namespace b has been failing on node 2 " +
+			Text: "origin nfs has been failing on node 2 " +
 				"for 5s, so clients turn to other nodes: empty; mount it",
 		},
 	}, c.report.Reasons)

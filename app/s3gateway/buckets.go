@@ -41,6 +41,9 @@ func (bucketBackend) ListBuckets(
 		if strings.Contains(ns.Name, revisionSeparator) {
 			continue // as a bucket, this name means a revision
 		}
+		if client.IsURL(ns.Name) {
+			continue // a URL becomes a bucket only once an operator names it
+		}
 		if len(buckets) > 0 && len(buckets) == int(in.MaxBuckets) {
 			out.ContinuationToken = buckets[len(buckets)-1].Name
 			break

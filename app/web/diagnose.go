@@ -11,6 +11,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 // A finding is one message at the top of the status page. It says whether clients are getting their
@@ -171,8 +172,8 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 		return newFinding(health.Info, "unmeasured", name+" is reading "+rate, workers, loopUnknown,
 			"It sees a loop that iterates, in the main thread, over a DataLoader of a kvd dataset.")
 	case rankBlocked:
-		blocked := fmt.Sprintf("Rank %d has been waiting for one batch of namespace %s for at least %.0f s.",
-			slowest.Rank, ns.Name, slowest.Blocked)
+		blocked := fmt.Sprintf("Rank %d has been waiting for one batch of %s for at least %.0f s.",
+			slowest.Rank, objecturl.Describe(ns.Name), slowest.Blocked)
 		return newFinding(health.Degraded, "blocked", name+" is blocked on "+cause.name, blocked, cause.advice)
 	}
 	switch {
@@ -264,8 +265,8 @@ func formatRate(bytesPerSecond float64) string {
 }
 
 func diagnoseFallbacks(ns *namespaceView, clients []*clientView) finding {
-	f := newFinding(health.Degraded, "fallback", fmt.Sprintf("%d of %s in namespace %s fell back to a slower transport",
-		ns.Fallbacks, english.Plural(ns.Clients, "client", ""), ns.Name))
+	f := newFinding(health.Degraded, "fallback", fmt.Sprintf("%d of %s in %s fell back to a slower transport",
+		ns.Fallbacks, english.Plural(ns.Clients, "client", ""), objecturl.Describe(ns.Name)))
 	for _, c := range clients {
 		if c.Namespace == ns.Name && c.Fallback != "" {
 			f.Details = []string{fmt.Sprintf("%s reports %q. Run kvctl doctor on its host.", c.Name, c.Fallback)}

@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 // Usage describes a namespace's use of the whole cluster.
@@ -102,7 +103,8 @@ func (a *Client) Backlogs(ctx context.Context) (map[string]client.Backlog, error
 }
 
 func (a *Client) backlog(ctx context.Context, ns Namespace) (b *kvdv1.Backlog, err error) {
-	err = a.callMeta(ctx, "get the backlog of namespace "+ns.Name, func(ctx context.Context, r *conn.Remote) (err error) {
+	op := "get the backlog of " + objecturl.Describe(ns.Name)
+	err = a.callMeta(ctx, op, func(ctx context.Context, r *conn.Remote) (err error) {
 		b, err = r.WriteBack.GetBacklog(ctx, &kvdv1.BacklogRequest{NamespaceId: ns.ID})
 		return conn.FromRPC(r.Addr, err)
 	})

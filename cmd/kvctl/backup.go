@@ -23,6 +23,8 @@ import (
 	"github.com/kvd-io/kvd/app/backup"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -157,8 +159,8 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
 		if n := backlogs[name].Changes; n > 0 {
 			fmt.Fprintf(cmd.ErrOrStderr(),
-				"warning: neither the backup nor the origin has the last %s of namespace %s; run kvctl -n %[2]s flush\n",
-				plural(uint64(n), "change"), name)
+				"warning: neither the backup nor the origin has the last %s of %s; run kvctl -n %s flush\n",
+				plural(uint64(n), "change"), objecturl.Describe(name), shellword.Quote(name))
 		}
 	}
 	return omittedError("backup: saved", b.omitted)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 func newExplain(s *settings) *cobra.Command {
@@ -179,8 +180,8 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 	if j.Leader != 0 {
 		leader = "node " + strconv.FormatUint(j.Leader, 10)
 	}
-	_, _ = fmt.Fprintf(out, "key %s in namespace %s: shard %d, leader %s, term %d, voters %s, Raft configuration ID %d\n",
-		printableKey(key), j.Namespace, j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
+	_, _ = fmt.Fprintf(out, "key %s in %s: shard %d, leader %s, term %d, voters %s, Raft configuration ID %d\n",
+		printableKey(key), objecturl.Describe(j.Namespace), j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
 	printResidency(out, j.Origin, j.Chunks)
 	_, _ = fmt.Fprintf(out, "get: %s\n", j.Get)
 	for _, r := range j.Replicas {

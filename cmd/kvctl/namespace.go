@@ -384,7 +384,8 @@ func settingsText(n admin.Namespace) string {
 		}
 	}
 	add(n.Origin == "", "replicated")
-	add(n.Origin != "", "cache of "+n.Origin)
+	add(n.Origin == n.Name, "cache")
+	add(n.Origin != "" && n.Origin != n.Name, "cache of "+n.Origin)
 	add(n.Writable, "writable")
 	add(n.PossibleLoss != "", "may have lost writes")
 	add(n.DirtyLimit > 0, "dirty limit "+humanize.IBytes(n.DirtyLimit))

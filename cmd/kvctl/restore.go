@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/app/backup"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -328,7 +329,7 @@ func (r *restoreRun) createNamespaces(ctx context.Context, namespaces []*kvdv1.N
 	for _, ns := range namespaces {
 		r.namespaces[ns.GetId()] = ns
 		if r.ids[ns.GetName()] == 0 {
-			return fmt.Errorf("the cluster did not create namespace %s, which the backup contains", ns.GetName())
+			return fmt.Errorf("the cluster did not create %s, which the backup contains", objecturl.Describe(ns.GetName()))
 		}
 	}
 	return nil

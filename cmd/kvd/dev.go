@@ -228,8 +228,8 @@ func (s *devSettings) checkStores(ctx context.Context, cluster client.Config) er
 	}
 	for _, ns := range namespaces {
 		if ns.Origin != "" && origin.CheckInStores(stores, ns.Origin) != nil {
-			return fmt.Errorf("namespace %s cannot reach its origin; start kvd dev again with --store %s, as before",
-				ns.Name, ns.Origin)
+			return fmt.Errorf("cannot reach %s; start kvd dev again with --store %s, as before",
+				ns.Origin, shellword.Quote(ns.Origin))
 		}
 	}
 	return nil

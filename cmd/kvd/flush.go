@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -112,7 +113,7 @@ func flushNamespace(
 	if ctx.Err() != nil {
 		err = errors.Join(context.Cause(ctx), left.Err)
 	}
-	return fmt.Errorf("not uploaded: %s of namespace %s: %w", backlogText(left), cfg.Namespace, err)
+	return fmt.Errorf("not uploaded: %s of %s: %w", backlogText(left), objecturl.Describe(cfg.Namespace), err)
 }
 
 func backlogText(b client.Backlog) string {

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -72,7 +73,7 @@ func printRecovery(w io.Writer, r *server.RecoveryReport, into string) {
 		fmt.Fprintln(w, "Writes that awaited upload may be lost too; kvctl cluster health will name their namespaces.")
 	}
 	for _, v := range r.LostValues {
-		fmt.Fprintf(w, "namespace %s: %q awaited upload, and has lost a piece\n", v.Namespace, v.Key)
+		fmt.Fprintf(w, "%s: %q awaited upload, and has lost a piece\n", objecturl.Describe(v.Namespace), v.Key)
 	}
 	if len(r.LostValues) > 0 {
 		fmt.Fprintln(w, "Recover again with the directories of the other nodes, or else run kvctl resolve --rollback "+

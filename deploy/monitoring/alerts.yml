@@ -49,7 +49,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Namespace {{ $labels.namespace }} cannot read from its origin."
+          summary: "{{ $labels.namespace }} cannot read from its origin."
           description: Check the origin's availability and the nodes' credentials.
 
       - alert: KvdUploadsBlocked
@@ -57,14 +57,14 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Namespace {{ $labels.namespace }} cannot write to its origin: {{ $labels.reason }}."
+          summary: "{{ $labels.namespace }} cannot write to its origin: {{ $labels.reason }}."
           description: kvctl cluster health shows the key and the remedy. Writes fail at the dirty limit.
 
       - alert: KvdPossibleLoss
         expr: max by (job, namespace) (kvd_writeback_possible_loss) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Namespace {{ $labels.namespace }} may have lost writes that its origin lacks."
+          summary: "{{ $labels.namespace }} may have lost writes that its origin lacks."
           description: Check the origin, and then run kvctl namespace acknowledge-loss.
 
       - alert: KvdWritesLackCopies
@@ -72,7 +72,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Writes to namespace {{ $labels.namespace }} have too few copies."
+          summary: "Writes to {{ $labels.namespace }} have too few copies."
           description: The origin does not have them yet. Stop no node, and see kvctl cluster health.
 
       - alert: KvdWritersWaiting
@@ -80,7 +80,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Writers of namespace {{ $labels.namespace }} are waiting for room."
+          summary: "Writers of {{ $labels.namespace }} are waiting for room."
           description: kvctl cluster health shows why. Writes that time out fail.
 
       - alert: KvdUploadsBehind
@@ -90,7 +90,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The origin of namespace {{ $labels.namespace }} is falling behind its writes."
+          summary: "The origin of {{ $labels.namespace }} is falling behind its writes."
           description: Only the cluster has them. kvctl flush shows what is left, and any error.
 
       - alert: KvdNodeDown
@@ -150,7 +150,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Clients of namespace {{ $labels.namespace }} fell back to a slower transport."
+          summary: "Clients of {{ $labels.namespace }} fell back to a slower transport."
           description: The status page lists the clients and their reasons.
 
       - alert: KvdQueuePairLimit

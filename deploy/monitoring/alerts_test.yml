@@ -75,15 +75,15 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'kvd_origin_errors_total{job="kvd", instance="a", namespace="train"}', values: 0 1+0x8 2+5x20}
+      - {series: 'kvd_origin_errors_total{job="kvd", instance="a", namespace="s3://b/train/"}', values: 0 1+0x8 2+5x20}
     alert_rule_test:
       - {alertname: KvdOriginFailing, eval_time: 6m}
       - alertname: KvdOriginFailing
         eval_time: 17m
         exp_alerts:
-          - exp_labels: {severity: critical, job: kvd, namespace: train}
+          - exp_labels: {severity: critical, job: kvd, namespace: "s3://b/train/"}
             exp_annotations:
-              summary: Namespace train cannot read from its origin.
+              summary: s3://b/train/ cannot read from its origin.
               description: Check the origin's availability and the nodes' credentials.
 
   - interval: 1m
@@ -174,17 +174,17 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'kvd_clients{job="kvd", instance="a", namespace="train", fallback="none"}', values: 8+0x40}
-      - {series: 'kvd_clients{job="kvd", instance="a", namespace="train", fallback="relayed"}', values: 1+0x40}
-      - {series: 'kvd_clients{job="kvd", instance="a", namespace="train", fallback="timeout"}', values: _x15 1+0x20}
+      - {series: 'kvd_clients{job="kvd", instance="a", namespace="s3://b/train/", fallback="none"}', values: 8+0x40}
+      - {series: 'kvd_clients{job="kvd", instance="a", namespace="s3://b/train/", fallback="relayed"}', values: 1+0x40}
+      - {series: 'kvd_clients{job="kvd", instance="a", namespace="s3://b/train/", fallback="timeout"}', values: _x15 1+0x20}
     alert_rule_test:
       - {alertname: KvdClientsFellBack, eval_time: 14m}
       - alertname: KvdClientsFellBack
         eval_time: 27m
         exp_alerts:
-          - exp_labels: {severity: warning, job: kvd, namespace: train}
+          - exp_labels: {severity: warning, job: kvd, namespace: "s3://b/train/"}
             exp_annotations:
-              summary: Clients of namespace train fell back to a slower transport.
+              summary: Clients of s3://b/train/ fell back to a slower transport.
               description: The status page lists the clients and their reasons.
 
   - interval: 1m
@@ -230,64 +230,64 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'kvd_writeback_blocked{job="kvd", instance="a", namespace="runs", reason="unavailable"}', values: 1+0x9 stale}
-      - {series: 'kvd_writeback_blocked{job="kvd", instance="a", namespace="runs", reason="conflict"}', values: _x10 1+0x10}
+      - {series: 'kvd_writeback_blocked{job="kvd", instance="a", namespace="s3://b/runs/", reason="unavailable"}', values: 1+0x9 stale}
+      - {series: 'kvd_writeback_blocked{job="kvd", instance="a", namespace="s3://b/runs/", reason="conflict"}', values: _x10 1+0x10}
     alert_rule_test:
       - {alertname: KvdUploadsBlocked, eval_time: 9m}
       - alertname: KvdUploadsBlocked
         eval_time: 13m
         exp_alerts:
-          - exp_labels: {severity: critical, job: kvd, namespace: runs, reason: conflict}
+          - exp_labels: {severity: critical, job: kvd, namespace: "s3://b/runs/", reason: conflict}
             exp_annotations:
-              summary: "Namespace runs cannot write to its origin: conflict."
+              summary: "s3://b/runs/ cannot write to its origin: conflict."
               description: kvctl cluster health shows the key and the remedy. Writes fail at the dirty limit.
 
   - interval: 1m
     input_series:
-      - {series: 'kvd_writeback_possible_loss{job="kvd", instance="a", namespace="runs"}', values: 1+0x4 stale}
-      - {series: 'kvd_writeback_writers_waiting{job="kvd", instance="a", namespace="runs"}', values: 1+0x4 stale}
-      - {series: 'kvd_writeback_pieces_lacking_copies{job="kvd", instance="a", namespace="runs"}', values: 3+0x7 0}
+      - {series: 'kvd_writeback_possible_loss{job="kvd", instance="a", namespace="s3://b/runs/"}', values: 1+0x4 stale}
+      - {series: 'kvd_writeback_writers_waiting{job="kvd", instance="a", namespace="s3://b/runs/"}', values: 1+0x4 stale}
+      - {series: 'kvd_writeback_pieces_lacking_copies{job="kvd", instance="a", namespace="s3://b/runs/"}', values: 3+0x7 0}
     alert_rule_test:
       - {alertname: KvdWritesLackCopies, eval_time: 4m}
       - alertname: KvdWritesLackCopies
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {severity: warning, job: kvd, namespace: runs}
+          - exp_labels: {severity: warning, job: kvd, namespace: "s3://b/runs/"}
             exp_annotations:
-              summary: Writes to namespace runs have too few copies.
+              summary: Writes to s3://b/runs/ have too few copies.
               description: The origin does not have them yet. Stop no node, and see kvctl cluster health.
       - {alertname: KvdWritersWaiting, eval_time: 1m}
       - {alertname: KvdPossibleLoss, eval_time: 6m}
       - alertname: KvdPossibleLoss
         eval_time: 1m
         exp_alerts:
-          - exp_labels: {severity: critical, job: kvd, namespace: runs}
+          - exp_labels: {severity: critical, job: kvd, namespace: "s3://b/runs/"}
             exp_annotations:
-              summary: Namespace runs may have lost writes that its origin lacks.
+              summary: s3://b/runs/ may have lost writes that its origin lacks.
               description: Check the origin, and then run kvctl namespace acknowledge-loss.
       - alertname: KvdWritersWaiting
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {severity: warning, job: kvd, namespace: runs}
+          - exp_labels: {severity: warning, job: kvd, namespace: "s3://b/runs/"}
             exp_annotations:
-              summary: Writers of namespace runs are waiting for room.
+              summary: Writers of s3://b/runs/ are waiting for room.
               description: kvctl cluster health shows why. Writes that time out fail.
 
   - interval: 1m
     input_series:
-      - {series: 'kvd_writeback_oldest_age_seconds{job="kvd", instance="a", namespace="old"}', values: 0+60x30}
-      - {series: 'kvd_writeback_dirty_bytes{job="kvd", instance="a", namespace="large"}', values: 0+5x30}
-      - {series: 'kvd_writeback_dirty_limit_bytes{job="kvd", instance="a", namespace="large"}', values: 100+0x30}
+      - {series: 'kvd_writeback_oldest_age_seconds{job="kvd", instance="a", namespace="s3://b/old/"}', values: 0+60x30}
+      - {series: 'kvd_writeback_dirty_bytes{job="kvd", instance="a", namespace="s3://b/large/"}', values: 0+5x30}
+      - {series: 'kvd_writeback_dirty_limit_bytes{job="kvd", instance="a", namespace="s3://b/large/"}', values: 100+0x30}
     alert_rule_test:
       - {alertname: KvdUploadsBehind, eval_time: 20m}
       - alertname: KvdUploadsBehind
         eval_time: 23m
         exp_alerts:
-          - exp_labels: {severity: warning, job: kvd, namespace: old}
+          - exp_labels: {severity: warning, job: kvd, namespace: "s3://b/old/"}
             exp_annotations:
-              summary: The origin of namespace old is falling behind its writes.
+              summary: The origin of s3://b/old/ is falling behind its writes.
               description: Only the cluster has them. kvctl flush shows what is left, and any error.
-          - exp_labels: {severity: warning, job: kvd, namespace: large}
+          - exp_labels: {severity: warning, job: kvd, namespace: "s3://b/large/"}
             exp_annotations:
-              summary: The origin of namespace large is falling behind its writes.
+              summary: The origin of s3://b/large/ is falling behind its writes.
               description: Only the cluster has them. kvctl flush shows what is left, and any error.

@@ -165,6 +165,15 @@ func CheckName(s string) error {
 	return nil
 }
 
+// Describe returns how a message refers to a URL or to the name of a namespace. A URL stands for itself,
+// because those who name their data by URL need not know that namespaces exist.
+func Describe(s string) string {
+	if Is(s) {
+		return s
+	}
+	return "namespace " + s
+}
+
 func errNotURL(s string) error {
 	if err := CheckScheme(s); err != nil {
 		return err

@@ -54,10 +54,15 @@ function sources(ns) {
   return [shares, percent(value(largest), total), muted(` ${largest.label.split(",")[0]}`)];
 }
 
+function kind({ name, origin }) {
+  if (!origin) return "replicated";
+  return name === origin ? "cache" : `cache of ${origin}`;
+}
+
 // A column is [heading, class, cell]. An empty cell shows a dash.
 const NAMESPACE_COLUMNS = [
-  ["Name", "", (ns) => element("strong", "", ns.name)],
-  ["Kind", "", (ns) => (ns.origin ? `cache of ${ns.origin}` : "replicated")],
+  ["URL or name", "wrap", (ns) => element("strong", "", ns.name)],
+  ["Kind", "", kind],
   ["Clients", "number", (ns) => ns.clients && count(ns.clients)],
   ["Reads", "number", (ns) => readRate(ns) && rate(readRate(ns))],
   ["Source", "", sources],
@@ -69,7 +74,7 @@ const NAMESPACE_COLUMNS = [
 const RANK_COLUMNS = [
   ["Job", "wrap", (r) => element("strong", "", r.job)],
   ["Rank", "number", (r) => String(r.rank)],
-  ["Namespace", "", (r) => r.namespace],
+  ["Data", "wrap", (r) => r.namespace],
   ["Samples", "number", (r) => r.samples && `${count(r.samples)}/s`],
   ["Loop waits", "", (r) => (r.loopMeasured ? [bar(1, [r.loopWait, "#f0a63a"]), percent(r.loopWait, 1)] : muted("unknown"))],
   ["Loader waits for kvd", "", (r) => [bar(1, [r.wait, "#f0a63a"]), percent(r.wait, 1)]],
@@ -89,7 +94,7 @@ const NODE_COLUMNS = [
 ];
 const CLIENT_COLUMNS = [
   ["Name", "wrap", (c) => c.name],
-  ["Namespace", "", (c) => c.namespace],
+  ["Data", "wrap", (c) => c.namespace],
   ["Transport", "", (c) => badge(c.fallback ? "degraded" : "healthy", c.transports.join(", "))],
   ["One-sided reads", "number", (c) => c.reads && `${count(c.reads)}/s`],
   ["One-sided throughput", "number", (c) => c.readRate && rate(c.readRate)],
@@ -130,7 +135,7 @@ function selectNamespaces(namespaces) {
   const names = ["", ...namespaces.map((ns) => ns.name).sort()];
   // Replace the options only if they changed, because doing so closes an open menu.
   if (JSON.stringify(names) !== JSON.stringify([...menu.options].map((o) => o.value))) {
-    menu.replaceChildren(...names.map((name) => new Option(name || "All namespaces", name, false, name === menu.value)));
+    menu.replaceChildren(...names.map((name) => new Option(name || "All data", name, false, name === menu.value)));
   }
   return namespaces.filter((ns) => !menu.value || ns.name === menu.value);
 }

@@ -94,7 +94,7 @@ func TestDevRestartsAfterItIsKilled(t *testing.T) {
 	})
 
 	require.Contains(t, startDev(t, append(args, "--store=file://"+tempDir(t))...).hints,
-		"namespace runs cannot reach its origin; start kvd dev again with --store "+url)
+		"start kvd dev again with --store "+url)
 }
 
 func TestDevReachesWhatItsUserCan(t *testing.T) {

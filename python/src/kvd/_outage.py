@@ -49,12 +49,12 @@ class OutagePolicy:
                 if left <= 0:
                     raise
                 if now >= next_log:
-                    message = "waiting up to %.0f s more for namespace %r: %s"
+                    message = "waiting up to %.0f s more for %r: %s"
                     log.warning(message, left, self._namespace, error)
                     next_log = now + _LOG_SECONDS
             time.sleep(min(pause, left))
             pause = min(2 * pause, _MAX_PAUSE)
         if since is not None:
             waited = time.monotonic() - since
-            log.warning("namespace %r is available again after %.0f s", self._namespace, waited)
+            log.warning("%r is available again after %.0f s", self._namespace, waited)
         return result

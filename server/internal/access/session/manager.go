@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/access/locate"
@@ -125,10 +126,10 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 		return nil, err
 	}
 	start := time.Now()
-	reason := "the access keys of namespace " + ns.GetName() + " were rotated; open a new session"
+	reason := "the access keys of " + objecturl.Describe(ns.GetName()) + " were rotated; open a new session"
 	evicted := m.sessions.evict(reason, func(s *session) bool { return s.namespace.GetId() == ns.GetId() })
 	if err := m.cfg.Exporter.RotateKeys(ns.GetId()); err != nil {
-		return nil, transportError("rotate the memory access keys of namespace "+ns.GetName(), err)
+		return nil, transportError("rotate the memory access keys of "+objecturl.Describe(ns.GetName()), err)
 	}
 	m.cfg.Logger.Info("rotated memory access keys",
 		"namespace", ns.GetName(), "sessions_closed", evicted, "duration", time.Since(start))
@@ -320,16 +321,16 @@ func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string
 	switch {
 	case !s.canRead:
 		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-			"%v lacks read permission on namespace %s", auth.FromContext(ctx), s.namespace.GetName())
+			"%v lacks read permission on %s", auth.FromContext(ctx), objecturl.Describe(s.namespace.GetName()))
 	case !s.namespace.GetOneSided():
 		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-			"one-sided reads are disabled for namespace %s; use gRPC", s.namespace.GetName())
+			"one-sided reads are disabled for %s; use gRPC", objecturl.Describe(s.namespace.GetName()))
 	}
 	for _, t := range m.cfg.Exporter.targets {
 		if t.name == transport && !meetsEncryption(t.Target, s.namespace) {
 			return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-				"namespace %s requires TLS, but transport %s is not encrypted; use gRPC or one of %v",
-				s.namespace.GetName(), transport, m.transportsFor(s))
+				"%s requires TLS, but transport %s is not encrypted; use gRPC or one of %v",
+				objecturl.Describe(s.namespace.GetName()), transport, m.transportsFor(s))
 		}
 	}
 	d, err := m.cfg.Exporter.domain(s.namespace.GetId(), transport)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -99,8 +100,8 @@ func (s *Service) whyNotResident(r *replica.Replica, ns *kvdv1.NamespaceInfo, si
 	}
 	if layout.ClassFor(size) == 0 || uint64(size) > limit {
 		return whyTooLarge,
-			fmt.Sprintf("the object (%d bytes) is too large to keep in memory (namespace %s is limited to %d bytes)",
-				size, ns.GetName(), limit)
+			fmt.Sprintf("the object (%d bytes) is too large to keep in memory (%s is limited to %d bytes)",
+				size, objecturl.Describe(ns.GetName()), limit)
 	}
 	sp := r.Space(ns.GetId())
 	if sp == nil {
@@ -110,15 +111,16 @@ func (s *Service) whyNotResident(r *replica.Replica, ns *kvdv1.NamespaceInfo, si
 	switch {
 	case st.Evictions > 0 && st.NonResident == 0:
 		return whyEvicted, fmt.Sprintf("the key was evicted (%d evictions in this shard; "+
-			"namespace %s is limited to %d bytes); %s", st.Evictions, ns.GetName(), limit, readmitHint)
+			"%s is limited to %d bytes); %s", st.Evictions, objecturl.Describe(ns.GetName()), limit, readmitHint)
 	case st.Evictions == 0 && st.NonResident > 0:
 		return whyMemoryFull,
-			fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s",
-				st.NonResident, ns.GetName(), limit, readmitHint)
+			fmt.Sprintf("memory was full (%d failed allocations in this shard; %s is limited to %d bytes); %s",
+				st.NonResident, objecturl.Describe(ns.GetName()), limit, readmitHint)
 	case st.Evictions == 0:
 		return whyNotLoaded, "the key has not been loaded since startup; " + readmitHint
 	}
 	return whyEvictedOrFull,
 		fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; "+
-			"namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readmitHint)
+			"%s is limited to %d bytes); %s",
+			st.Evictions, st.NonResident, objecturl.Describe(ns.GetName()), limit, readmitHint)
 }

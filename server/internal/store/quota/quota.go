@@ -18,6 +18,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -155,12 +157,13 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 	switch {
 	case size > quota || (!ns.GetEvict() && used+size-replaced > quota):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-			"namespace %s uses %s of its %s storage quota and has no room for %s; "+
-				"delete keys or run kvctl namespace set %[1]s --storage-quota SIZE", ns.GetName(),
-			humanize.IBytes(uint64(used)), humanize.IBytes(uint64(quota)), humanize.IBytes(uint64(size)))
+			"%s uses %s of its %s storage quota and has no room for %s; "+
+				"delete keys or run kvctl namespace set %s --storage-quota SIZE",
+			objecturl.Describe(ns.GetName()), humanize.IBytes(uint64(used)), humanize.IBytes(uint64(quota)),
+			humanize.IBytes(uint64(size)), shellword.Quote(ns.GetName()))
 	case used > quota+quota/4:
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval/4,
-			"namespace %s is evicting keys to meet its storage quota; retry later", ns.GetName())
+			"%s is evicting keys to meet its storage quota; retry later", objecturl.Describe(ns.GetName()))
 	}
 	return nil
 }
@@ -184,9 +187,10 @@ func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
 		return nil
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval,
-		"namespace %s stores %s including unfinished uploads and deleted values, far above its limit of %s; "+
+		"%s stores %s including unfinished uploads and deleted values, far above its limit of %s; "+
 			"retry later or run %s",
-		ns.GetName(), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)), meta.RaiseCommand(ns, quota))
+		objecturl.Describe(ns.GetName()), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)),
+		meta.RaiseCommand(ns, quota))
 }
 
 // Usage returns this node's share of a namespace's memory and replicated data.
