@@ -182,7 +182,7 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 		c.reportMove(shard, best,
 			fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	}
-	c.checkVoters(shard, best, replication)
+	c.checkVoters(shard, best, all, replication)
 	c.checkLag(shard, best, all, active, behind)
 	return true
 }
@@ -286,16 +286,30 @@ func (c *checker) checkConfiguration(shard uint32, best replica) {
 // maxMetaVoters is the largest number of voters that the meta group grows to.
 const maxMetaVoters = 5
 
-// checkVoters reports a group that tolerates fewer failures than it should. A joint configuration
-// needs a quorum of both voter sets, so the smaller set determines how many failures it tolerates.
-func (c *checker) checkVoters(shard uint32, best replica, replication uint32) {
+// smallestVoterSet returns the voters that determine how many failures a group tolerates. A joint
+// configuration needs a quorum of both its sets. A follower that has yet to apply the leader's
+// configuration needs a quorum of its own to replace that leader.
+func smallestVoterSet(leader replica, all []replica) []uint64 {
+	smallest := leader.GetVoters()
+	for _, r := range all {
+		if r.node != leader.node && !slices.Contains(leader.GetVoters(), r.node) {
+			continue
+		}
+		for _, voters := range [][]uint64{r.GetVoters(), r.GetVotersOutgoing()} {
+			if len(voters) > 0 && len(voters) < len(smallest) {
+				smallest = voters
+			}
+		}
+	}
+	return smallest
+}
+
+// checkVoters reports a group that tolerates fewer failures than it should.
+func (c *checker) checkVoters(shard uint32, best replica, all []replica, replication uint32) {
 	if shard == 0 {
 		replication = min(replication, maxMetaVoters)
 	}
-	voters := best.GetVoters()
-	if outgoing := best.GetVotersOutgoing(); len(outgoing) > 0 && len(outgoing) < len(voters) {
-		voters = outgoing
-	}
+	voters := smallestVoterSet(best, all)
 	if len(voters) >= int(replication) {
 		return
 	}

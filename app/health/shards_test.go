@@ -25,6 +25,20 @@ func leaderless() *fixture {
 	return s
 }
 
+// Followers learn later than their leader that a configuration is committed. If they still need the
+// leader's vote, the group would not survive its failure.
+func TestFollowersWithAnOlderConfiguration(t *testing.T) {
+	const shard = 1
+	s := healthyCluster()
+	for _, follower := range []uint64{2, 3} {
+		s.replica(follower, shard).VotersOutgoing = []uint64{leaderOf(shard)}
+	}
+	reasons := Check(s.ClusterReport, Limits{}).Reasons
+	require.Len(t, reasons, 1)
+	require.Equal(t, UnderReplicated, reasons[0].Code)
+	require.Equal(t, Degraded, reasons[0].Level)
+}
+
 func TestLogInDoubtIsFirstReason(t *testing.T) {
 	s := leaderless()
 	s.kill(1)
