@@ -288,6 +288,8 @@ type Head struct {
 	// Incremented whenever something changes that readers see: the head, revisions, tags or listings.
 	// It orders the states of a catalog within one cluster, as mirrors require.
 	Edition uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
+	// The current revisions of the listed prefixes that lie in no other, in order, with only id and prefix.
+	Roots []*Revision `protobuf:"bytes,10,rep,name=roots,proto3" json:"roots,omitempty"`
 	// The directories in which keys may have write-back records, as a dirset.Set.
 	Written []string `protobuf:"bytes,90,rep,name=written,proto3" json:"written,omitempty"`
 	// The directories that other namespaces write to, in the same form. Only the origin knows their objects.
@@ -352,6 +354,13 @@ func (x *Head) GetEdition() uint64 {
 		return x.Edition
 	}
 	return 0
+}
+
+func (x *Head) GetRoots() []*Revision {
+	if x != nil {
+		return x.Roots
+	}
+	return nil
 }
 
 func (x *Head) GetWritten() []string {
@@ -1040,12 +1049,14 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x03Tag\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\tR\brevision\"\xc1\x01\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\"\xe9\x01\n" +
 	"\x04Head\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\tR\brevision\x12'\n" +
 	"\x05parts\x18\x02 \x03(\v2\x11.kvd.v1.IndexPartR\x05parts\x12$\n" +
 	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x18\n" +
-	"\aedition\x18\x04 \x01(\x04R\aedition\x12\x18\n" +
+	"\aedition\x18\x04 \x01(\x04R\aedition\x12&\n" +
+	"\x05roots\x18\n" +
+	" \x03(\v2\x10.kvd.v1.RevisionR\x05roots\x12\x18\n" +
 	"\awritten\x18Z \x03(\tR\awritten\x12\x1a\n" +
 	"\bexternal\x18[ \x03(\tR\bexternal\"\xf9\x01\n" +
 	"\bRevision\x12\x0e\n" +
@@ -1161,15 +1172,16 @@ var file_kvd_v1_catalog_proto_depIdxs = []int32{
 	7,  // 5: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
 	2,  // 6: kvd.v1.Catalog.url_tags:type_name -> kvd.v1.Tag
 	5,  // 7: kvd.v1.Head.parts:type_name -> kvd.v1.IndexPart
-	0,  // 8: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
-	12, // 9: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
-	8,  // 10: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
-	5,  // 11: kvd.v1.Catalog.PartsEntry.value:type_name -> kvd.v1.IndexPart
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	4,  // 8: kvd.v1.Head.roots:type_name -> kvd.v1.Revision
+	0,  // 9: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
+	12, // 10: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
+	8,  // 11: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
+	5,  // 12: kvd.v1.Catalog.PartsEntry.value:type_name -> kvd.v1.IndexPart
+	13, // [13:13] is the sub-list for method output_type
+	13, // [13:13] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_catalog_proto_init() }
