@@ -44,7 +44,7 @@ const (
 // The protocol is go-back-N. A batch is confirmed once it and all earlier batches are in the memory
 // of all holders, and the sink keeps the batch until then. If a request fails, the sink seals the
 // piece after its last confirmed chunk, which makes the leader replace any missing copy. It then
-// sends all unconfirmed chunks to a new piece.
+// sends all unconfirmed chunks to a new piece. It does the same if the holders are slow (slow.go).
 type pieceSink struct {
 	ctx          context.Context // the upload's context
 	fail         func(error)
@@ -89,6 +89,9 @@ type openPiece struct {
 	sent      int      // the number of chunks sent to the piece
 	checksums []uint64 // the checksums of the confirmed chunks
 	size      int64    // the total size in bytes of the confirmed chunks
+
+	suspects    suspects
+	leaveIfSlow bool
 }
 
 // A flight is one write request to a piece's first holder. It carries the chunks of a batch that
@@ -97,6 +100,7 @@ type flight struct {
 	piece  *openPiece
 	batch  *batch
 	chunks *kvdv1.ChunkBatch
+	began  time.Time
 	cancel context.CancelFunc
 
 	done      chan struct{} // closed once err and culprit are final
@@ -181,14 +185,14 @@ func (s *pieceSink) run() {
 }
 
 // step waits for one event and handles it: a new batch, the answer to the oldest write request, a
-// call of drain, or the idle timeout.
+// call of drain, or a timeout.
 func (s *pieceSink) step() error {
 	if s.ending && len(s.flights) == 0 {
 		s.endPieces()
 	}
 	batches, drains := s.batches, s.drains
 	var answered <-chan struct{}
-	var idle <-chan time.Time
+	var idle, slow <-chan time.Time
 	if len(s.unconfirmed) == maxBatches || s.ending {
 		batches = nil
 	}
@@ -201,6 +205,9 @@ func (s *pieceSink) step() error {
 		case <-answered:
 			batches = nil
 		default:
+			if oldest := s.flights[0]; oldest.piece.leaveIfSlow {
+				slow = time.After(slowAfter - time.Since(oldest.began))
+			}
 		}
 	} else if s.current != nil || s.ahead != nil {
 		idle = time.After(idleTime)
@@ -211,9 +218,12 @@ func (s *pieceSink) step() error {
 		return s.send(b)
 	case <-answered:
 		if s.flights[0].err != nil {
-			return s.goBack(s.flights[0])
+			return s.handleFailure(s.flights[0])
 		}
 		s.confirmFirst()
+	case <-slow:
+		s.up.slow.add(s.flights[0].piece.suspects)
+		return s.goBack()
 	case <-drains:
 		s.endPieces()
 	case <-idle:
@@ -286,6 +296,7 @@ func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*open
 	lookup, cancel := context.WithTimeout(ctx, s.retryTimeout)
 	defer cancel()
 	local := s.up.holders.local(lookup)
+	slow := s.up.slow.recent()
 	var resp *kvdv1.PieceResponse
 	err := s.callLeader(ctx, s.retryTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = r.Pieces.Open(ctx, &kvdv1.OpenPieceRequest{
@@ -298,6 +309,7 @@ func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*open
 			Attempt:     s.attempt.Add(1),
 			LocalNodes:  local,
 			FailedNodes: s.failedNodes(),
+			SlowNodes:   slow.nodes(),
 		})
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
@@ -310,7 +322,8 @@ func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*open
 	if p := resp.GetPiece(); p.GetFirstChunk() != first || p.GetMaxChunks() == 0 || len(p.GetCopies()) == 0 {
 		return nil, fmt.Errorf("%w: node returned an invalid piece", conn.ErrIncompatible)
 	}
-	return &openPiece{Piece: resp.GetPiece()}, nil
+	chosen := suspectsOf(resp.GetPiece(), local)
+	return &openPiece{Piece: resp.GetPiece(), suspects: chosen, leaveIfSlow: slow.mayImprove(chosen)}, nil
 }
 
 // callLeader delivers a request to the leader of the upload's shard within timeout, or within
@@ -348,7 +361,14 @@ func pieceError(resp *kvdv1.PieceResponse, first int64) error {
 func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, size int) {
 	holder := p.GetCopies()[0]
 	ctx, cancel := context.WithCancel(s.ctx)
-	f := &flight{piece: p, batch: b, cancel: cancel, done: make(chan struct{}), culprit: holder.GetNodeId()}
+	f := &flight{
+		piece:   p,
+		batch:   b,
+		began:   time.Now(),
+		cancel:  cancel,
+		done:    make(chan struct{}),
+		culprit: holder.GetNodeId(),
+	}
 	f.chunks = &kvdv1.ChunkBatch{
 		NamespaceId: s.target.GetNamespaceId(),
 		CopyId:      holder.GetId(),
@@ -394,10 +414,9 @@ func (s *pieceSink) confirmFirst() {
 	}
 }
 
-// goBack handles a failed write request: it seals the open pieces after their confirmed chunks, and
-// sends all unconfirmed chunks to new pieces. It returns an error if a retry cannot help or has
-// been tried for too long.
-func (s *pieceSink) goBack(failed *flight) error {
+// handleFailure goes back after a failed write request. It returns an error if a retry cannot help
+// or has been tried for too long.
+func (s *pieceSink) handleFailure(failed *flight) error {
 	if s.failingSince.IsZero() {
 		s.failingSince = time.Now()
 	}
@@ -411,6 +430,12 @@ func (s *pieceSink) goBack(failed *flight) error {
 			conn.ErrUnavailable, s.retryTimeout, failed.culprit, failed.err)
 	}
 	s.addFailedNode(failed.culprit)
+	return s.goBack()
+}
+
+// goBack seals the open pieces after their confirmed chunks, and sends all unconfirmed chunks to new
+// pieces.
+func (s *pieceSink) goBack() error {
 	s.cancelFlights()
 	s.endPieces()
 	if !syncutil.Sleep(s.ctx, s.delays.Next()) {

@@ -72,6 +72,7 @@ type Uploader struct {
 	CallTimeout time.Duration
 
 	holders holders // nil if the Uploader cannot write to cache namespaces
+	slow    slowHolders
 }
 
 // Close frees the memory that the Uploader shares with the nodes on its host, as soon as all

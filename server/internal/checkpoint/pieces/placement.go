@@ -87,6 +87,7 @@ type choice struct {
 	holders []*member // the nodes that already store the piece
 	local   []uint64  // the IDs of the nodes on the writer's host
 	failed  []uint64  // the IDs of the nodes to which the writer has failed to write
+	slow    []uint64  // see OpenPieceRequest.SlowNodes
 	// eligible reports whether a member may be chosen at all.
 	eligible func(*member) bool
 }
@@ -112,12 +113,15 @@ func (v view) choose(c choice) (best *member) {
 }
 
 // A rank is the placement score of a candidate holder. The fields are compared in order, and a
-// candidate is better if a flag is false, if domains is lower, or if score is higher.
+// candidate is better if a flag is false, if a count is lower, or if score is higher.
 type rank struct {
 	failing    bool
 	departing  bool
 	sharesHost bool
 	unready    bool
+	// slow counts how often the writer has suspected the candidate of being slow. It follows
+	// sharesHost, because speed is no reason to keep both copies on one host.
+	slow int
 	// notPreferred is false for the nodes that are normally chosen. For the first copy of a piece,
 	// those are the nodes on the writing client's host. For a further copy, they are the partners
 	// of the nodes that already store the piece.
@@ -139,6 +143,11 @@ func (v view) rank(c choice, m *member) rank {
 		unready:      !v.ready(m),
 		notPreferred: len(c.holders) > 0 || !slices.Contains(c.local, id),
 	}
+	for _, suspect := range c.slow {
+		if suspect == id {
+			r.slow++
+		}
+	}
 	for _, other := range c.holders {
 		r.notPreferred = r.notPreferred && other.partner != m
 		r.domains += meta.SharedDomains(m.NodeRecord, other.NodeRecord)
@@ -152,7 +161,7 @@ func (v view) rank(c choice, m *member) rank {
 func (a rank) compare(b rank) int {
 	return cmp.Or(compareBool(a.failing, b.failing), compareBool(a.departing, b.departing),
 		compareBool(a.sharesHost, b.sharesHost),
-		compareBool(a.unready, b.unready), compareBool(a.notPreferred, b.notPreferred),
+		compareBool(a.unready, b.unready), cmp.Compare(a.slow, b.slow), compareBool(a.notPreferred, b.notPreferred),
 		compareBool(a.serverForCache, b.serverForCache), cmp.Compare(a.domains, b.domains), cmp.Compare(b.score, a.score))
 }
 

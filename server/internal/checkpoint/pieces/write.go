@@ -25,8 +25,7 @@ const (
 	// writtenCopies is the number of nodes that receive a piece's chunks while the client writes
 	// them. Any further node fetches the piece from those once it is complete.
 	writtenCopies = 2
-	// maxHints limits the number of local nodes and of failed nodes that a writer's request may
-	// list.
+	// maxHints limits the number of local, failed and slow nodes that a writer's request may list.
 	maxHints = 256
 	// maxCauses limits the number of nodes whose failures one error message lists.
 	maxCauses = 3
@@ -166,10 +165,12 @@ func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusal
 		return refused.allows(m) && (!penalized || len(refused) < maxRefusals)
 	}
 	local := req.GetLocalNodes()
+	slow := req.GetSlowNodes()
 	c := choice{
 		piece:    id,
 		local:    local[:min(len(local), maxHints)],
 		failed:   req.GetFailedNodes(),
+		slow:     slow[:min(len(slow), maxHints)],
 		eligible: eligible,
 	}
 	for range min(v.required, writtenCopies) {

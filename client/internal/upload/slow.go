@@ -1,0 +1,89 @@
+package upload
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// # Slow holders
+//
+// A node with a degraded link answers every ping and fails no request, so only the writer notices
+// it. A writer whose batch is not confirmed within slowAfter leaves the piece as it does after a
+// failure, and asks the leader for other holders.
+//
+// The writer cannot tell which holder is slow, or whether it is itself. So it suspects all that it
+// reaches over the network, and the leader prefers the nodes that have been suspected least often.
+// If that leads to the same holders again, or has not helped after maxSlowSets tries, the writer
+// stays. Slowness alone thus never fails a write, and a network that is slow everywhere costs a
+// client only a few repeated batches in each slowMemory.
+
+const (
+	// slowAfter is several times the latency that the congestion window aims for.
+	slowAfter   = 3 * time.Second
+	slowMemory  = 2 * time.Minute
+	maxSlowSets = 3
+)
+
+// suspects are the IDs of the holders that may be the reason why a piece is slow, in ascending
+// order and followed by zeros.
+type suspects [2]uint64
+
+// suspectsOf returns the holders of an open piece, except a first one on the writer's host.
+func suspectsOf(p *kvdv1.Piece, local []uint64) (s suspects) {
+	var nodes []uint64
+	for i, c := range p.GetCopies() {
+		if i > 0 || !slices.Contains(local, c.GetNodeId()) {
+			nodes = append(nodes, c.GetNodeId())
+		}
+	}
+	slices.Sort(nodes)
+	copy(s[:], nodes)
+	return s
+}
+
+// slowSets lists the suspects of the pieces that a client has lately left.
+type slowSets []suspects
+
+// nodes returns each node once for each set that it is in.
+func (sets slowSets) nodes() (nodes []uint64) {
+	for _, s := range sets {
+		nodes = append(nodes, s[:]...)
+	}
+	slices.Sort(nodes)
+	return slices.DeleteFunc(nodes, func(id uint64) bool { return id == 0 })
+}
+
+// mayImprove reports whether other holders might be faster than those that the leader has chosen in
+// spite of the sets.
+func (sets slowSets) mayImprove(chosen suspects) bool {
+	return chosen != suspects{} && len(sets) < maxSlowSets && !slices.Contains(sets, chosen)
+}
+
+// slowHolders is shared by a client's uploads, so that not every file has to wait for slowAfter.
+// The zero value is empty. It is safe for concurrent use.
+type slowHolders struct {
+	mu     sync.Mutex
+	leftAt map[suspects]time.Time
+}
+
+func (h *slowHolders) add(s suspects) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.leftAt == nil {
+		h.leftAt = map[suspects]time.Time{}
+	}
+	if len(h.leftAt) < maxSlowSets {
+		h.leftAt[s] = time.Now()
+	}
+}
+
+func (h *slowHolders) recent() slowSets {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	maps.DeleteFunc(h.leftAt, func(_ suspects, at time.Time) bool { return time.Since(at) >= slowMemory })
+	return slices.Collect(maps.Keys(h.leftAt))
+}
