@@ -2,13 +2,17 @@ package server
 
 import (
 	"net"
+	"os"
 	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/metadata"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -80,4 +84,62 @@ func TestSaveAvoidsSlowHolders(t *testing.T) {
 			}, throttle)
 		})
 	}
+}
+
+func TestSaveOutlastsItsToken(t *testing.T) {
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		tokens := &authCluster{testCluster: w.testCluster, root: writableRoot}
+		for _, namespace := range []string{"runs", "default"} {
+			current := tokens.token(0, namespace+":read,write")
+			w.cfg.TokenFile = secretFile(t, current)
+			replace := func(rights string) (old string) {
+				old, current = current, tokens.token(0, namespace+":"+rights)
+				require.NoError(t, os.WriteFile(w.cfg.TokenFile, []byte(current), 0o600))
+				require.NoError(t, os.Chtimes(w.cfg.TokenFile, time.Time{}, time.Unix(int64(tokens.created), 0)))
+				return old
+			}
+			w.runs = w.dial(namespace)
+			half := randomValue(2*smallPiece + 1)
+			saveDuring := func(event func()) error {
+				file, err := w.runs.Create(w.ctx, []byte("model.pt"))
+				require.NoError(t, err)
+				defer file.Abort()
+				_, err = file.Write(half)
+				require.NoError(t, err)
+				event()
+				if _, err := file.Write(half); err != nil {
+					return err
+				}
+				return file.Close()
+			}
+
+			require.NoError(t, saveDuring(func() {
+				replace("read,write")
+				time.Sleep(5 * time.Second) // The client renews its upload meanwhile.
+			}))
+			require.NoError(t, saveDuring(func() { tokens.revoke(replace("read,write")) }))
+			require.NoError(t, saveDuring(func() { tokens.revoke(replace("read,write")) }))
+			w.requireValue("model.pt", slices.Concat(half, half))
+			require.ErrorIs(t, saveDuring(func() { tokens.revoke(replace("read")) }), client.ErrDenied)
+		}
+	})
+}
+
+func TestUploadBelongsToItsClient(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		g := startAuthCluster(t, 1, 1, func(c *Config) { c.Auth.AllowPlaintext = true })
+		uploads := kvdv1.NewUploadsClient(g.conns[0])
+		mine := metadata.AppendToOutgoingContext(t.Context(), kvdv1.ClientSecretHeader, "mine")
+		other := metadata.AppendToOutgoingContext(t.Context(), kvdv1.ClientSecretHeader, "other")
+		begun, err := uploads.Begin(as(mine, g.root), &kvdv1.BeginUploadRequest{NamespaceId: 1, Key: []byte("k")})
+		require.NoError(t, err)
+
+		upload := &kvdv1.UploadRequest{NamespaceId: 1, Key: []byte("k"), Id: begun.GetId()}
+		resp, err := uploads.Abort(as(other, g.root), upload)
+		require.NoError(t, err)
+		require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, resp.GetOutcome())
+		resp, err = uploads.Abort(as(mine, g.token(0, "default:write")), upload)
+		require.NoError(t, err)
+		require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, resp.GetOutcome())
+	})
 }

@@ -72,6 +72,7 @@ type boundConn struct {
 	binding *binding
 	addr    string
 	renewal *Renewal
+	bearer  *bearer
 }
 
 func (c boundConn) withClusterID(ctx context.Context) context.Context {
@@ -82,18 +83,20 @@ func (c boundConn) withClusterID(ctx context.Context) context.Context {
 }
 
 func (c boundConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	token := c.bearer.token(tokenCheckInterval)
 	err := c.cc.Invoke(c.withClusterID(ctx), method, req, resp, opts...)
-	return c.renewal.mark(c.addr, err)
+	return c.mark(token, err)
 }
 
 func (c boundConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
+	token := c.bearer.token(tokenCheckInterval)
 	stream, err := c.cc.NewStream(c.withClusterID(ctx), desc, method, opts...)
 	if err != nil {
-		return nil, c.renewal.mark(c.addr, err)
+		return nil, c.mark(token, err)
 	}
-	return markingStream{stream, c.addr, c.renewal}, nil
+	return markingStream{stream, c, token}, nil
 }
 
 // Status fetches a node's status. If the Pool is bound by the time the response arrives, the node

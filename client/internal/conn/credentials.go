@@ -2,6 +2,7 @@ package conn
 
 import (
 	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"sync"
 	"time"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/pki"
 )
 
@@ -70,9 +72,10 @@ const tokenCheckInterval = time.Second
 
 // bearer sends the token with each call. It implements credentials.PerRPCCredentials.
 type bearer struct {
-	file string // empty if the token is static
-	log  *slog.Logger
-	mu   struct {
+	file   string // empty if the token is static
+	secret string // see kvdv1.ClientSecretHeader
+	log    *slog.Logger
+	mu     struct {
 		sync.Mutex
 		token     string
 		stamp     fileStamp
@@ -86,7 +89,7 @@ func newBearer(cfg *Config) (*bearer, error) {
 	if cfg.Token == "" && cfg.TokenFile == "" {
 		return nil, nil
 	}
-	b := &bearer{file: cfg.TokenFile, log: cfg.Logger}
+	b := &bearer{file: cfg.TokenFile, secret: rand.Text(), log: cfg.Logger}
 	b.mu.token = cfg.Token
 	if b.file != "" {
 		if err := b.readLocked(); err != nil {
@@ -148,12 +151,15 @@ func (b *bearer) readLocked() error {
 	return nil
 }
 
-// current returns the token, reloading it if the file has changed. If reloading fails, it returns
-// the previous token.
-func (b *bearer) current() string {
+// token returns the token, or "" if b is nil. It reloads the file if that has changed, unless it has
+// checked within maxAge. If reloading fails, it returns the previous token.
+func (b *bearer) token(maxAge time.Duration) string {
+	if b == nil {
+		return ""
+	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if now := time.Now(); b.file != "" && now.Sub(b.mu.checkedAt) >= tokenCheckInterval {
+	if now := time.Now(); b.file != "" && now.Sub(b.mu.checkedAt) >= maxAge {
 		b.mu.checkedAt = now
 		of, err := stampOf(b.file)
 		if err == nil && of != b.mu.stamp {
@@ -169,7 +175,7 @@ func (b *bearer) current() string {
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
 func (b *bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	return map[string]string{"authorization": "Bearer " + b.current()}, nil
+	return map[string]string{"authorization": "Bearer " + b.token(tokenCheckInterval), kvdv1.ClientSecretHeader: b.secret}, nil
 }
 
 // RequireTransportSecurity returns false because CheckPlaintext decides for each address whether

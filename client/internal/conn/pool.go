@@ -147,7 +147,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 }
 
 func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reachability, b *binding) *Remote {
-	bound := boundConn{cc, b, addr, p.Renewal}
+	bound := boundConn{cc, b, addr, p.Renewal, p.bearer}
 	return &Remote{
 		Addr:       addr,
 		Succession: b.succession,

@@ -134,7 +134,8 @@ func (p *Pool) openTunnel(ctx context.Context, via, r *Remote) net.Conn {
 	}
 	life, end := context.WithCancel(context.Background())
 	unbind := context.AfterFunc(ctx, end)
-	stream, err := kvdv1.NewRelayClient(boundConn{via.cc, p.binding.Load(), via.Addr, p.Renewal}).Tunnel(life)
+	bound := boundConn{via.cc, p.binding.Load(), via.Addr, p.Renewal, p.bearer}
+	stream, err := kvdv1.NewRelayClient(bound).Tunnel(life)
 	if err == nil {
 		_ = stream.Send(&kvdv1.TunnelRequest{Address: r.Addr}) // Recv reports the failure
 		_, err = stream.Recv()

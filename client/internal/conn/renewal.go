@@ -9,6 +9,8 @@ import (
 
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // A Renewal lets calls wait for new credentials. Once it is enabled, rejected credentials count as an
@@ -64,11 +66,20 @@ func (r *Renewal) mark(addr string, err error) error {
 	return err
 }
 
-// A markingStream applies Renewal.mark to the status of a stream.
-type markingStream struct {
-	grpc.ClientStream
-	addr    string
-	renewal *Renewal
+// mark is like Renewal.mark for an RPC that began with the given token. If the token's file already
+// has another, the call is repeated even without a Renewal, so the old token can be revoked at once.
+func (c boundConn) mark(token string, err error) error {
+	if status.Code(err) == codes.Unauthenticated && c.bearer.token(0) != token {
+		return awaitedError{err}
+	}
+	return c.renewal.mark(c.addr, err)
 }
 
-func (s markingStream) RecvMsg(m any) error { return s.renewal.mark(s.addr, s.ClientStream.RecvMsg(m)) }
+// A markingStream applies boundConn.mark to the status of a stream.
+type markingStream struct {
+	grpc.ClientStream
+	conn  boundConn
+	token string
+}
+
+func (s markingStream) RecvMsg(m any) error { return s.conn.mark(s.token, s.ClientStream.RecvMsg(m)) }

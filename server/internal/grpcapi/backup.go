@@ -133,7 +133,7 @@ func (b *backupService) get(id uint64, c auth.Principal) (*export, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	x := b.mu.open[id]
-	if x == nil || x.owner != c.ID() {
+	if x == nil || x.owner != c.Owner() {
 		return nil, errExportGone
 	}
 	x.used = b.cfg.Clock.Now()
@@ -162,7 +162,7 @@ func (b *backupService) OpenExport(
 	if err != nil {
 		return nil, rpcerr.FromEngine(errors.Join(err, snap.Close()))
 	}
-	id, err := b.add(snap, auth.FromContext(ctx).ID())
+	id, err := b.add(snap, auth.FromContext(ctx).Owner())
 	if err != nil {
 		return nil, err
 	}

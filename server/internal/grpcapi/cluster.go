@@ -161,7 +161,7 @@ func (s clusterService) RevokeToken(
 	if err != nil {
 		return nil, err
 	}
-	if err := s.backend().Sessions.AwaitOwner(ctx, req.GetId()); err != nil {
+	if err := s.backend().Sessions.AwaitToken(ctx, req.GetId()); err != nil {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"the token is revoked, but this node is still closing its sessions")
 	}

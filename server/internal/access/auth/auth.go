@@ -130,7 +130,7 @@ func (a *Authenticator) Client(ctx context.Context) (Principal, error) {
 			"or set --auth-allow-plaintext on a trusted network")
 	}
 	token, err := a.verifyToken(authorization)
-	return Principal{Token: token, Secure: conn.tls != nil}, err
+	return Principal{Token: token, Secure: conn.tls != nil, clientSecret: header(ctx, kvdv1.ClientSecretHeader)}, err
 }
 
 // ClientOrPeer is like Client, but also accepts a node. A caller counts as a node only if it claims

@@ -3,6 +3,8 @@ package auth
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/base64"
 	"fmt"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -24,6 +26,8 @@ type Principal struct {
 	ForClients bool
 	// Secure is set if the caller's connection uses TLS.
 	Secure bool
+
+	clientSecret string // see kvdv1.ClientSecretHeader
 }
 
 type principalKey struct{}
@@ -39,13 +43,26 @@ func FromContext(ctx context.Context) Principal {
 	return p
 }
 
-// ID returns the ID of the caller's token, or "" if there is no token. Sessions, write
-// deduplication state and backup exports record this ID to identify the caller that they belong to.
+// ID returns the ID of the caller's token, or "" if there is no token.
 func (p Principal) ID() string {
 	if p.Token == nil {
 		return ""
 	}
 	return p.Token.ID()
+}
+
+// Owner identifies the client to which sessions, writer IDs, unfinished uploads and backup exports
+// belong, in at most 16 bytes. It outlasts the replacement of the client's token, and is no
+// permission: each request is authorized by the token that comes with it.
+//
+// It is a hash of the client's secret, so that a record does not reveal how to pass for its owner.
+// Callers without a secret are identified by their token.
+func (p Principal) Owner() string {
+	if p.clientSecret == "" {
+		return p.ID()
+	}
+	sum := sha256.Sum256([]byte(p.clientSecret))
+	return base64.RawStdEncoding.EncodeToString(sum[:12])
 }
 
 // String describes p in error messages.

@@ -32,7 +32,7 @@
 // that the stream's handler is blocked in Send. The revocation cancels the stream's context, and a
 // separate goroutine closes the connections (Manager.serve). The client still knows the access
 // keys, but has no connection on which to use them. The node that serves the revocation waits for
-// that ([Manager.AwaitOwner]), and the others follow when they apply it.
+// that ([Manager.AwaitToken]), and the others follow when they apply it.
 //
 // Shared memory is the exception: a node cannot take back a mapping that a process already has. It
 // can only warn about processes that still map the memory of an earlier run ([WatchStaleMappings]).

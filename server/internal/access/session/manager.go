@@ -114,9 +114,9 @@ func (m *Manager) CloseDropped(dropped func(namespace uint32) bool) {
 	}
 }
 
-// AwaitOwner blocks until all sessions and connections of a token are closed, or ctx is done.
-func (m *Manager) AwaitOwner(ctx context.Context, tokenID string) error {
-	return m.sessions.awaitOwner(ctx, tokenID)
+// AwaitToken blocks until all sessions and connections of a token are closed, or ctx is done.
+func (m *Manager) AwaitToken(ctx context.Context, tokenID string) error {
+	return m.sessions.awaitToken(ctx, tokenID)
 }
 
 // RotateKeys ends a namespace's sessions on this node and invalidates its memory access keys.

@@ -22,7 +22,8 @@ import (
 type session struct {
 	id        string
 	client    string
-	owner     string // ID of the token that opened the session; empty without authentication
+	owner     string // see auth.Principal.Owner
+	tokenID   string // ID of the token that opened the session; empty without authentication
 	namespace *kvdv1.NamespaceInfo
 	canRead   bool // whether the session's token has read permission, which memory access requires
 	// writer is set if a client, not a node, may write to a writable namespace through the session.
@@ -177,7 +178,8 @@ func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.Namespace
 	s := &session{
 		id:        string(id[:]),
 		client:    client,
-		owner:     p.ID(),
+		owner:     p.Owner(),
+		tokenID:   p.ID(),
 		namespace: ns,
 		canRead:   p.Allows(meta.RightRead, ns),
 		evicted:   make(chan struct{}),
@@ -190,28 +192,28 @@ func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.Namespace
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
 			"node has reached its limit of %d sessions; share one client per process", maxSessions)
 	}
-	if s.owner != "" {
-		if t.mu.owned[s.owner] >= maxSessionsPerToken {
+	if s.tokenID != "" {
+		if t.mu.owned[s.tokenID] >= maxSessionsPerToken {
 			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
 				"%v has reached its limit of %d sessions on this node; share one client per process",
 				p, maxSessionsPerToken)
 		}
-		t.mu.owned[s.owner]++
+		t.mu.owned[s.tokenID]++
 	}
 	t.mu.byID[s.id] = s
 	return s, nil
 }
 
 // close ends a session. It closes the session's connections before it removes the session from the
-// table. Otherwise awaitOwner could report that a token has no sessions while a client with that
+// table. Otherwise awaitToken could report that a token has no sessions while a client with that
 // token can still read the node's memory.
 func (t *sessionTable) close(s *session) {
 	s.close()
 	t.mu.Lock()
-	if t.mu.byID[s.id] != nil && s.owner != "" {
-		t.mu.owned[s.owner]--
-		if t.mu.owned[s.owner] == 0 {
-			delete(t.mu.owned, s.owner)
+	if t.mu.byID[s.id] != nil && s.tokenID != "" {
+		t.mu.owned[s.tokenID]--
+		if t.mu.owned[s.tokenID] == 0 {
+			delete(t.mu.owned, s.tokenID)
 		}
 	}
 	delete(t.mu.byID, s.id)
@@ -226,7 +228,7 @@ func (t *sessionTable) get(id []byte, p auth.Principal) (*session, error) {
 	t.mu.Lock()
 	s := t.mu.byID[string(id)]
 	t.mu.Unlock()
-	if s == nil || s.owner != p.ID() || s.isClosed() {
+	if s == nil || s.owner != p.Owner() || s.isClosed() {
 		return nil, errSessionClosed
 	}
 	return s, p.CheckTLS(s.namespace)
@@ -245,13 +247,13 @@ func (t *sessionTable) evict(reason string, match func(*session) bool) (n int) {
 	return n
 }
 
-// awaitOwner blocks until the token with the given ID has no sessions or ctx is done.
-func (t *sessionTable) awaitOwner(ctx context.Context, owner string) error {
+// awaitToken blocks until the token with the given ID has no sessions or ctx is done.
+func (t *sessionTable) awaitToken(ctx context.Context, tokenID string) error {
 	for {
 		t.mu.Lock()
 		ended, left := t.mu.ended, false
 		for _, s := range t.mu.byID {
-			left = left || s.owner == owner
+			left = left || s.tokenID == tokenID
 		}
 		t.mu.Unlock()
 		if !left {

@@ -42,8 +42,8 @@ func (e *blockingEndpoint) Close() error {
 	return nil
 }
 
-// Connections are closed in parallel, and awaitOwner waits for all of them.
-func TestAwaitOwner(t *testing.T) {
+// Connections are closed in parallel, and awaitToken waits for all of them.
+func TestAwaitToken(t *testing.T) {
 	table := newSessionTable()
 	s, err := table.open("x", unrestricted, &kvdv1.NamespaceInfo{})
 	require.NoError(t, err)
@@ -63,9 +63,9 @@ func TestAwaitOwner(t *testing.T) {
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_SESSION_CLOSED)
 	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
-	require.ErrorIs(t, table.awaitOwner(canceled, ""), context.Canceled)
+	require.ErrorIs(t, table.awaitToken(canceled, ""), context.Canceled)
 	close(release)
-	require.NoError(t, table.awaitOwner(t.Context(), ""))
+	require.NoError(t, table.awaitToken(t.Context(), ""))
 	for _, ep := range eps {
 		select {
 		case <-ep.Done():
@@ -92,11 +92,11 @@ func TestConcurrentClose(t *testing.T) {
 	go func() { defer close(second); table.close(s) }()
 	short, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()
-	require.ErrorIs(t, table.awaitOwner(short, ""), context.DeadlineExceeded, "a connection is still open")
+	require.ErrorIs(t, table.awaitToken(short, ""), context.DeadlineExceeded, "a connection is still open")
 	close(ep.release)
 	<-first
 	<-second
-	require.NoError(t, table.awaitOwner(t.Context(), ""))
+	require.NoError(t, table.awaitToken(t.Context(), ""))
 }
 
 func TestLimits(t *testing.T) {

@@ -47,7 +47,7 @@
 //
 //  1. No other process writes to a node's memory, and chunks are verified after they have been
 //     copied into it. A sender that changes or reuses its memory therefore cannot corrupt a copy.
-//  2. Only the token that opened a piece can send chunks as its writer, and only to the first
+//  2. Only the client that opened a piece can send chunks as its writer, and only to the first
 //     holder. No other client can thus alter the value, and all holders get the same chunks.
 //  3. A buffer is reused only after its chunks have been written and the other holder has answered,
 //     because the drive and the other holder both read from it.

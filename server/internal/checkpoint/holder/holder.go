@@ -116,7 +116,7 @@ func (s *Service) HasWriters(namespace uint32) bool {
 type openCopy struct {
 	id    piece.ID
 	piece *kvdv1.Piece
-	// owner is the ID of the only authentication token that may write to the file.
+	// owner identifies the only client that may write to the file.
 	owner string
 	// departing is set if the node has begun to depart since it created the file.
 	departing atomic.Bool

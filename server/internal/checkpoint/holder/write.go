@@ -71,7 +71,7 @@ func (s *Service) fromWriter(
 	if err != nil {
 		return nil, err
 	}
-	if p := auth.FromContext(ctx); d.owner != p.ID() || !d.isFirst() {
+	if p := auth.FromContext(ctx); d.owner != p.Owner() || !d.isFirst() {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v has not opened this piece on this node", p)
 	}
 	s.writes.begin()

@@ -101,7 +101,7 @@ func (h *holders) penalize(ctx context.Context, node uint64, err error) {
 	}
 }
 
-// prepare has the node that is to store c create an empty file, to which only the token named owner
+// prepare has the node that is to store c create an empty file, to which only the client named owner
 // may write.
 func (h *holders) prepare(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy, owner string) error {
 	req := &kvdv1.PrepareCopyRequest{Assignment: &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, Owner: owner}

@@ -96,7 +96,7 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 	if err := m.cfg.Quotas.CheckChunk(ns, 0); err != nil {
 		return nil, err
 	}
-	owner := auth.FromContext(ctx).ID()
+	owner := auth.FromContext(ctx).Owner()
 	refused := refusals{}
 	for ctx.Err() == nil {
 		p := m.place(req, id, refused)
@@ -213,7 +213,7 @@ func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 		Size:        req.GetSize(),
 		Checksum:    req.GetChecksum(),
 	}
-	owner := auth.FromContext(ctx).ID()
+	owner := auth.FromContext(ctx).Owner()
 	step := &kvdv1.PieceOp_Step{Key: req.GetKey(), Owner: owner, Change: &kvdv1.PieceOp_Step_Seal{Seal: seal}}
 	outcome, err := l.commit(ctx, step)
 	if err != nil {

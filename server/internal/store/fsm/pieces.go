@@ -313,7 +313,7 @@ func (s *Shard) decidedInTerm(op *kvdv1.PieceOp) bool {
 }
 
 // uploadOfStep returns the record of upload id if the writer that step names may add data to it. It
-// returns nil if the upload is not open, belongs to another key or access token, or keeps its
+// returns nil if the upload is not open, belongs to another key or client, or keeps its
 // chunks in the Raft log instead of in pieces.
 func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id []byte) (*kvdv1.UploadRecord, error) {
 	rec, err := openUpload(r, id, &kvdv1.UploadOp{NamespaceId: namespace, Key: step.GetKey(), Owner: step.GetOwner()})

@@ -17,7 +17,7 @@ import (
 // record as key -> value, where | means concatenation.
 const (
 	auxExpiry = 'x' // expiry time | namespace ID | key -> version
-	auxWriter = 'w' // writer ID -> time of last use | acknowledged sequence number | token ID
+	auxWriter = 'w' // writer ID -> time of last use | acknowledged sequence number | owner
 	auxResult = 'r' // writer ID | sequence number -> result of that write
 )
 

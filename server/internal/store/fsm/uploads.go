@@ -32,7 +32,7 @@ import (
 //
 // # Steps
 //
-//  1. beginUpload creates the record, bound to a namespace, a key and the writer's token.
+//  1. beginUpload creates the record, bound to a namespace, a key and the writing client.
 //  2. The writer stores each chunk as a write-once key in a reserved range of the namespace
 //     (applyPut), so that replication and snapshots need no special case. A namespace with an
 //     origin stores its chunks outside the log instead (see pieces.go).
@@ -197,7 +197,7 @@ func checkUploadItem(it engine.Item) (err error) {
 	return err
 }
 
-// uploadTarget identifies the key that an upload will be stored under and the ID of the token that
+// uploadTarget identifies the key that an upload will be stored under and the client that
 // acts on it.
 type uploadTarget interface {
 	GetNamespaceId() uint32
@@ -206,7 +206,7 @@ type uploadTarget interface {
 }
 
 // openUpload returns the record of upload id if the upload is still open and was started for t's
-// key and, unless it is a multipart upload, with t's token. Otherwise it returns nil.
+// key and, unless it is a multipart upload, by t's client. Otherwise it returns nil.
 func openUpload(r stateReader, id []byte, t uploadTarget) (*kvdv1.UploadRecord, error) {
 	rec, err := loadUpload(r, auxUpload, id)
 	if rec == nil || rec.State != stateOpen || !hasKey(rec, t.GetNamespaceId(), t.GetKey()) {

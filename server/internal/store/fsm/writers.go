@@ -42,7 +42,7 @@ import (
 //   - A write whose result may have been discarded is never applied. It gets the outcome
 //     WRITER_EXPIRED. The table can thus be bounded, by dropping the least recently used writer or
 //     a writer's oldest results, without risking a duplicate.
-//   - Only the token that opened a writer can use it, because IDs are easy to guess.
+//   - Only the client that opened a writer can use it, because IDs are easy to guess.
 //
 // Clients could choose random IDs and save the commit in step 1. But a shard could then not tell a
 // new writer from one that it has forgotten, and would apply the forgotten writer's retry again.
@@ -71,13 +71,13 @@ type writer struct {
 	lastUse    int64 // leader's timestamp of this writer's latest log entry, in Unix milliseconds
 	ackedBelow uint64
 	results    map[uint64]WriteResult
-	// owner is the ID of the authentication token that allocated this writer ID, if any. Only that
-	// token may use the ID. Writer IDs are guessable, so one client could otherwise make another
+	// owner identifies the client that allocated this writer ID, if it has a token. Only that
+	// client may use the ID. Writer IDs are guessable, so one client could otherwise make another
 	// client's next write look like a duplicate.
 	owner string
 }
 
-// maxOwner is the maximum length of writer.owner, which holds a token ID.
+// maxOwner is the maximum length of writer.owner.
 const maxOwner = 16
 
 func newWriters(l writerLimits) *writers {
@@ -153,7 +153,7 @@ func checkWriterRecord(it engine.Item) error {
 
 // lookup checks whether a write is a duplicate. If the write must not be applied, it returns the
 // result to report and true. A retry gets its original result. The outcome is WRITER_EXPIRED if a
-// duplicate cannot be ruled out: the writer ID is unknown or belongs to another token, or the
+// duplicate cannot be ruled out: the writer ID is unknown or belongs to another client, or the
 // original result has been discarded.
 func (w *writers) lookup(s *kvdv1.WriterStamp, owner string) (WriteResult, bool) {
 	w.mu.Lock()

@@ -89,7 +89,7 @@ func (s *Service) Import(
 			ExpiresUnixMs:  it.GetExpiresUnixMs(),
 			Precondition:   &kvdv1.Precondition{IfAbsent: true},
 			Immutable:      ns.GetImmutable(),
-			Owner:          p.ID(),
+			Owner:          p.Owner(),
 			Manifest:       it.GetManifest(),
 			Attributes:     it.GetAttributes(),
 			ModifiedUnixMs: it.GetModifiedUnixMs(),

@@ -107,7 +107,7 @@ func (s *Service) updateUpload(
 	}
 	op.NamespaceId = req.GetNamespaceId()
 	op.Key = req.GetKey()
-	op.Owner = p.ID()
+	op.Owner = p.Owner()
 	needsRoom := op.GetAction() == kvdv1.UploadOp_ACTION_BEGIN || op.GetReservedBytes() > 0
 	if needsRoom && layout.IsWriteBackKey(req.GetKey()) {
 		return s.proposeReservation(ctx, ns, op, op.GetReservedBytes(), ttl)

@@ -101,7 +101,7 @@ func (s *Service) checkPut(
 		Precondition:   req.GetPrecondition(),
 		Writer:         req.GetWriter(),
 		Immutable:      ns.GetImmutable(),
-		Owner:          p.ID(),
+		Owner:          p.Owner(),
 		Attributes:     req.GetAttributes(),
 		ModifiedUnixMs: req.GetModifiedUnixMs(),
 	}
@@ -194,7 +194,7 @@ func (s *Service) Delete(
 		Precondition: req.GetPrecondition(),
 		Writer:       req.GetWriter(),
 		Immutable:    ns.GetImmutable(),
-		Owner:        p.ID(),
+		Owner:        p.Owner(),
 	}
 	op.LockedAt = req.GetLockedAt()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
@@ -233,7 +233,7 @@ func (s *Service) OpenWriter(
 	if err := p.RequireAnywhere(meta.RightWrite); err != nil {
 		return nil, err
 	}
-	op := &kvdv1.Command_OpenWriter{OpenWriter: &kvdv1.OpenWriterOp{Owner: p.ID()}}
+	op := &kvdv1.Command_OpenWriter{OpenWriter: &kvdv1.OpenWriterOp{Owner: p.Owner()}}
 	_, index, err := s.propose(ctx, req.GetShard(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: op})
 	if err != nil {
 		return nil, err
