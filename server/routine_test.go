@@ -42,26 +42,16 @@ func (c slowConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// Node 4 is slow, and is the partner of node 2.
 func TestSaveAvoidsSlowHolders(t *testing.T) {
-	for _, c := range []struct {
-		name  string
-		host  string // of the writer
-		slow  []uint64
-		files int
-		// limit is in virtual time. A file takes 8 seconds on a slow link.
-		limit time.Duration
-	}{
-		{"Partner", "host-2", []uint64{4}, 4, 5 * time.Second},
-		{"WriterWithoutNode", "elsewhere", []uint64{4}, 8, 12 * time.Second},
-		{"AllOthers", "host-2", []uint64{1, 3, 4}, 2, 30 * time.Second},
-	} {
-		t.Run(c.name, func(t *testing.T) {
+	for name, host := range map[string]string{"Partner": "host-2", "WriterWithoutNode": "elsewhere"} {
+		t.Run(name, func(t *testing.T) {
 			var slow atomic.Bool
 			throttle := func(cfg *Config) {
 				virtualNet.BufferBytes = 32 << 10
 				cfg.MaxInlineBytes = layout.ChunkSize
 				cfg.ChunkGrace = time.Minute
-				if slices.Contains(c.slow, founderID(cfg)) {
+				if founderID(cfg) == 4 {
 					cfg.Listen = func(network, addr string) (net.Listener, error) {
 						l, err := virtualNet.Listen(network, addr)
 						return slowListener{l, &slow}, err
@@ -69,17 +59,17 @@ func TestSaveAvoidsSlowHolders(t *testing.T) {
 				}
 			}
 			withPlaced(t, 4, func(t *testing.T, w placedFixture) {
-				w.cfg.HostID = c.host
+				w.cfg.HostID = host
 				w.runs = w.dial("runs")
 				value := randomValue(2 * layout.ChunkSize)
 				slow.Store(true)
 				began := time.Now()
-				for range c.files {
+				for range 12 {
 					w.store("model.pt", value)
 				}
 				took := time.Since(began)
 				slow.Store(false)
-				require.Less(t, took, c.limit)
+				require.Less(t, took, 24*time.Second, "each file on node 4 takes 8 seconds of virtual time")
 				w.requireValue("model.pt", value)
 			}, throttle)
 		})

@@ -32,6 +32,7 @@ type pieceCluster struct {
 	t           *testing.T
 	pieceChunks int64
 	failureRate float64
+	writeTime   time.Duration
 	loan        loan
 
 	mu     sync.Mutex
@@ -94,7 +95,7 @@ func (c *pieceCluster) Open(
 		FirstChunk: first,
 		Attempt:    req.GetAttempt(),
 		MaxChunks:  uint32(min(c.pieceChunks, layout.PieceChunks-first%layout.PieceChunks)),
-		Copies:     []*kvdv1.PieceCopy{{Id: req.GetAttempt(), NodeId: 1}},
+		Copies:     []*kvdv1.PieceCopy{{Id: req.GetAttempt(), NodeId: 1 + uint64(len(req.GetSlowNodes()))}},
 	}
 	if req.GetMaxChunks() > 0 {
 		p.MaxChunks = min(p.MaxChunks, req.GetMaxChunks())
@@ -128,6 +129,7 @@ func (c *pieceCluster) Seal(
 func (c *pieceCluster) write(
 	ctx context.Context, _ uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int,
 ) (*kvdv1.WriteChunksResponse, error) {
+	syncutil.Sleep(ctx, c.writeTime)
 	luck := c.arrive(ctx)
 	defer c.mu.Unlock()
 	if luck < c.failureRate/2 {
@@ -235,5 +237,23 @@ func TestUploadGivesUpOnHolders(t *testing.T) {
 		_, err := u.Finish()
 		require.ErrorIs(c.t, err, conn.ErrUnavailable)
 		require.ErrorContains(c.t, err, "node 2 failed last: its disk is full")
+	})
+}
+
+func TestWriterStaysIfAllHoldersAreSlow(t *testing.T) {
+	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+		c.writeTime = 10 * slowAfter
+		value := []byte("weights")
+		began := time.Now()
+		_, err := u.Write(value)
+		require.NoError(c.t, err)
+		m, err := u.Finish()
+		require.NoError(c.t, err)
+		c.requireValue(m, value)
+		require.Equal(c.t, maxSlowSets*slowAfter+c.writeTime, time.Since(began).Round(time.Second))
+
+		require.Equal(c.t, []uint64{1, 2, 3}, u.up.slow.recent().nodes())
+		time.Sleep(slowMemory)
+		require.Empty(c.t, u.up.slow.recent())
 	})
 }
