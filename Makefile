@@ -268,13 +268,13 @@ demo-train: python-env-demo ## train a PyTorch model through a cache namespace, 
 	$(VENV)/python -u python/tools/demo.py
 
 python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
-	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_sampler|_job|_loop'
+	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_loader|lightning|transformers'
 	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
 
 training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and a two-rank job under accelerate (needs root)
 	cd python && $(VENV)/pytest 's3clients/test_clients.py::test_boto3[sidecar-http]'
 	cd python && $(VENV)/pytest 'tests/ml/test_tutorial.py::test_tutorial[bucket]' \
-		'tests/ml/test_frameworks.py::test_every_sample_once_per_epoch[torchrun-accelerate-kvd-2_workers-step_2]'
+		tests/ml/test_frameworks.py::test_accelerate
 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
 	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
@@ -286,6 +286,7 @@ bench-samples-env: python-env-bench
 bench-python: bench-samples-env ## compare reads from Python with other stores, and tar datasets with other loaders
 	$(VENV)/python python/tools/bench.py $(BENCH_ARGS)
 	$(VENV)/python python/tools/bench_samples.py $(SAMPLES_ARGS)
+	$(VENV)/python python/tools/bench_mixture.py
 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)

@@ -20,7 +20,7 @@ import (
 //go:embed hosts_sampler.py
 var samplerScript string
 
-// planLocalEpoch has kvd.torch.Sampler deal an epoch, so that Python's CPU time is not measured.
+// planLocalEpoch has kvd.torch.DataLoader deal an epoch, so that Python's CPU time is not measured.
 func (t *trial) planLocalEpoch(ctx context.Context) error {
 	cluster, ok := t.system.(*kvdHosts)
 	if !ok {

@@ -1,4 +1,4 @@
-"""Prints the indices that kvd.torch.Sampler gives each rank of one host in the second epoch."""
+"""Prints the indices that local=True gives each rank of one host in the second epoch."""
 
 import json
 import subprocess
@@ -8,6 +8,7 @@ import torch.distributed as dist
 
 import kvd
 import kvd.torch
+from kvd._loader.plan import Cursor
 
 namespace, kind, rendezvous = sys.argv[1:4]
 host, hosts, ranks_per_host, batch_size = map(int, sys.argv[4:])
@@ -21,12 +22,11 @@ if kind == "tar":
     dataset = kvd.torch.TarDataset(client, index="default")
 else:
     dataset = kvd.torch.Dataset(client)
-samplers = [
-    kvd.torch.Sampler(dataset, hosts * ranks_per_host, rank, local=True, batch_size=batch_size)
-    for rank in range(host * ranks_per_host, (host + 1) * ranks_per_host)
-]
-for sampler in samplers:
-    sampler.set_epoch(1)
-json.dump([list(sampler) for sampler in samplers], sys.stdout)
+# This process stands for all ranks of its host. Iterating would read the samples, and so cache them.
+options = {"shuffle": True, "local": True, "group": dist.group.WORLD}
+plan = kvd.torch.DataLoader(dataset, batch_size * ranks_per_host, **options)._pipeline.plan
+start = Cursor(epoch=1, position=0)
+indices = plan.ids(start, range(plan.steps(start))).tolist()
+json.dump([indices[rank::ranks_per_host] for rank in range(ranks_per_host)], sys.stdout)
 dist.barrier()
 dist.destroy_process_group()

@@ -83,7 +83,7 @@ var hostsScenarios = []hostsScenario{
 	},
 	{
 		name:    "local-first",
-		summary: "a first epoch with kvd.torch.Sampler(local=True), which only kvd can use",
+		summary: "a first epoch with kvd.torch.DataLoader(local=True), which only kvd can use",
 		bucket:  datasetBucket,
 		sameAs:  map[string]string{systemS3: "first-epoch", systemRclone: "first-epoch"},
 		phases: []hostsPhase{{
@@ -95,7 +95,7 @@ var hostsScenarios = []hostsScenario{
 	},
 	{
 		name:    "local-epoch",
-		summary: "later epochs with that sampler",
+		summary: "later epochs with that loader",
 		bucket:  datasetBucket,
 		sameAs:  map[string]string{systemS3: "first-epoch", systemRclone: "later-epoch"},
 		phases: []hostsPhase{{

@@ -170,7 +170,7 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 		return newFinding(health.Healthy, "fed", name+" is being fed at "+rate, loop, workers)
 	case rankUnmeasured:
 		return newFinding(health.Info, "unmeasured", name+" is reading "+rate, workers, loopUnknown,
-			"It sees a loop that iterates, in the main thread, over a DataLoader of a kvd dataset.")
+			"It sees a loop that iterates, in the main thread, over a kvd.torch.DataLoader.")
 	case rankBlocked:
 		blocked := fmt.Sprintf("Rank %d has been waiting for one batch of %s for at least %.0f s.",
 			slowest.Rank, objecturl.Describe(ns.Name), slowest.Blocked)

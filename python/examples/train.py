@@ -9,7 +9,6 @@ import time
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader
 
 import kvd
 import kvd.torch
@@ -48,29 +47,30 @@ class Trainer:
             start = time.perf_counter()
 
 
+def make_loader(dataset):
+    workers = {"num_workers": 2, "multiprocessing_context": "fork"}
+    return kvd.torch.DataLoader(
+        dataset, BATCH_SIZE, shuffle=True, group=dist.group.WORLD, **workers
+    )
+
+
 def main():
     dataset = kvd.torch.Dataset(kvd.Client("fashion"), "train/", decode)
-    sampler = kvd.torch.Sampler(dataset)
-    loader = DataLoader(
-        dataset, BATCH_SIZE, sampler=sampler, num_workers=2, multiprocessing_context="fork"
-    )
+    loader = make_loader(dataset)
     trainer, checkpoints = Trainer(), kvd.Client("runs")
-    parts = {"model": trainer.model, "optimizer": trainer.optimizer}
+    parts = {"model": trainer.model, "optimizer": trainer.optimizer, "loader": loader}
 
     with contextlib.suppress(kvd.NotFoundError), checkpoints.open("fashion.pt") as file:
-        trainer.step, position, state = torch.load(file)
-        sampler.resume(position)
+        trainer.step, state = torch.load(file)
         for name, part in parts.items():
             part.load_state_dict(state[name])
 
-    for epoch in range(sampler.epoch, EPOCHS):
-        sampler.set_epoch(epoch)
-        for batches, step in enumerate(trainer.run_epoch(loader), start=1):
+    for _ in range(loader.epoch, EPOCHS):
+        for step in trainer.run_epoch(loader):
             if step % CHECKPOINT_STEPS == 0 and dist.get_rank() == 0:
-                position = sampler.state_after(batches * BATCH_SIZE)
                 state = {name: part.state_dict() for name, part in parts.items()}
                 with checkpoints.open("fashion.pt", "wb") as file:  # replaced atomically
-                    torch.save((step, position, state), file)
+                    torch.save((step, state), file)
     checkpoints.flush()  # the nodes have been uploading in the background
 
 

@@ -1,6 +1,6 @@
 """Trains an image classifier with Lightning on two ranks. Logs and checkpoints go to kvd.
 
-Usage: python train_lightning.py NAMESPACE DIRECTORY, where DIRECTORY holds CLASS/NAME.jpg. Run it
+Usage: python train_lightning.py URL, where the directory at URL holds CLASS/NAME.jpg. Run it
 again after an interruption, and it continues from its last checkpoint.
 """
 
@@ -12,10 +12,9 @@ import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch import nn
-from torchdata.stateful_dataloader import StatefulDataLoader
 from torchvision import transforms
 
-import kvd
+import kvd.lightning
 import kvd.torch
 
 RUN = "kvd://default/lightning"
@@ -37,11 +36,10 @@ class Classifier(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 
-def main(namespace, directory):
+def main(url):
     transform = transforms.Compose([transforms.Resize((28, 28)), transforms.ToTensor()])
-    dataset = kvd.torch.ImageFolder(kvd.Client(namespace), directory, transform)
-    # Lightning saves the position of a stateful loader, so the job resumes in mid-epoch.
-    loader = StatefulDataLoader(dataset, 32, sampler=kvd.torch.Sampler(dataset), num_workers=2)
+    dataset = kvd.torch.ImageFolder(url, transform=transform)
+    data = kvd.lightning.DataModule(dataset, batch_size=32, shuffle=True, num_workers=2)
     trainer = lightning.Trainer(
         devices=2,
         max_epochs=2,
@@ -51,7 +49,7 @@ def main(namespace, directory):
     # ckpt_path="last" finds only local files, and would silently start from the beginning.
     last = f"{RUN}/checkpoints/last.ckpt"
     checkpoint = last if fsspec.filesystem("kvd").exists(last) else None
-    trainer.fit(Classifier(len(dataset.classes)), loader, ckpt_path=checkpoint)
+    trainer.fit(Classifier(len(dataset.classes)), data, ckpt_path=checkpoint)
 
 
 if __name__ == "__main__":

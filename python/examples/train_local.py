@@ -1,12 +1,12 @@
-"""The reference for train.py: the same training on the files in a directory, without kvd."""
+"""The reference for train.py: the same training on the files in a directory, without a cache."""
 
 import glob
 import sys
 
 import torch.distributed as dist
-from torch.utils.data import DataLoader, Dataset, DistributedSampler
+from torch.utils.data import Dataset
 
-from train import BATCH_SIZE, EPOCHS, Trainer, decode
+from train import EPOCHS, Trainer, decode, make_loader
 
 
 class Files(Dataset):
@@ -23,12 +23,8 @@ class Files(Dataset):
 
 def main():
     dataset, trainer = Files(sys.argv[1]), Trainer()
-    sampler = DistributedSampler(dataset)
-    loader = DataLoader(
-        dataset, BATCH_SIZE, sampler=sampler, num_workers=2, multiprocessing_context="fork"
-    )
-    for epoch in range(EPOCHS):
-        sampler.set_epoch(epoch)
+    loader = make_loader(dataset)
+    for _ in range(EPOCHS):
         list(trainer.run_epoch(loader))
 
 

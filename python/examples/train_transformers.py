@@ -1,17 +1,17 @@
 """Trains a small vision transformer with the Hugging Face Trainer.
 
-Usage: torchrun --nproc-per-node 2 train_transformers.py NAMESPACE DIRECTORY, where DIRECTORY holds
-CLASS/NAME.jpg. The Trainer shuffles, shards and resumes, so it needs only the dataset.
+Usage: torchrun --nproc-per-node 2 train_transformers.py URL, where the directory at URL holds
+CLASS/NAME.jpg.
 """
 
 import sys
 
 import torch
 from torchvision import transforms
-from transformers import Trainer, TrainingArguments, ViTConfig, ViTForImageClassification
+from transformers import TrainingArguments, ViTConfig, ViTForImageClassification
 
-import kvd
 import kvd.torch
+import kvd.transformers
 
 
 def collate(samples):
@@ -19,9 +19,9 @@ def collate(samples):
     return {"pixel_values": images, "labels": labels}
 
 
-def main(namespace, directory):
+def main(url):
     transform = transforms.Compose([transforms.Resize((28, 28)), transforms.ToTensor()])
-    dataset = kvd.torch.ImageFolder(kvd.Client(namespace), directory, transform)
+    dataset = kvd.torch.ImageFolder(url, transform=transform)
     config = ViTConfig(
         image_size=28,
         patch_size=7,
@@ -34,10 +34,18 @@ def main(namespace, directory):
         "vit",
         num_train_epochs=2,
         per_device_train_batch_size=32,
-        dataloader_num_workers=2,
         use_cpu=not torch.cuda.is_available(),
     )
-    Trainer(ViTForImageClassification(config), arguments, collate, train_dataset=dataset).train()
+    loader = kvd.torch.DataLoader(
+        dataset,
+        arguments.train_batch_size,
+        shuffle=True,
+        group=torch.distributed.group.WORLD,  # which TrainingArguments has initialized
+        num_workers=2,
+        collate_fn=collate,
+    )
+    model = ViTForImageClassification(config)
+    kvd.transformers.Trainer(model, arguments, train_loader=loader).train()
 
 
 if __name__ == "__main__":

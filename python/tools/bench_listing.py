@@ -10,8 +10,6 @@ import tempfile
 import time
 from pathlib import Path
 
-from torch.utils.data import DataLoader
-
 import kvd
 import kvd.torch
 from cluster import dev_cluster
@@ -55,10 +53,10 @@ def resident_mib(pid="self", fields=("RssAnon:", "RssShmem:")):
 
 def worker_mib(dataset):
     """Return the most memory that a worker uses at the start of a shuffled epoch."""
-    loader = DataLoader(
+    loader = kvd.torch.DataLoader(
         dataset,
         BATCH_SIZE,
-        sampler=kvd.torch.Sampler(dataset),
+        shuffle=True,
         collate_fn=lambda _: resident_mib(),
         num_workers=2,
         multiprocessing_context="fork",

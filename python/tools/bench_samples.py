@@ -91,7 +91,7 @@ class Loaders:
         client = kvd.Client(BUCKET, transport="shm")
         self._cluster.kvctl("evict", f"{BUCKET}/tar/")  # indexing has cached the files
         dataset = kvd.torch.TarDataset(client, "tar/", number_of, index=index)
-        return load(dataset, list, sampler=kvd.torch.Sampler(dataset))
+        return load(dataset, list, kvd.torch.DataLoader, shuffle=True)
 
     def kvd_objects(self):
         (self._bucket / "objects").mkdir()
@@ -99,7 +99,7 @@ class Loaders:
             (self._bucket / f"objects/{number:08}").write_bytes(make_sample(number)["jpg"])
         client = kvd.Client(BUCKET, transport="shm")
         dataset = kvd.torch.Dataset(client, "objects/", number_of_object)
-        return load(dataset, list, sampler=kvd.torch.Sampler(dataset))
+        return load(dataset, list, kvd.torch.DataLoader, shuffle=True)
 
     def webdataset_in_order(self):
         import webdataset
@@ -171,14 +171,7 @@ def first_epoch(name, loader, s3, samples):
 
 def epochs(loader):
     """Return a function that reads the next epoch, and returns its number of samples."""
-    numbers = itertools.count(1)
-
-    def epoch():
-        if isinstance(loader.sampler, kvd.torch.Sampler):
-            loader.sampler.set_epoch(next(numbers))
-        return sum(map(len, loader))
-
-    return epoch
+    return lambda: sum(map(len, loader))
 
 
 def first_batch(url):
@@ -186,7 +179,7 @@ def first_batch(url):
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before, start = resident_mib(fields=["VmHWM:"]), time.perf_counter()
     dataset = kvd.torch.TokenDataset(kvd.Client(url), length=TOKEN_LENGTH, dtype="uint16")
-    next(iter(DataLoader(dataset, TOKEN_BATCH_SIZE, sampler=kvd.torch.Sampler(dataset))))
+    next(iter(kvd.torch.DataLoader(dataset, TOKEN_BATCH_SIZE, shuffle=True)))
     return len(dataset), time.perf_counter() - start, resident_mib(fields=["VmHWM:"]) - before
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from ._buffer import SharedBuffer
 from ._connection import COPY_SLOT, MAX_KEYS, SPAN, Connection, Op, Pool, Scope
@@ -39,6 +39,14 @@ def batched(
         yield batch
 
 
+class Request(NamedTuple):
+    """A batch that the agent is reading. Closing the connection cancels it."""
+
+    keys: list[Any]
+    connection: Connection
+    target: tuple[int, SharedBuffer]
+
+
 class Fetcher:
     """Reads batches of keys with one set of options.
 
@@ -66,24 +74,27 @@ class Fetcher:
         return values
 
     def prefetch(
-        self, batches: Iterable[list[Any]], depth: Callable[[], int]
+        self, batches: Iterable[list[Any]], depth: int
     ) -> Iterator[tuple[list[Any], list[Any]]]:
-        """Yield each batch and its values while the agent reads up to `depth()` more batches."""
-        pending: deque[tuple[list[Any], Connection, tuple[int, SharedBuffer]]] = deque()
+        """Yield each batch and its values while the agent reads up to `depth` more batches."""
+        pending: deque[Request] = deque()
         try:
             for keys in batches:
-                pending.append((keys, *self._pool.begin(self._request, keys)))
-                if len(pending) > depth():
-                    yield pending[0][0], self._collect(*pending.popleft())
+                pending.append(self.begin(keys))
+                if len(pending) > depth:
+                    yield pending[0].keys, self.collect(pending.popleft())
             while pending:
-                yield pending[0][0], self._collect(*pending.popleft())
+                yield pending[0].keys, self.collect(pending.popleft())
         finally:
             for _, connection, _ in pending:
                 connection.close()
 
-    def _collect(
-        self, keys: list[Any], connection: Connection, target: tuple[int, SharedBuffer]
-    ) -> list[Any]:
+    def begin(self, keys: list[Any]) -> Request:
+        """Send a request, which the caller must collect or cancel."""
+        return Request(keys, *self._pool.begin(self._request, keys))
+
+    def collect(self, request: Request) -> list[Any]:
+        keys, connection, target = request
         try:
             if connection.closed:  # this process was forked after the request was sent
                 return self.fetch(keys)

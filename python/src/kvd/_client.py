@@ -178,6 +178,7 @@ class Client:
         self.namespace = namespace
         self._scope = Scope(0 if consistency is None else encode_consistency(consistency))
         self._is_view = False
+        self._revision_name = str(revision or "")  # as the caller gave it
         self._pool = Pool(settings)
         self._pool.run(lambda connection: None)  # connect now to report errors early
         self._endpoints = settings["endpoints"]
@@ -314,7 +315,7 @@ class Client:
         require_positive(batch_size=batch_size, depth=depth)
         batches = batched(encode_keys(keys), min(batch_size, MAX_KEYS))
         fetcher = Fetcher(self._pool, self._scope_for(consistency))
-        responses = fetcher.prefetch(batches, lambda: depth)
+        responses = fetcher.prefetch(batches, depth)
         return (value for _, values in responses for value in values)
 
     def put(
@@ -610,7 +611,9 @@ class Client:
         Raises:
             UnknownRevisionError: There is no such revision.
         """
-        return self._view(revision=self._call(Op.RESOLVE, revision).encode())
+        view = self._view(revision=self._call(Op.RESOLVE, revision).encode())
+        view._revision_name = str(revision)
+        return view
 
     def revisions(self) -> builtins.list[Revision]:
         """Return the revisions of a cache namespace, starting with the current one."""
@@ -721,6 +724,13 @@ class Client:
             return self._scope
         return self._scope._replace(level=encode_consistency(consistency))
 
+    @property
+    def _is_revision_shared(self) -> bool:
+        """Whether the client was given a revision by a name that means the same on every host."""
+        name = self._revision_name
+        is_tag = name != self.revision and "/" not in name
+        return bool(name) and not (is_tag and self._pool._settings["local"])
+
     def _view(self, **changes: Any) -> Client:
         """Return a client with the same connections and another `Scope`."""
         view = copy.copy(self)
@@ -736,6 +746,7 @@ class Client:
         other.namespace = namespace
         other._scope = Scope()
         other._is_view = False
+        other._revision_name = ""
         changes = {"namespace": namespace, "writable": False, "timeline": ""}
         other._pool = Pool(self._pool._settings | changes)
         other._pool.run(lambda connection: None)

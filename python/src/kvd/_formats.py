@@ -5,7 +5,7 @@ An index holds the offset of each sample of one file, and then the file's size, 
 finds exactly one sample in each range has therefore skipped nothing, wherever the index came from.
 
 The offsets are followed by one integer for each run of the file: the number of samples that have
-their middle before it. These tell a sampler which node owns a sample without all the offsets.
+their middle before it. These tell a loader which node owns a sample without all the offsets.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class IntoFetcher(Fetcher):
     def fill(self, keys: Iterable[bytes], out: memoryview) -> list[int]:
         """Store the values back to back in `out`, and return their sizes."""
         sizes = []
-        for batch, values in self.prefetch(batched(keys, _BATCH), depth=lambda: 1):
+        for batch, values in self.prefetch(batched(keys, _BATCH), depth=1):
             for key, value in zip(batch, values, strict=True):
                 size = self._read_large(key, out) if value is None else _copy(key, value, out)
                 sizes.append(size)

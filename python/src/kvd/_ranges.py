@@ -65,7 +65,7 @@ def read_into(pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], out: mem
     """Store the ranges back to back in `out`, and return their total size."""
     fetcher = RangeFetcher(pool, scope, views=True)
     end = 0
-    for batch, values in fetcher.prefetch(batched(ranges, _INTO_BATCH), depth=lambda: 1):
+    for batch, values in fetcher.prefetch(batched(ranges, _INTO_BATCH), depth=1):
         for (key, _, length), value in zip(batch, values, strict=True):
             if length > len(out) - end:
                 raise InvalidError(

@@ -1,125 +1,116 @@
-"""Read-ahead for a map-style dataset, which is asked for one batch at a time."""
+"""Reads the samples of one source before they are needed."""
 
 from __future__ import annotations
 
-import itertools
+import contextlib
 import time
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from collections import deque
+from typing import Any
 
-from ._batch import batched
+import numpy as np
+
+from ._batch import Request
 from ._connection import MAX_KEYS
-from ._order import Index
+from ._errors import ChangedError, Error, NotFoundError
+from ._locality import Indices
 from ._sources import Sample, Source
 
-# A stream reads a batch ahead, or _SAMPLES_AHEAD if that is more, but no more than _BYTES_AHEAD.
-_SAMPLES_AHEAD = 64
-_BYTES_AHEAD = 64 << 20
-# Whenever it waits for _STALL_SECONDS, it doubles the requests in flight, up to _MAX_DEPTH. That is
-# longer than cached samples take, and shorter than a request to an object store.
+_MIN_REQUEST = 64  # samples, unless they are too large
+# A wait of _STALL_SECONDS doubles the requests in flight, up to _MAX_DEPTH. That time is longer
+# than cached samples take, and shorter than a request to an object store.
 _STALL_SECONDS = 0.01
 _MAX_DEPTH = 16
-# Finding samples inside files has a high cost for each call, so a stream finds this many at a time.
+_MAX_TOTAL_DEPTH = 64  # of all sources, because each request takes a connection
+# Finding samples inside files has a high cost for each call, so this many are found at a time.
 _SELECT_SIZE = 512
 
 
-class _Stream(NamedTuple):
-    """The batches that are expected next, and their samples."""
-
-    batches: Iterator[list[int]]
-    samples: Iterator[Sample]
-
-
-class _Usage:
-    """The mean size of the latest samples, in bytes."""
-
-    sample_size = 1
-
-
 class ReadAhead:
-    """Reads batches, and starts on the next ones as soon as it can predict them.
+    """Reads consecutive parts of a list of indices, with enough in flight to cover the latency.
 
-    Loaders deal out consecutive batches of a sampler's order to ranks and workers in turn, so the
-    batches that one process reads are a constant stride apart. Like a kernel's read-ahead, this
-    class detects the stride instead of being told. A prediction is used only if it equals the batch
-    that is requested, so a wrong one wastes reads but never returns the wrong sample.
+    From `_offset` on, the list consists of the samples that are ready, those that have been
+    requested, those that have been selected, and the rest.
     """
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, batch_size: int, max_bytes: int) -> None:
         self._source = source
-        self._offset = 0  # of the previous batch in its order
-        self._stride = 0  # between the previous two batches
-        self._usage = _Usage()  # shared with the stream, which must not refer back to this object
-        # Holds at most one stream. A read takes it out, so threads never share it and a read that
-        # fails discards it.
-        self._streams: list[_Stream] = []
+        self._max_request = min(max(batch_size, _MIN_REQUEST), MAX_KEYS)
+        self._max_bytes = max_bytes
+        self._sample_size = 0  # the mean of the latest response, if there has been one
+        self._depth = 1
+        self._requests: deque[Request] = deque()
+        self.expect(np.empty(0, np.int64), share=1)
 
-    def __reduce__(self) -> tuple[object, ...]:
-        return ReadAhead, (self._source,)
+    def expect(self, indices: Indices, share: float) -> None:
+        """Replace the list. `share` is this source's part of the limits on bytes and requests."""
+        self._indices = indices
+        self._share = share
+        self._seek(0)
 
-    def read(self, indices: Sequence[int]) -> list[Sample]:
-        first = indices[0] if len(indices) else None
-        if not isinstance(first, Index) or first.order.dataset_size != len(self._source):
-            return self._source.fetcher.fetch_all(self._source.select(indices))
-        stride = first.offset - self._offset
-        is_regular = stride == self._stride and stride >= len(indices)
-        self._offset = first.offset
-        self._stride = stride
+    def start(self, part: slice) -> None:
+        """Request a part without waiting for it, so that several sources are read at once."""
+        if part.start == self._offset and self._requested < part.stop:
+            with contextlib.suppress(Error):  # `read` tries again, and reports it
+                self._request(part.stop)
 
-        stream = self._take(indices)
-        if stream is None and is_regular:
-            self._streams[:] = [self._predict(first, stride, len(indices))]
-            stream = self._take(indices)
-        if stream is None:
-            samples = self._source.fetcher.fetch_all(self._source.select(indices))
-        else:
-            samples = list(itertools.islice(stream.samples, len(indices)))
-            self._streams[:] = [stream]
-        self._usage.sample_size = 1 + sum(len(value) for _, value in samples) // len(samples)
+    def read(self, part: slice) -> list[Sample]:
+        """Return the samples of a part of the list. It may be called again after an error."""
+        if part.start != self._offset:
+            self._seek(part.start)
+        count = part.stop - part.start
+        try:
+            while len(self._ready) < count:
+                self._receive(part.stop)
+        except (NotFoundError, ChangedError):  # the sample may belong to a later part
+            self._seek(part.stop)
+            return self._source.read(self._indices[part].tolist())
+        except BaseException:
+            self._seek(part.start)
+            raise
+        samples = self._ready[:count]
+        del self._ready[:count]
+        self._offset = part.stop
         return samples
 
-    def _take(self, indices: Sequence[int]) -> _Stream | None:
-        """Remove the stream, and return it if its next batch is `indices`."""
-        try:
-            stream = self._streams.pop()
-        except IndexError:
-            return None
-        return stream if next(stream.batches, None) == list(indices) else None
+    def _seek(self, offset: int) -> None:
+        while self._requests:
+            self._requests.pop().connection.close()
+        self._offset: int = offset
+        self._requested = offset  # the end of the last request
+        self._ready: list[Sample] = []
+        self._selected: list[Any] = []
 
-    def _predict(self, first: Index, stride: int, batch_size: int) -> _Stream:
-        batches = (first.order.read(i, batch_size) for i in itertools.count(first.offset, stride))
-        expected, upcoming = itertools.tee(itertools.takewhile(len, batches))
-        depth = 1 if batch_size >= _SAMPLES_AHEAD else 2
-        max_samples = min(max(batch_size, _SAMPLES_AHEAD // depth), MAX_KEYS)
-        indices = itertools.chain.from_iterable(upcoming)
-        requests = _requests(self._source, indices, self._usage, max_samples, _BYTES_AHEAD // depth)
-        return _Stream(expected, _samples(self._source, requests, self._usage, depth, max_samples))
-
-
-def _samples(
-    source: Source, requests: Iterator[list[Any]], usage: _Usage, depth: int, max_samples: int
-) -> Iterator[Sample]:
-    """Yield the samples of `requests`, with enough of those in flight to cover their latency."""
-    responses = source.fetcher.prefetch(requests, lambda: depth)
-    while True:
+    def _receive(self, needed: int) -> None:
+        """Wait for the next response, having sent the requests that are to follow it."""
+        while len(self._requests) <= self._ahead() and self._requested < len(self._indices):
+            self._request(needed)
         start = time.monotonic()
-        response = next(responses, None)
-        if response is None:
-            return
+        samples = self._source.fetcher.collect(self._requests.popleft())
         if time.monotonic() - start >= _STALL_SECONDS:
-            affordable = _BYTES_AHEAD // (max_samples * usage.sample_size)
-            depth = max(depth, min(2 * depth, affordable, _MAX_DEPTH))
-        yield from response[1]
+            self._depth = min(2 * self._depth, _MAX_DEPTH)
+        self._sample_size = 1 + sum(len(value) for _, value in samples) // len(samples)
+        self._ready += samples
 
+    def _affordable(self) -> int:
+        """Return how many samples may be read ahead. That is none until their size is known."""
+        return int(self._max_bytes * self._share / self._sample_size) if self._sample_size else 0
 
-def _requests(
-    source: Source, indices: Iterator[int], usage: _Usage, max_samples: int, max_bytes: int
-) -> Iterator[list[Any]]:
-    """Divide `indices` into requests, each of which has at least one sample."""
-    selected = itertools.chain.from_iterable(map(source.select, batched(indices, _SELECT_SIZE)))
-    while True:
-        count = max(1, min(max_samples, max_bytes // usage.sample_size))
-        request = list(itertools.islice(selected, count))
-        if not request:
-            return
-        yield request
+    def _request_size(self) -> int:
+        return max(1, min(self._max_request, self._affordable() // 2))
+
+    def _ahead(self) -> int:
+        """Return how many requests may be in flight behind the one that is awaited."""
+        by_bytes = self._affordable() // self._request_size()
+        return min(self._depth, by_bytes, int(_MAX_TOTAL_DEPTH * self._share))
+
+    def _request(self, needed: int) -> None:
+        """Send one request, which reaches at least to the offset `needed` if it can."""
+        count = min(max(self._request_size(), needed - self._requested), MAX_KEYS)
+        if len(self._selected) < count:
+            first = self._requested + len(self._selected)
+            indices = self._indices[first : first + max(count, _SELECT_SIZE)]
+            self._selected += self._source.select(indices.tolist())
+        keys = self._selected[:count]
+        self._requests.append(self._source.fetcher.begin(keys))
+        del self._selected[:count]
+        self._requested += len(keys)

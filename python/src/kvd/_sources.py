@@ -57,6 +57,9 @@ class Source(abc.ABC):
     def owners_of(self, owners: Sequence[Owner]) -> OwnerTable:
         """Return, for each key, the position of its owner in `owners`."""
 
+    def read(self, indices: Iterable[int]) -> list[Sample]:
+        return self.fetcher.fetch_all(self.select(indices))
+
     def _ask_owners(self, owners: Sequence[Owner], fields: list[bytes], **args: int) -> bytes:
         request = {"owners": [owner._asdict() for owner in owners], **args}
         pool, scope = self.client._pool, self.client._scope

@@ -3,66 +3,41 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import time
 import weakref
-from collections.abc import Callable
 
 from ._errors import Error
 from ._log import log
-from ._order import Index
-from ._permutation import Windows
+from ._permutation import Spans
 from ._ranges import CHUNK_SIZE, EncodedRange, Prefetcher, cache_capacity
 from ._samples import FileSamples
 from ._sources import Sample
 
-_MAX_LAG = 1 << 14  # samples by which a rank's reads may trail the sampler of rank 0
 _FIRST_CHECK = 16  # batches; the number doubles with each check
 _MAX_FETCHED_PER_USED = 3
 
 
 class WindowHints:
-    """Tells the nodes to fetch the current window and the next, and to evict earlier ones first.
+    """Tells the nodes which parts of a dataset's files to fetch, and which to evict first."""
 
-    `following` returns the windows of the next epoch, the first of which follows this one's last.
-
-    `held` is the set of ranges in the latest hint. It is updated in place, and outlives the epoch,
-    so that the first hint of an epoch releases the last window of the previous one.
-    """
-
-    def __init__(
-        self,
-        samples: FileSamples,
-        windows: Windows,
-        following: Callable[[], Windows],
-        ranks: int,
-        held: set[EncodedRange],
-    ) -> None:
+    def __init__(self, samples: FileSamples) -> None:
         self._samples = samples
-        self._windows = windows
-        self._following = following
-        self._lag = _MAX_LAG * ranks
-        self._held = held
         self._prefetcher = Prefetcher(samples.client)
-        self.due = 0.0
-        """The position from which `send` has something new to say."""
+        self._ranges: list[EncodedRange] | None = None  # of the latest hint
 
-    def send(self, position: int) -> None:
-        starts = self._windows.starts
-        window = int(starts.searchsorted(position, "right")) - 1
-        ranges = self._samples.ranges_of(self._windows.spans(window, 2))
-        if window == len(starts) - 2:
-            ranges += self._samples.ranges_of(self._following().spans(0, 1))
-        # An earlier job may have filled the cache with any part of the files. Mixed with chunks
-        # that are in use, that would outlast the next window, so the first hint releases it all.
-        finished = self._held.difference(ranges) if self._held else self._samples.outside(ranges)
+    def send(self, spans: Spans | None) -> None:
+        """Fetch `spans`, and release the rest of the previous hint, unless they are the same."""
+        ranges = self._samples.ranges_of(spans) if spans else []
+        if ranges == self._ranges:
+            return
+        if self._ranges is None:
+            # An earlier job may have filled the cache with any part of the files. Mixed with chunks
+            # that are in use, that would outlast the next window, so this hint releases it all.
+            finished = set(self._samples.outside(ranges))
+        else:
+            finished = set(self._ranges).difference(ranges)
         self._prefetcher.start(ranges, release=sorted(finished))
-        self._held.clear()
-        self._held.update(ranges)
-
-        # The next hint releases this window, so it waits until the loaders have left it.
-        start, *end = starts[window + 1 : window + 3].tolist()
-        self.due = start + min((end[0] - start) // 4, self._lag) if end else math.inf
+        self._ranges = ranges
 
 
 class FetchMonitor:
@@ -71,7 +46,7 @@ class FetchMonitor:
     The counters alone cannot show that. Any job fetches more than it uses at first, and samples
     that are read in order each count the chunk that they miss together.
 
-    Datasets that are read alternately, as the parts of a `ConcatDataset` are, count together.
+    Datasets that are read alternately, as the parts of a `Mixture` are, count together.
     """
 
     def __init__(self, samples: FileSamples) -> None:
@@ -84,8 +59,8 @@ class FetchMonitor:
         self._next_check = _FIRST_CHECK
         self._has_warned = False
 
-    def observe(self, first: int, batch: list[Sample]) -> None:
-        """Note a batch that has been read, and its first index."""
+    def observe(self, first: int, batch: list[Sample], window: int | None) -> None:
+        """Note a batch that has been read, its first index, and the loader's window."""
         now = time.monotonic()
         self._began = self._began or now
         self._batches += 1
@@ -97,7 +72,6 @@ class FetchMonitor:
         _shuffled.add(self)
         if self._batches >= self._next_check and not self._has_warned:
             self._next_check = 2 * self._batches
-            window = first.order.window if isinstance(first, Index) else None
             sample_size = sum(len(value) for _, value in batch) // len(batch)
             with contextlib.suppress(Error):  # the reads report an outage
                 self._check(window, sample_size)
@@ -121,12 +95,11 @@ class FetchMonitor:
         # Two windows are cached at a time, and the nodes' shares of them are uneven.
         log.warning(
             "this job fetches about %d times the bytes that it uses from the origin, because it "
-            "shuffles %d MiB and the cache holds %d MiB; %suse kvd.torch.Sampler with "
+            "shuffles %d MiB and the cache holds %d MiB; use kvd.torch.DataLoader with "
             "window=%d * 2**20",
             fetched // used,
             min(window or size, size) >> 20,
             capacity >> 20,
-            "give the files of all its datasets to one, and " if len(sizes) > 1 else "",
             max(capacity // 3 >> 20, 1),
         )
 

@@ -1,7 +1,7 @@
 """PyTorch datasets whose samples are the values of kvd keys, or parts of them.
 
-The datasets are map-style, so PyTorch and the frameworks built on it shuffle and shard them like
-any other. `Sampler` adds read-ahead, resuming in mid-epoch, and keeping samples on their hosts.
+`DataLoader` shuffles and shards them, reads ahead, and resumes in mid-epoch. They are map-style, so
+any other loader can read them too. Importing this module changes nothing in PyTorch.
 """
 
 from __future__ import annotations
@@ -18,45 +18,41 @@ import os
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from multiprocessing.reduction import ForkingPickler
 from typing import Any, BinaryIO, TypeVar, cast
 
 import numpy as np
 import torch.utils.data
 from numpy.typing import DTypeLike
-from torch.utils.data._utils.collate import default_collate_fn_map
 
 from . import _tar
 from ._client import Client, warn_of_skipped_names
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, TransformError
 from ._formats import JSON_LINES, TAR, Format
 from ._images import Images
-from ._job import Claim, common_revision
-from ._locality import Owner, OwnerTable
-from ._loop import time_training_loops
+from ._loader.job import placement
+from ._loader.layout import BaseDataset, advise_revisions, indexes_like
+from ._loader.loader import DataLoader
+from ._loader.mixture import Mixture
 from ._meter import TRANSFORM, WAIT, Meter
-from ._order import Index, Version
 from ._outage import OutagePolicy
 from ._ranges import EncodedRange
-from ._readahead import ReadAhead
-from ._sampler import Revisioned, Sampler, advise_revisions, placement
 from ._samples import FileSamples, IndexedSamples, TokenSamples, open_indexes
 from ._sources import KeyList, Listing, Sample, Source
 from ._tokens import check_vocabulary
 from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
 from ._windows import FetchMonitor
 
-__all__ = ["Dataset", "ImageFolder", "JsonLinesDataset", "Sampler", "TarDataset", "TokenDataset"]
+__all__ = [
+    "DataLoader",
+    "Dataset",
+    "ImageFolder",
+    "JsonLinesDataset",
+    "Mixture",
+    "TarDataset",
+    "TokenDataset",
+]
 
 T = TypeVar("T")
-R = TypeVar("R")
-
-# Convert views in samples to bytes. PyTorch would otherwise collate a view as a sequence of
-# integers, and wait forever for a batch that a worker failed to pickle.
-default_collate_fn_map.setdefault(memoryview, lambda views, **_: list(map(bytes, views)))
-ForkingPickler.register(memoryview, lambda view: (bytes, (view.tobytes(),)))
-
-time_training_loops()
 
 
 @dataclass
@@ -68,22 +64,34 @@ class _Batch:
     samples: dict[int, Sample] | None = None  # read once the subclass asks for the first index
 
 
+@dataclass
+class _ReadAheadBatch:
+    """A batch whose values `DataLoader` has already requested."""
+
+    dataset: Dataset[Any]
+    indices: list[int]
+    read: Callable[[], list[Sample]]
+    window: int | None
+
+
+# These reach the base class through a subclass's overrides, which pass on only indices.
+_read_ahead_batch = contextvars.ContextVar[_ReadAheadBatch | None]("kvd_read_ahead", default=None)
 _current_batch = contextvars.ContextVar[_Batch | None]("kvd_batch", default=None)
 
 
-class Dataset(torch.utils.data.Dataset[T], Revisioned):
+class Dataset(torch.utils.data.Dataset[T], BaseDataset):
     """A map-style dataset that fetches each batch with one call.
 
-    In a cache namespace, the dataset of a prefix reads one revision and keeps no copy of its keys.
-    All ranks of a process group use the revision that the first of them found for that prefix. A
-    rank that created its dataset before the group existed raises `RevisionMismatchError` when it
-    next uses the dataset, if its samples are not the same.
+    The dataset of a bucket or directory reads one revision, and keeps no copy of a prefix's keys.
+    `DataLoader` checks that all ranks have the same samples. Other loaders cannot, so with them, a
+    job of several ranks must give `revision`, or reading raises `InvalidError`. Without a cluster
+    that must be an ID or a file, because each host has its own tags.
 
     The dataset reports the time that it waits for kvd and the time that it spends in `transform`;
     see `Stats.loaders`.
 
     Args:
-        client: The client for the dataset's namespace.
+        url: A URL such as "s3://bucket/prefix", or a client for one or for a namespace.
         keys: A prefix to list, or an iterable of keys or results of `Client.list`.
         transform: Makes a sample from a key and its value. By default, the value is the sample. If
             it raises an exception, the dataset raises a `TransformError` that names the key.
@@ -91,7 +99,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
             retries, and logs the reason to the logger "kvd".
         views: Pass values to `transform` as `memoryview` instead of `bytes`, which saves a copy.
-            See `Client.get_views`.
+            See `Client.get_views`. Views that remain in the sample are copied to `bytes`.
         skip_invalid: Start even if the origin has names under the prefix that kvd cannot serve,
             such as broken links. The dataset then lacks them, and logs a warning.
 
@@ -106,7 +114,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
 
     def __init__(
         self,
-        client: Client,
+        url: str | Client,
         keys: Key | Iterable[Key | Info] = "",
         transform: Callable[[str, Any], T] | None = None,
         *,
@@ -115,20 +123,21 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         views: bool = False,
         skip_invalid: bool = False,
     ) -> None:
-        if not isinstance(client, Client):
-            raise TypeError(f"client must be a kvd.Client, not {type(client).__name__}")
+        if not isinstance(url, str | Client):
+            raise TypeError(f"url must be a string or a kvd.Client, not {type(url).__name__}")
+        if callable(keys):
+            raise TypeError("the second argument selects keys; pass a function as transform=")
+        client = Client(url) if isinstance(url, str) else url
         self._pool = client._pool
         self._transform = transform
         self._views = views
-        self._id = os.urandom(8)
-        self._parent_rank = 0
-        self._claims: list[Claim] = []
-        self._restored: Mapping[str, Any] | None = None  # a state that is yet to be checked
+        self._parent_placement = 0, 1
         self._outages = OutagePolicy(client, timeout)
         client = client._view(timeout_ns=self._outages.attempt_ns)
         if revision:
             client = self._outages.run(client.at, revision)
         self._has_fixed_revision = client.revision is not None
+        self._is_agreed = client._is_revision_shared
         if isinstance(keys, str | bytes):
             source = self._outages.run(self._open_prefix, client, encode_key(keys))
         else:
@@ -145,35 +154,18 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
             # A mount stores an empty directory as an empty value whose key ends in a slash.
             items = client.list(prefix)
             return KeyList(client, (i for i in items if i.size or not i.key.endswith("/")))
-        listing = Listing(client, prefix)
-        return listing if self._has_fixed_revision or not listing else self._agree_on(listing)
-
-    def _agree_on(self, listing: Listing) -> Listing:
-        """Return the job's listing of the same prefix, or `listing` until there is a job."""
-        claim = Claim(listing)
-        decision = claim.settle()
-        if decision is None:
-            self._claims.append(claim)
-            return listing
-        return listing if decision.revision == listing.revision else listing.at(decision.revision)
+        return Listing(client, prefix)
 
     def _open_keys(self, keys: KeyList) -> Source:
-        """Tie `keys` to the job's revision, if they are all under listed prefixes."""
+        """Tie `keys` to a revision, if they are all under listed prefixes."""
         if keys.revision:
             keys.check_versions()
             return keys.at(keys.revision)
         listings = keys.listings()
         if not listings:
             return keys
-        if keys.has_versions:  # the caller has listed them, so it is too late to choose
-            self._claims = list(map(Claim, listings))
-            self._check_claims()
-            return keys.at(keys.listed_revision) if keys.listed_revision else keys
-        return keys.at(common_revision(list(map(self._agree_on, listings))))
-
-    def _check_claims(self) -> None:
-        for claim in self._claims:
-            claim.check()
+        revision = keys.listed_revision if keys.has_versions else listings[0].revision
+        return keys.at(revision) if revision else keys
 
     def _select(self, source: Source) -> Source:
         """Return the keys of `source` that are samples, in the dataset's order."""
@@ -181,8 +173,6 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
 
     def _use(self, source: Source) -> None:
         self._source = source
-        self._read_ahead = ReadAhead(source)
-        self._owners: tuple[Sequence[Owner], OwnerTable] | None = None  # the latest
 
     @property
     def revision(self) -> str | None:
@@ -196,10 +186,9 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker that is not forked has no process group, so it cannot look up its rank.
-        return {**vars(self), "_parent_rank": self._rank(), "_owners": None}
+        return {**vars(self), "_parent_placement": self._placement()}
 
     def __len__(self) -> int:
-        self._check_claims()
         return len(self._source)
 
     def __getitem__(self, index: int) -> T:
@@ -217,67 +206,55 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
 
     def state_dict(self) -> dict[str, Any]:
         """Return what torchdata's `StatefulDataLoader` saves about the dataset."""
-        return dict(self._restored or {"revision": self.revision, "digest": self.digest})
+        return {"revision": self.revision, "digest": self.digest}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Raise `InvalidError` unless the dataset has the samples that it had in `state`.
-
-        A worker does so with its first batch, which may tell it to return to another revision.
-        """
-        self._restored = state
-        if torch.utils.data.get_worker_info() is None:
-            self._check_restored()
-
-    def _check_restored(self) -> None:
-        state = self._restored
-        if state and state["digest"] != self.digest:
+        """Raise `InvalidError` unless the dataset has the samples that it had in `state`."""
+        if state["digest"] != self.digest:
             advice = advise_revisions([state["revision"]], [self.revision])
             raise InvalidError(f"cannot resume: the dataset's samples have changed{advice}")
-        self._restored = None
-
-    def _version(self) -> Version:
-        return Version(self._id, self.revision, self.digest)
 
     def _return_to(self, revision: str | None, digest: str) -> None:
         if not revision or not self.revision or self._has_fixed_revision or digest == self.digest:
             return
-        methods = "__getitem__", "__getitems__", "__len__"
-        if any(getattr(type(self), name) is not getattr(Dataset, name) for name in methods):
+        if not indexes_like(self, Dataset):
             return  # the subclass may keep labels by index, which would belong to other samples
         source = self._outages.run(lambda: self._select(self._source.at(revision)))
         if source.digest == digest:
-            self._claims = []  # all ranks resume from one state
             self._use(source)
 
-    def _with_client(self, call: Callable[[Client], R]) -> R:
-        return self._outages.run(call, self._source.client)
-
-    def _owners_of(self, owners: Sequence[Owner]) -> OwnerTable:
-        if self._owners is None or self._owners[0] != owners:
-            self._owners = owners, self._outages.run(self._source.owners_of, owners)
-        return self._owners[1]
-
-    def _follow(self, version: Version | None) -> None:
-        """Make a worker read the sampler's revision. Loaders start workers before they resume."""
-        if version and version.dataset == self._id and version.digest != self.digest:
-            self._return_to(version.revision, version.digest)
-            self._restored = {"revision": version.revision, "digest": version.digest}
+    def _load_from(
+        self, read: Callable[[], list[Sample]], indices: list[int], window: int | None
+    ) -> list[T]:
+        token = _read_ahead_batch.set(_ReadAheadBatch(self, indices, read, window))
+        try:
+            return self.__getitems__(indices.copy())
+        finally:
+            _read_ahead_batch.reset(token)
 
     def _load(self, indices: Sequence[int]) -> list[T]:
         with self._measure(WAIT) as meter:
             values = self._take_from_batch(indices) or self._read(indices)
             meter.enter(TRANSFORM)
             samples = list(itertools.starmap(self._convert, values))
+            if self._views:
+                samples = list(map(_copy_views, samples))
             meter.count(len(samples))
         return samples
 
     def _read(self, indices: Sequence[int]) -> list[Sample]:
-        first = indices[0] if len(indices) else None
-        if isinstance(first, Index) and torch.utils.data.get_worker_info() is not None:
-            self._follow(first.order.version)
-        self._check_claims()
-        self._check_restored()
-        return self._outages.run(self._read_ahead.read, indices)
+        batch = _read_ahead_batch.get()
+        if batch and batch.dataset is self and batch.indices == list(indices):
+            return self._outages.run(batch.read)
+        # Scripts often look at the first sample before they create their loader.
+        if not self._is_agreed and self.revision and any(indices) and self._placement()[1] > 1:
+            raise InvalidError(
+                f"cannot tell whether all ranks have the same samples of "
+                f"{self._source.client.namespace!r}; give the dataset to kvd.torch.DataLoader "
+                f"first, or create it with revision={self.revision!r} on all ranks. A revision "
+                "file also works, and so does a tag in a cluster"
+            )
+        return self._outages.run(self._source.read, indices)
 
     def _take_from_batch(self, indices: Sequence[int]) -> list[Sample]:
         """Return the sample that a subclass asks for, if it can be read with its whole batch."""
@@ -307,18 +284,37 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
     def _make_sample(self, key: str, data: Any) -> T:
         return cast(T, data) if self._transform is None else self._transform(key, data)
 
-    def _rank(self) -> int:
-        place = placement()
-        return place[0] if place else self._parent_rank
+    def _placement(self) -> tuple[int, int]:
+        return placement() or self._parent_placement
+
+    def _meter(self, loop: bool = False) -> Meter:
+        return Meter.of_thread(self._pool, self._placement()[0], loop)
 
     @contextlib.contextmanager
     def _measure(self, phase: int) -> Iterator[Meter]:
-        meter = Meter.of_thread(self._pool, self._rank())
+        meter = self._meter()
         previous = meter.enter(phase)
         try:
             yield meter
         finally:
             meter.enter(previous)
+
+
+def _copy_views(sample: Any) -> Any:
+    """Replace views by bytes.
+
+    PyTorch would collate a view as a sequence of integers, and wait forever for a batch that a
+    worker has failed to pickle.
+    """
+    if isinstance(sample, memoryview):
+        return sample.tobytes()
+    if type(sample) is dict:
+        return {name: _copy_views(value) for name, value in sample.items()}
+    if type(sample) in (list, tuple):
+        return type(sample)(map(_copy_views, sample))
+    if isinstance(sample, tuple) and hasattr(sample, "_make"):  # a named tuple
+        return sample._make(map(_copy_views, sample))
+    return sample
 
 
 def _check_complete(listing: Listing, skip_invalid: bool) -> None:
@@ -364,7 +360,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     To select the images, it reads through all keys once, but keeps only the ranges that it selects.
 
     Args:
-        client: The client for the dataset's namespace.
+        url: As for `Dataset`.
         root: The directory that contains one directory for each class.
         transform: Is applied to each image.
         target_transform: Is applied to each class index.
@@ -388,7 +384,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
 
     def __init__(
         self,
-        client: Client,
+        url: str | Client,
         root: str | os.PathLike[str] = "",
         transform: Callable[[Any], Any] | None = None,
         target_transform: Callable[[int], Any] | None = None,
@@ -403,6 +399,8 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     ) -> None:
         if all_files and is_valid_file:
             raise InvalidError("all_files and is_valid_file are mutually exclusive")
+        if callable(root):
+            raise TypeError("the second argument is a directory; pass a function as transform=")
         root = os.fspath(root)
         self.root = root
         self.transform = transform
@@ -415,7 +413,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         self._samples: tuple[tuple[str, int], ...] | None = None
         self.classes = []
         super().__init__(
-            client, self._prefix, revision=revision, timeout=timeout, skip_invalid=skip_invalid
+            url, self._prefix, revision=revision, timeout=timeout, skip_invalid=skip_invalid
         )
 
     def __getstate__(self) -> dict[str, Any]:
@@ -490,13 +488,13 @@ class _FileDataset(Dataset[T], abc.ABC):
 
     def __init__(
         self,
-        client: Client,
+        url: str | Client,
         keys: Key | Iterable[Key | Info],
         transform: Callable[[Any], T] | None,
         **options: Any,
     ) -> None:
         self.transform = transform
-        super().__init__(client, keys, **options)
+        super().__init__(url, keys, **options)
 
     @abc.abstractmethod
     def _convert(self, where: Any, view: memoryview) -> T:
@@ -506,14 +504,12 @@ class _FileDataset(Dataset[T], abc.ABC):
         super()._use(source)
         self._monitor = FetchMonitor(self._source)
 
-    def _file_samples(self) -> FileSamples:
-        return self._source
-
     def _read(self, indices: Sequence[int]) -> list[Sample]:
         samples = super()._read(indices)
         worker = torch.utils.data.get_worker_info()
-        if samples and self._rank() == 0 and (worker is None or worker.id == 0):
-            self._monitor.observe(indices[0], samples)
+        if samples and self._placement()[0] == 0 and (worker is None or worker.id == 0):
+            batch = _read_ahead_batch.get()
+            self._monitor.observe(indices[0], samples, batch.window if batch else None)
         return samples
 
     def _apply_transform(self, where: EncodedRange, sample: Any) -> T:
@@ -534,7 +530,7 @@ class _IndexedDataset(_FileDataset[T]):
 
     def __init__(
         self,
-        client: Client,
+        url: str | Client,
         keys: Key | Iterable[Key | Info] = "",
         transform: Callable[[Any], T] | None = None,
         *,
@@ -548,7 +544,7 @@ class _IndexedDataset(_FileDataset[T]):
         self._index = index
         self._pattern = pattern
         options = {"revision": revision, "timeout": timeout, "skip_invalid": skip_invalid}
-        super().__init__(client, keys, transform, views=views, **options)
+        super().__init__(url, keys, transform, views=views, **options)
 
     def _select(self, source: Source) -> Source:
         with contextlib.ExitStack() as on_error:
@@ -572,14 +568,14 @@ class TarDataset(_IndexedDataset[T]):
     Directories and names without an extension are skipped.
 
     Args:
-        client: The client for the URL of a bucket or directory.
+        url: The URL of a bucket or directory, or a client for it.
         keys: A prefix, or the files themselves.
         transform: Is applied to each sample.
         index: The URL at which `python -m kvd.index` has stored the indexes of the files, or a
-            client for it. A URL is opened with the settings of `client`.
+            client for it. A URL is opened with the settings of the data's client.
         pattern: Selects the files by what follows the prefix, such as "train-*.tar". As in
             `fnmatch`, a star also matches slashes.
-        views: Give members as `memoryview` instead of `bytes`, which saves a copy.
+        views: Give `transform` the members as `memoryview`; see `Dataset`.
         revision, timeout, skip_invalid: As for `Dataset`.
 
     Raises:
@@ -621,7 +617,7 @@ class TokenDataset(_FileDataset[T]):
     sequence crosses the end of a file, so tokens after a file's last whole sequence are unused.
 
     Args:
-        client: The client for the URL of a bucket or directory.
+        url: The URL of a bucket or directory, or a client for it.
         keys: A prefix, or the files themselves.
         transform: Is applied to each sequence.
         length: The number of tokens in a sequence.
@@ -647,7 +643,7 @@ class TokenDataset(_FileDataset[T]):
 
     def __init__(
         self,
-        client: Client,
+        url: str | Client,
         keys: Key | Iterable[Key | Info] = "",
         transform: Callable[[torch.Tensor], T] | None = None,
         *,
@@ -673,7 +669,7 @@ class TokenDataset(_FileDataset[T]):
         if header is not None and operator.index(header) < 0:
             raise InvalidError(f"header must not be negative, got {header}")
         super().__init__(
-            client, keys, transform, revision=revision, timeout=timeout, skip_invalid=skip_invalid
+            url, keys, transform, revision=revision, timeout=timeout, skip_invalid=skip_invalid
         )
 
     def _select(self, source: Source) -> Source:

@@ -6,14 +6,14 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import torch.distributed as dist
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import kvd
 import kvd.torch
 from cluster import eventually
-from kvd.torch import Dataset, ImageFolder, Sampler
+from kvd.torch import DataLoader, Dataset, ImageFolder, Mixture
+from ranks import flatten
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
@@ -22,10 +22,6 @@ OLD = list(range(100, 201))
 
 def number(_, value):
     return int(value)
-
-
-def flatten(batches):
-    return [int(sample) for batch in batches for sample in batch]
 
 
 @pytest.fixture
@@ -46,14 +42,6 @@ def grow(cache, prefix, write):
     return grow
 
 
-@pytest.fixture
-def join_group():
-    """A function that starts a process group. Its only process plays all the ranks."""
-    yield lambda: dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    if dist.is_initialized():
-        dist.destroy_process_group()
-
-
 def test_dataset_keeps_its_revision_and_no_keys(cache, prefix, grow):
     dataset = Dataset(cache, prefix, number)
     tag = "run-" + prefix[:-1]
@@ -71,35 +59,32 @@ def test_dataset_keeps_its_revision_and_no_keys(cache, prefix, grow):
 
 def test_chosen_keys_keep_their_revision(cache, prefix, write):
     dataset = Dataset(cache, [f"{prefix}b/101.png", f"{prefix}b/100.png"], number)
-    state = Sampler(dataset).state_after(0)
+    state = DataLoader(dataset).state_dict()
     write({"b/100.png": b"7"})
     cache.refresh(prefix)
     assert list(dataset) == [101, 100]
     dataset = Dataset(cache, [f"{prefix}b/101.png", f"{prefix}b/100.png"], number)
     assert list(dataset) == [101, 7]
-    Sampler(dataset).resume(state)
+    DataLoader(dataset).load_state_dict(state)
     assert list(dataset) == [101, 100]
 
 
-def test_listed_keys_keep_their_revision(cache, prefix, grow, join_group):
-    join_group()
+def test_listed_keys_keep_their_revision(cache, prefix, grow):
     old, revision = list(cache.list(prefix)), cache.at().revision
     grow()  # after one rank has listed the keys, but before it creates its dataset
     dataset = Dataset(cache, old, number)
     assert (dataset.revision, list(dataset)) == (revision, OLD)
-    with pytest.raises(kvd.RevisionMismatchError):
-        Dataset(cache, cache.list(prefix))
 
 
 def test_listed_keys_must_match_the_revision(cache, prefix, grow):
-    state = Sampler(Dataset(cache, cache.list(prefix))).state_after(0)
+    state = DataLoader(Dataset(cache, cache.list(prefix))).state_dict()
     old = cache.at()
     grow()
     with pytest.raises(kvd.InvalidError, match=f"revision='{old.revision}'"):
-        Sampler(Dataset(cache, cache.list(prefix))).resume(state)
+        DataLoader(Dataset(cache, cache.list(prefix))).load_state_dict(state)
     with pytest.raises(kvd.InvalidError, match=f"client.at.'{old.revision}'"):
         Dataset(cache, cache.list(prefix), revision=old.revision)
-    Sampler(Dataset(old, old.list(prefix))).resume(state)
+    DataLoader(Dataset(old, old.list(prefix))).load_state_dict(state)
     assert list(Dataset(old, cache.list(prefix + "b/"), number)) == OLD  # which has not changed
 
 
@@ -114,23 +99,15 @@ def test_revision_must_list_the_whole_prefix(cache, key, write):
     assert list(Dataset(cache, keys, number, revision=revision)) == [1, 2]
 
 
-def test_keys_under_several_prefixes_keep_their_revision(cache, key, write, join_group):
-    join_group()
+def test_keys_under_several_prefixes_keep_their_revision(cache, key, write):
     write({"a/1": b"1", "b/1": b"2"})
     cache.warm(f"{key}/a/")
-    Dataset(cache, f"{key}/a/")  # the job decides on a revision that lacks b/
     cache.warm(f"{key}/b/")
     keys = [f"{key}/a/1", f"{key}/b/1"]
     dataset = Dataset(cache, keys, number)
     write({"b/1": b"33"})
     cache.refresh(f"{key}/b/")
-    assert list(dataset) == list(Dataset(cache, keys, number)) == [1, 2]
-
-    write({"a/1": b"44", "c/1": b"5"})
-    cache.refresh(f"{key}/a/")
-    cache.refresh(f"{key}/c/")
-    with pytest.raises(kvd.RevisionMismatchError):
-        Dataset(cache, [f"{key}/a/1", f"{key}/c/1"])
+    assert list(dataset) == [1, 2]
 
 
 def test_overwritten_origin_is_never_mixed_in(cache, key, write):
@@ -143,69 +120,54 @@ def test_overwritten_origin_is_never_mixed_in(cache, key, write):
         list(Dataset(cache, key + "/", number))
 
 
-def test_job_adopts_the_first_revision(cache, prefix, grow, join_group):
-    join_group()
-    first = Dataset(cache, prefix, number)
-    grow()
-    assert list(Dataset(cache, prefix, number)) == OLD
-    assert Dataset(cache, [f"{prefix}b/100.png"]).revision == first.revision
-    assert ImageFolder(cache, prefix).classes == ["b"]
-    with pytest.raises(kvd.RevisionMismatchError):
-        Dataset(cache, cache.list(prefix))
-    assert len(Dataset(cache.at(), prefix)) == 113
+@pytest.mark.parametrize("workers", [0, 1])
+def test_another_loader_needs_a_revision_with_several_ranks(cache, prefix, monkeypatch, workers):
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    dataset = Dataset(cache, prefix, number)
+    assert dataset[0] == OLD[0]
+    with pytest.raises(kvd.InvalidError, match=f"revision='{dataset.revision}'"):
+        list(StatefulDataLoader(dataset + dataset, 50, num_workers=workers))
+    dataset = Dataset(cache, prefix, number, revision=dataset.revision)
+    assert flatten(StatefulDataLoader(dataset, 50, num_workers=workers)) == OLD
 
 
-@pytest.mark.parametrize("method", [None, "fork", "spawn"])
-def test_mismatch_is_found_once_the_group_exists(cache, prefix, grow, join_group, method):
-    first = Dataset(cache, prefix)
-    grow()
-    second = Subset(Dataset(cache, prefix), range(50))  # which hides it from the sampler
-    join_group()
-    assert len(first) == len(OLD)
-    loader = DataLoader(second, num_workers=int(bool(method)), multiprocessing_context=method)
-    with pytest.raises(kvd.RevisionMismatchError, match=first.revision):
-        next(iter(loader))
-
-
-def test_listing_another_prefix_is_no_mismatch(cache, prefix, origin, join_group):
-    first = Dataset(cache, prefix)
-    (origin / f"{prefix[:-1]}-other").touch()
-    cache.refresh(f"{prefix[:-1]}-other")
-    second = Dataset(cache, prefix)
-    join_group()
-    assert first.revision != second.revision
-    assert len(first) == len(second)
-
-
-@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
 @pytest.mark.parametrize("workers", [0, 2])
-def test_resume_returns_to_its_revision(cache, prefix, grow, kind, workers):
-    def make_loader():
-        dataset = Dataset(cache, prefix, number)
+def test_resume_returns_to_its_revision(cache, prefix, grow, workers):
+    def make_loader(state):
+        dataset = Mixture([Dataset(cache, prefix, number)])
         options = {"num_workers": workers, "persistent_workers": workers > 0}
-        return kind(dataset, 10, sampler=Sampler(dataset), **options)
+        loader = DataLoader(dataset, 10, shuffle=True, **options)
+        next(iter(loader))  # starts workers on the newest revision
+        if state:
+            loader.load_state_dict(state)
+        return loader
 
     seen, state = [], None
     for _ in range(2):  # the second state is saved by a loader that has changed its revision
-        loader = make_loader()
-        if state:
-            (loader.sampler.resume if kind is DataLoader else loader.load_state_dict)(state)
+        loader = make_loader(state)
         seen += flatten(itertools.islice(loader, 1))
-        state = loader.sampler.state_after(10) if kind is DataLoader else loader.state_dict()
+        state = loader.state_dict()
         grow()
-    loader = make_loader()
-    (loader.sampler.resume if kind is DataLoader else loader.load_state_dict)(state)
-    assert sorted(seen + flatten(loader)) == OLD
-    loader.sampler.set_epoch(1)
-    assert sorted(flatten(loader)) == OLD
+    loader = make_loader(state)
+    assert sorted(seen + flatten(loader)) == sorted(flatten(loader)) == OLD
+
+
+def test_loader_notices_that_another_has_changed_its_dataset(cache, prefix, grow):
+    state = DataLoader(Dataset(cache, prefix)).state_dict()
+    grow()
+    other = DataLoader(Dataset(cache, prefix))
+    DataLoader(other.dataset).load_state_dict(state)
+    with pytest.raises(kvd.InvalidError, match="has changed"):
+        list(other)
 
 
 def test_image_folder_returns_to_its_classes(cache, prefix, grow):
-    state = Sampler(ImageFolder(cache, prefix)).state_after(0)
+    state = DataLoader(ImageFolder(cache, prefix)).state_dict()
     grow()
     dataset = ImageFolder(cache, prefix, int, loader=io.BytesIO.read, is_valid_file=lambda _: True)
     assert (dataset.classes, dataset.targets[-1]) == (["a", "b"], 1)
-    Sampler(dataset).resume(state)
+    DataLoader(dataset).load_state_dict(state)
     assert (dataset.classes, dataset.targets[-1]) == (["b"], 0)
     assert list(pickle.loads(pickle.dumps(dataset))) == [(i, 0) for i in OLD]
 
@@ -225,12 +187,12 @@ class Labeled(Dataset):
     ],
 )
 def test_resume_names_the_revision_that_it_cannot_return_to(cache, prefix, grow, make):
-    state = Sampler(make(cache, prefix)).state_after(0)
+    state = DataLoader(make(cache, prefix)).state_dict()
     revision = cache.at().revision
     grow()
     with pytest.raises(kvd.InvalidError, match=f"create the dataset.*{revision}"):
-        Sampler(make(cache, prefix)).resume(state)
-    Sampler(make(cache, prefix, revision=revision)).resume(state)
+        DataLoader(make(cache, prefix)).load_state_dict(state)
+    DataLoader(make(cache, prefix, revision=revision)).load_state_dict(state)
 
 
 @pytest.mark.parametrize("workers", [0, 1])
@@ -246,23 +208,23 @@ def test_stateful_loader_with_another_sampler(cache, prefix, grow, workers):
 
 def test_loader_never_outgrows_the_length_that_it_reported(cache, prefix, write):
     old = Dataset(cache, prefix)
-    state = StatefulDataLoader(old, sampler=Sampler(old)).state_dict()
+    state = DataLoader(old).state_dict()
     write({"b/100.png": None})
     cache.refresh(prefix)
     new = Dataset(cache, prefix)
-    loader = StatefulDataLoader(new, sampler=Sampler(new))
+    loader = DataLoader(new)
     assert len(loader) == 100
-    loader.load_state_dict(state)
     with pytest.raises(kvd.InvalidError, match=f"revision='{old.revision}'"):
-        iter(loader)
+        loader.load_state_dict(state)
 
 
 @pytest.mark.parametrize("failure", ["unavailable", "reset", "stall", "expired"])
-def test_epoch_waits_out_an_outage(s3, key, write, caplog, failure):
+def test_epoch_waits_out_an_outage(s3, key, write, caplog, monkeypatch, failure):
+    monkeypatch.setattr("kvd._readahead._MAX_DEPTH", 1)
     numbers = list(range(200))  # more than are read ahead when the outage begins
     write({str(i): b"%d" % i for i in numbers})
     dataset = Dataset(kvd.Client("s3", timeout=1), key + "/", number)
-    batches = iter(DataLoader(dataset, 4, sampler=Sampler(dataset)))
+    batches = iter(DataLoader(dataset, 4, shuffle=True))
     seen = flatten(itertools.islice(batches, 4))
     s3.set_faults(Failure=failure)
 

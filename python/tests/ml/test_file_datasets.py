@@ -1,12 +1,10 @@
 """Datasets of tar, JSON Lines and token files."""
 
-import collections
 import gzip
 import io
 import itertools
 import json
 import os
-import pickle
 import random
 import re
 import shlex
@@ -21,8 +19,9 @@ import numpy as np
 import pytest
 import safetensors.numpy
 import torch
+import torch.distributed as dist
 import webdataset
-from torch.utils.data import ConcatDataset, DataLoader, Subset
+from torch.utils.data import ConcatDataset, Subset
 
 import kvd
 import kvd.index
@@ -30,10 +29,10 @@ from archives import numbered_tar, tar_of
 from cluster import dev_cluster, eventually, s3_server
 from kvd._ranges import RUN_SIZE
 from kvd._sources import run_owners
-from kvd.torch import JsonLinesDataset, Sampler, TarDataset, TokenDataset
-from test_local_sampler import job, real_owners, steps_of
+from kvd.torch import DataLoader, JsonLinesDataset, Mixture, TarDataset, TokenDataset
+from ranks import SEED, flatten, gather, global_batches, run_ranks
+from test_local_loader import move_to_host, real_owners
 
-SEED = int(os.environ.get("KVD_SEED", "1"))
 SMALL_CACHE = "--nodes=1", "--node-arg=--arena-size=128MiB", "--node-arg=--disk-cache=256MiB"
 
 
@@ -90,11 +89,8 @@ def torch_file(**options):
     return file.getvalue()
 
 
-def read_all(dataset, sampler=None, workers=0, **options):
-    loader = DataLoader(
-        dataset, 7, sampler=sampler, num_workers=workers, collate_fn=list, **options
-    )
-    return list(itertools.chain.from_iterable(loader))
+def read_all(dataset, **options):
+    return list(itertools.chain.from_iterable(DataLoader(dataset, 7, collate_fn=list, **options)))
 
 
 def random_tar(rng):
@@ -161,9 +157,9 @@ def test_tar_samples_equal_those_of_webdataset(files, indexed, origin, key, tmp_
     expected = webdataset_samples(origin / key)
     assert len(expected) > 500
     assert read_all(TarDataset(files, index=url)) == expected, f"KVD_SEED={SEED}"
-    viewed = TarDataset(files, index=url, views=True)[-1]
-    assert isinstance(viewed["txt"], memoryview)
-    assert viewed == expected[-1]
+    viewed = TarDataset(files, "", lambda s: (type(s["txt"]), s), index=url, views=True)[-1]
+    assert viewed == (memoryview, expected[-1])
+    assert isinstance(viewed[1]["txt"], bytes)
 
 
 def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
@@ -183,8 +179,7 @@ def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
     url = indexed({name: text.encode() for name, text in texts.items()})
     dataset = JsonLinesDataset(files, index=url)
     assert read_all(dataset) == values
-    sampler = Sampler(dataset)
-    assert read_all(dataset, sampler, workers=2) == [values[i] for i in Sampler(dataset)]
+    assert read_all(dataset, shuffle=True, num_workers=2) == read_all(values, shuffle=True)
 
 
 def test_tokens(files, write, caplog):
@@ -332,7 +327,7 @@ def test_refusals(files, write, client, key, index_url):
     with pytest.raises(kvd.TransformError, match=r"byte 6 of 'a\.bin'"):
         TokenDataset(files, "", json.loads, **options)[3]
     with pytest.raises(kvd.InvalidError, match="window cannot be used"):
-        Sampler(Subset(TokenDataset(files, **options), [0]), window=1)
+        DataLoader(Subset(TokenDataset(files, **options), [0]), shuffle=True, window=1)
     client.put(f"{key}/a.bin", bytes(8))
     with pytest.raises(kvd.InvalidError, match="no revision"):
         TokenDataset(client, key, **options)
@@ -353,40 +348,18 @@ def test_no_file_is_added_or_left_out_silently(files, write, caplog):
     assert read_all(TokenDataset(files, "train/.old/", first_token, **options)) == [1]
 
 
-def test_a_wrapper_keeps_the_order(files, write, monkeypatch):
-    class Wrapper:
-        def __len__(self):
-            return len(dataset)
+def test_a_wrapper_keeps_the_order(files, write):
+    class Wrapper(list):
+        pass
 
-    write({"a.bin": bytes(100)})
+    write({"a.bin": bytes(range(100))})
     dataset = TokenDataset(files, length=1, dtype="uint8")
-    for limit in 0, 100:
-        monkeypatch.setattr("kvd._sampler._MAX_STORED_ORDER", limit)
-        plain, wrapped = Sampler(dataset), Sampler(Wrapper())
-        with pytest.raises(kvd.InvalidError, match="copy its digest"):
-            wrapped.resume(plain.state_after(0))
-        wrapped.dataset.digest = dataset.digest
-        wrapped.resume(plain.state_after(0))
-        assert list(wrapped) == list(plain)
-
-
-def test_ranks_must_agree_on_the_order(files, write, monkeypatch):
-    def begin(rank, keys, **options):
-        monkeypatch.setattr("kvd._job._samplers_by_place", collections.Counter())
-        monkeypatch.setattr("torch.distributed.get_rank", lambda: rank)
-        monkeypatch.setattr("torch.distributed.get_world_size", lambda: 2)
-        dataset = TokenDataset(files, keys, length=1, dtype="uint8")
-        return next(iter(Sampler(dataset, **options)))
-
-    write({"a.bin": bytes(10), "b.bin": bytes(10)})
-    files.refresh()
-    keys = ["a.bin", "b.bin"]
-    with job(monkeypatch, [0, 0]):
-        assert begin(0, keys) != begin(1, keys)
-        for other_keys, options in (keys[::-1], {}), (keys, {"seed": 1}), (keys, {"window": 4}):
-            with pytest.raises(kvd.InvalidError, match="the ranks disagree"):
-                begin(1, other_keys, **options)
-        begin(1, keys[:1], num_replicas=2)
+    plain, wrapped = (DataLoader(data, shuffle=True) for data in (dataset, Wrapper(dataset)))
+    with pytest.raises(kvd.InvalidError, match="copy its digest"):
+        wrapped.load_state_dict(plain.state_dict())
+    wrapped.dataset.digest = dataset.digest
+    wrapped.load_state_dict(plain.state_dict())
+    assert flatten(wrapped) == flatten(plain)
 
 
 def test_a_missing_index_names_a_command_that_works(files, write, origin, key):
@@ -488,33 +461,28 @@ def test_an_index_that_does_not_fit_is_an_error(files, indexed, kind):
 
 @pytest.mark.parametrize("window", [None, 40_000])
 def test_each_sample_once_across_resumes(files, indexed, monkeypatch, window):
-    monkeypatch.setattr("kvd._sampler._SEGMENT", 16)
-    monkeypatch.setattr("kvd._sampler._MAX_STORED_ORDER", 0)
     monkeypatch.setattr("kvd._samples._MIN_SPAN", 10_000)
     url = indexed(numbered_tars([40, 0, 1, 62]))
-    dataset = TarDataset(files, "", number_of, index=url)
-    whole = Sampler(dataset, seed=SEED, window=window)
-    first = list(whole)
-    whole.set_epoch(1)
-    order = list(whole)
+    options = {"shuffle": True, "seed": SEED, "window": window}
+    dataset = TarDataset(files.namespace, transform=number_of, index=url)
+    part = Subset(dataset + dataset, range(95, 150))
+    assert sorted(read_all(part, **options)) == [*range(47), *range(95, 103)]
+    whole = DataLoader(dataset, 7, **options)
+    first, state, order = flatten(whole), whole.state_dict(), flatten(whole)
     assert sorted(order) == list(range(103))
     assert order not in (first, sorted(order))
 
-    state = whole.state_after(0)
     indexed({"00.tar": numbered_tar([1000])})  # later jobs start from another revision
     rng, seen = random.Random(SEED), []
-    while state["position"] < 103:
-        ranks, turns, shares = rng.randint(1, 4), rng.randint(1, 30), []
-        for rank in range(ranks):
-            dataset = TarDataset(files, "", number_of, index=url)
-            sampler = Sampler(dataset, ranks, rank, seed=SEED, window=window)
-            sampler.resume(state)
-            shares.append(read_all(dataset, sampler, rng.choice([0, 2]))[:turns])
-        seen += itertools.chain.from_iterable(zip(*shares, strict=True))
-        state = sampler.state_after(turns)
-    assert seen[:103] == order, f"KVD_SEED={SEED}"
+    while len(seen) < 103:
+        dataset = TarDataset(files, "", number_of, index=url)
+        loader = DataLoader(dataset, 7, num_workers=rng.choice([0, 2]), **options)
+        loader.load_state_dict(state)
+        seen += flatten(itertools.islice(loader, rng.randint(1, 8)))
+        state = loader.state_dict()
+    assert seen == order, f"KVD_SEED={SEED}"
     with pytest.raises(kvd.InvalidError, match="window changed"):
-        Sampler(dataset, seed=SEED, window=50_000).resume(state)
+        DataLoader(dataset, 7, **options | {"window": 50_000}).load_state_dict(state)
 
 
 def test_each_window_is_prefetched_during_the_previous_one(files, write, monkeypatch):
@@ -523,10 +491,9 @@ def test_each_window_is_prefetched_during_the_previous_one(files, write, monkeyp
         "kvd._ranges.Prefetcher.start", lambda _, ranges, release: hints.append((ranges, release))
     )
     write({f"{i}.bin": bytes(100) for i in range(12)})
-    sampler = Sampler(TokenDataset(files, length=10, dtype="uint8"), window=300)
-    for epoch in range(2):
-        sampler.set_epoch(epoch)
-        list(sampler)
+    loader = DataLoader(TokenDataset(files, length=10, dtype="uint8"), shuffle=True, window=300)
+    for _ in range(2):
+        list(loader)
     assert len(hints) == 8
     for (before, _), (ranges, released) in itertools.pairwise(hints):
         assert ranges[:3] == before[3:]
@@ -535,10 +502,9 @@ def test_each_window_is_prefetched_during_the_previous_one(files, write, monkeyp
 
 def test_workers_that_are_not_forked(files, indexed):
     dataset = TarDataset(files, index=indexed(numbered_tars([20])))
-    sampler = Sampler(dataset, window=10_000)
-    copy = pickle.loads(pickle.dumps(sampler))
-    samples = read_all(dataset, sampler, 1, multiprocessing_context="spawn")
-    assert list(map(number_of, samples)) == list(copy)
+    options = {"shuffle": True, "window": 10_000}
+    samples = read_all(dataset, num_workers=1, multiprocessing_context="spawn", **options)
+    assert samples == read_all(dataset, **options)
 
 
 def test_waits_for_the_origin(s3, key, write, caplog):
@@ -569,21 +535,19 @@ def test_a_billion_samples(files, origin, key):
         dataset = TokenDataset(files, length=32, dtype="uint16")
         if not window:
             dataset = Subset(dataset, range(len(dataset)))
-        sampler = Sampler(dataset, window=window)
-        sampler.resume(sampler.state_after(0) | {"position": 10**9})
-        batch = next(iter(DataLoader(dataset, 8, sampler=sampler)))
+        loader = DataLoader(dataset, 8, shuffle=True, window=window)
+        loader.load_state_dict(loader.state_dict() | {"position": 10**9})
+        batch = next(iter(loader))
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         assert (len(dataset), batch.shape) == (1 << 30, (8, 32))
         assert peak < 50 << 20
 
 
-@pytest.mark.filterwarnings("ignore:kvd.torch.Sampler is repeating")
 @pytest.mark.parametrize("kind", ["tar", "tokens"])
-def test_local_sampler_follows_the_owners_of_ranges(files, indexed, write, monkeypatch, kind):
-    monkeypatch.setattr("kvd._sampler._SEGMENT", 1)
-    monkeypatch.setattr("kvd._sampler._MAX_STORED_ORDER", 0)
-    monkeypatch.setattr("kvd._sampler._MIN_SEGMENT_STEPS", 2)
+def test_local_loader_follows_the_owners_of_ranges(files, indexed, write, monkeypatch, kind):
+    monkeypatch.setattr("kvd._loader.reader._SEGMENT", 1)
+    monkeypatch.setattr("kvd._loader.reader._MIN_SEGMENT_STEPS", 2)
     if kind == "tar":
         archives = {f"{i}.tar": numbered_tar(range(90 * (i % 4)), 70_000) for i in range(6)}
         dataset = TarDataset(files, index=indexed(archives))
@@ -594,21 +558,23 @@ def test_local_sampler_follows_the_owners_of_ranges(files, indexed, write, monke
     ranges = dataset._source.select(range(len(dataset)))
     middles = [(name, offset + length // 2, 1) for name, offset, length in ranges]
     expected = run_owners(files, owners, middles)
-    assert np.array_equal(dataset._owners_of(owners)[np.arange(len(dataset))], expected)
+    assert np.array_equal(dataset._source.owners_of(owners)[np.arange(len(dataset))], expected)
 
-    for data, window in (dataset, None), (dataset, 20 << 20), (ConcatDataset([dataset] * 2), None):
-        with job(monkeypatch, [0, 1, 2]):
-            plain = [Sampler(data, 3, rank, window=window) for rank in range(3)]
-            local = [
-                Sampler(data, 3, r, window=window, local=True, batch_size=16) for r in range(3)
-            ]
-            assert steps_of(local, 16) == steps_of(plain, 16)
-            dealt = [expected[np.array(list(sampler)) % len(dataset)] for sampler in local]
-            for step in range(0, len(dealt[0]), 16):
-                shares = [share[step : step + 16] for share in dealt]
-                supply = np.bincount(np.concatenate(shares), minlength=3)
-                hits = [np.count_nonzero(share == rank) for rank, share in enumerate(shares)]
-                assert hits == np.minimum(supply, len(shares[0])).tolist()
+    def check(data, window):
+        move_to_host(monkeypatch, dist.get_rank())
+        options = {"shuffle": True, "window": window, "group": dist.group.WORLD, "collate_fn": list}
+        plain = gather(list(DataLoader(data, 16, **options)))
+        local = gather(list(DataLoader(data, 16, local=True, **options)))
+        assert global_batches(local) == global_batches(plain)
+        for step in zip(*local, strict=True):
+            shares = [expected[batch] for batch in step]
+            supply = np.bincount(np.concatenate(shares), minlength=3)
+            hits = [np.count_nonzero(share == rank) for rank, share in enumerate(shares)]
+            assert hits == np.minimum(supply, len(shares[0])).tolist()
+
+    monkeypatch.setattr(dataset, "_convert", lambda where, _: ranges.index(where))
+    cases = (dataset, None), (dataset, 20 << 20), (dataset + dataset, None)
+    run_ranks(3, lambda: list(itertools.starmap(check, cases)))
 
 
 @pytest.mark.timeout(600)
@@ -623,7 +589,7 @@ def test_the_window_in_the_warning_fetches_each_byte_once(tmp_path, monkeypatch,
         dataset = TokenDataset(client, "", len, length=1 << 14, dtype="int64")
         list(itertools.islice(DataLoader(dataset, 16), 40))
         assert "window=" not in caplog.text  # reading in order wastes nothing
-        loader = DataLoader(dataset, 16, shuffle=True)
+        loader = torch.utils.data.DataLoader(dataset, 16, shuffle=True)
         advice = next(
             m for _ in loader if (m := re.search(r"window=(\d+) \* 2\*\*20", caplog.text))
         )
@@ -634,14 +600,22 @@ def test_the_window_in_the_warning_fetches_each_byte_once(tmp_path, monkeypatch,
         other = kvd.Client("s3://bucket", endpoints=dev.endpoints)
         options = {"length": 1 << 14, "dtype": "int64"}
         parts = [TokenDataset(other, [f"{number}.bin"], len, **options) for number in range(16)]
-        list(itertools.islice(DataLoader(ConcatDataset(parts), 16, shuffle=True), 40))
-        assert caplog.text.count("give the files of all its datasets to one") == 1
+        list(
+            itertools.islice(
+                torch.utils.data.DataLoader(ConcatDataset(parts), 16, shuffle=True), 40
+            )
+        )
+        assert caplog.text.count("window=") == 1
 
         caplog.clear()
         dataset = TokenDataset(client, "", len, length=1 << 14, dtype="int64")
-        sampler = Sampler(dataset, window=window)
-        for epoch in range(2):
-            sampler.set_epoch(epoch)
+        names = [f"{number}.bin" for number in range(16)]
+        parts = [TokenDataset(client, keys, len, **options) for keys in (names[:12], names[12:])]
+        single, mixed = (
+            DataLoader(data, 7, shuffle=True, window=window, num_workers=2, collate_fn=list)
+            for data in (dataset, Mixture(parts, [3, 1]))
+        )
+        for loader, limit in (single, 1.15), (single, 1.15), (mixed, 1.2):
             before = s3.counts()["Bytes"]
-            assert len(read_all(dataset, sampler, workers=2)) == size >> 17
-            assert s3.counts()["Bytes"] - before < 1.15 * size
+            assert len(flatten(loader)) == size >> 17
+            assert s3.counts()["Bytes"] - before < limit * size

@@ -1,11 +1,14 @@
 """Kills jobs that train on files of samples, and compares them with jobs that run to the end."""
 
 import json
+import os
 import shutil
+import signal
+import subprocess
+import sys
 from collections import defaultdict
 from statistics import mean
 
-import numpy as np
 import pytest
 
 import file_job
@@ -13,9 +16,8 @@ import kvd
 import kvd.index
 import preemption
 from archives import labeled_images, tar_of
-from cluster import BIN
-from file_job import CONTEXT, EPOCHS, SAVE_STEPS, STEP_SIZE, VOCABULARY
-from test_frameworks import run_job
+from cluster import BIN, running
+from file_job import EPOCHS, SAVE_STEPS, STEP_SIZE
 from test_tutorial import run_isolated
 
 SAMPLES = 120
@@ -29,11 +31,22 @@ def urls(origin, key):
     return f"file://{origin}/{key}", f"file://{origin}/{key}-index"
 
 
+def torchrun(directory, *args):
+    env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    launcher = "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"
+    with (directory / "log").open("w") as log:
+        output = {"stdout": log, "stderr": subprocess.STDOUT}
+        with running(
+            sys.executable, *launcher, *args, stop=signal.SIGTERM, env=env, **output
+        ) as job:
+            job.wait()
+
+
 def train(model, urls, directory, ranks, kill_step):
     """Run a job, and return the samples and mean loss of all ranks for each step that it made."""
     directory.mkdir(exist_ok=True)
     script = file_job.__file__, model, *urls, directory, kill_step
-    run_job("torchrun", directory, f"--nproc-per-node={ranks}", *script)
+    torchrun(directory, f"--nproc-per-node={ranks}", *script)
     by_step = defaultdict(list)
     for file in directory.glob("rank*.jsonl"):
         for record in map(json.loads, file.read_text().splitlines()):
@@ -61,19 +74,6 @@ def check_resumes(model, urls, directory, rank_counts, meanwhile):
         after, later_losses = train(model, urls, resumed, ranks, NEVER)
         assert before[:SAVED] + after == samples
         assert later_losses == pytest.approx(losses[SAVED:], rel=1e-3)
-
-
-@pytest.mark.timeout(900)
-def test_gpt_on_token_files(urls, write, tmp_path):
-    # Each sequence counts up from its own number.
-    tokens = (np.add.outer(np.arange(SAMPLES), np.arange(CONTEXT)) % VOCABULARY).astype(np.uint16)
-    write({f"{i}.bin": part.tobytes() for i, part in enumerate(np.array_split(tokens, 11))})
-
-    def add_a_file():
-        write({"00.bin": tokens.tobytes()})
-        kvd.Client(urls[0]).refresh()
-
-    check_resumes("gpt", urls, tmp_path, [2, 3], add_a_file)
 
 
 @pytest.mark.timeout(900)

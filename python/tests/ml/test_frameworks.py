@@ -1,103 +1,208 @@
-"""Trains with two ranks under each framework, and checks the sample IDs that the model saw."""
+"""Trains under each framework, and checks the samples that the model saw.
 
-import functools
-import json
-import os
-import signal
-import subprocess
-import sys
-import uuid
+The tests import their frameworks, because the smoke tests install only accelerate.
+"""
 
 import pytest
+import torch
+import torch.distributed as dist
 
-import framework_job
 import kvd
-import refresh_job
-from cluster import running
-from framework_job import BATCH_SIZE, CASES, EPOCHS
+from kvd.torch import DataLoader, Dataset
+from ranks import flatten, global_batches, run_ranks
 
-SAMPLES, RANKS = 101, 2
-TORCHRUN = "-m torch.distributed.run --standalone --local-addr=127.0.0.1"
-LAUNCHERS = {
-    "torchrun": f"{TORCHRUN} --nproc-per-node={RANKS}".split(),
-    "python": [],  # Lightning starts the other rank
-}
+pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
+
+SAMPLES, STEP_SIZE, EPOCH_STEPS, EPOCHS = 54, 12, 5, 3
+# In the middle of the second epoch, before its last batch, and after that.
+RESUME_STEPS = 7, 9, 10
 
 
-def run_job(launcher, directory, *script):
-    env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    with (directory / "log").open("w") as log:
-        output = {"stdout": log, "stderr": subprocess.STDOUT}
-        command = sys.executable, *LAUNCHERS[launcher], *script
-        with running(*command, stop=signal.SIGTERM, env=env, **output) as job:
-            job.wait()
+class Data:
+    def __init__(self, url, write):
+        self._url, self._write = url, write
+        write({f"{i:03}": b"" for i in range(SAMPLES)})
+        loader = DataLoader(self.dataset(), STEP_SIZE, shuffle=True)
+        self.steps = [sorted(batch["ids"].tolist()) for _ in range(EPOCHS) for batch in loader]
+
+    def dataset(self, **options):
+        return Dataset(self._url, transform=lambda key, _: {"ids": int(key)}, **options)
+
+    def loader(self, batch_size, **options):
+        return DataLoader(
+            self.dataset(), batch_size, shuffle=True, group=dist.group.WORLD, **options
+        )
+
+    def grow(self):
+        self._write({f"-{i}": b"" for i in range(1, 30)})
+        kvd.Client(self._url).refresh()
+
+    def check_resumed(self, results, steps):
+        """Check each rank's list of the batches that it saw after resuming at each of `steps`."""
+        for step, shares in zip(steps, zip(*results, strict=True), strict=True):
+            assert global_batches(shares) == self.steps[step:], step
 
 
-@pytest.fixture(scope="module")
-def refreshed(tmp_path_factory, origin):
-    """The output of a job whose origin is refreshed while it runs."""
-    directory = tmp_path_factory.mktemp("refresh")
-    run_job("torchrun", directory, refresh_job.__file__, origin, directory)
-    return directory
+@pytest.fixture
+def data(origin, key, write):
+    return Data(f"file://{origin}/{key}", write)
 
 
-@pytest.fixture(scope="module")
-def launch(request, tmp_path_factory):
-    """Return a function that runs a launcher's selected cases, once, and returns their output."""
-    tests = (test for test in request.session.items if "launch" in test.fixturenames)
-    selected = [test.callspec.params["case"] for test in tests]
-    prefix = uuid.uuid4().hex
-    keys = [f"{prefix}/{i:03}" for i in range(SAMPLES)]
-    kvd.Client().put_many({key: key.encode() * 30 for key in keys})
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(1))
+        self.seen = []
 
-    @functools.cache
-    def run(launcher):
-        directory = tmp_path_factory.mktemp(launcher)
-        names = [str(case) for case in selected if case.launcher == launcher]
-        run_job(launcher, directory, framework_job.__file__, prefix, directory, *names)
-        return directory
-
-    return run
+    def forward(self, ids):
+        self.seen.append(ids.tolist())
+        return {"loss": (self.weight * ids).mean()}
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("case", CASES, ids=str)
-def test_every_sample_once_per_epoch(launch, case):
-    check_samples(launch(case.launcher), case)
+def test_accelerate(data, tmp_path):
+    from accelerate import Accelerator
+
+    def train(step=0, workers=0):
+        accelerator, model = Accelerator(cpu=True), Model()
+        loader = data.loader(STEP_SIZE // accelerator.num_processes, num_workers=workers)
+        replica, loader = accelerator.prepare(model, loader)
+        accelerator.register_for_checkpointing(loader)
+        next(iter(loader))
+        for wrap in accelerator.skip_first_batches, accelerator.prepare_data_loader:
+            with pytest.raises(AttributeError, match="register_for_checkpointing"):
+                wrap(loader)
+        if step:
+            accelerator.load_state(tmp_path / str(step))
+        for _ in range(loader.epoch, EPOCHS):
+            for batch in loader:
+                accelerator.backward(replica(**batch)["loss"])
+                if not step and len(model.seen) in RESUME_STEPS:
+                    accelerator.save_state(tmp_path / str(len(model.seen)))
+        return model.seen
+
+    assert global_batches(run_ranks(2, train, 0, 2)) == data.steps
+    data.grow()
+    data.check_resumed(run_ranks(3, lambda: list(map(train, RESUME_STEPS))), RESUME_STEPS)
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("case", refresh_job.CASES, ids=str)
-def test_refresh_changes_nothing_for_a_job(refreshed, case):
-    check_samples(refreshed, case)
+def test_trainer(data, tmp_path):
+    import transformers
+
+    from kvd.transformers import Trainer
+
+    def arguments(batch_size, **options):
+        return transformers.TrainingArguments(
+            tmp_path,
+            use_cpu=True,
+            num_train_epochs=EPOCHS,
+            per_device_train_batch_size=batch_size,
+            disable_tqdm=True,
+            **options,
+        )
+
+    def train(batch_size, step=0, workers=0, **options):
+        model, loader = Model(), data.loader(batch_size, num_workers=workers)
+        saving = {"save_strategy": "no"} if step else {"save_steps": 1}
+        trainer = Trainer(model, arguments(batch_size, **saving, **options), train_loader=loader)
+        trainer.train(f"{tmp_path}/checkpoint-{step}" if step else None)
+        return model.seen
+
+    def resume():
+        for batch_size, accumulation in (6, 1), (4, 2):
+            with pytest.raises(kvd.InvalidError, match="would skip samples"):
+                train(batch_size, 7, gradient_accumulation_steps=accumulation)
+        with pytest.raises(kvd.InvalidError, match="expects 12 samples"):
+            Trainer(Model(), arguments(4), train_loader=data.loader(2)).train()
+        with pytest.raises(kvd.InvalidError, match="revision="):
+            transformers.Trainer(Model(), arguments(4), train_dataset=data.dataset()).train()
+        runs = [train(4, step) for step in RESUME_STEPS]
+        assert flatten(train(2, 7, gradient_accumulation_steps=2)) == flatten(runs[0])
+        return runs
+
+    assert global_batches(run_ranks(2, train, 6, 0, 2)) == data.steps
+    data.grow()
+    data.check_resumed(run_ranks(3, resume), RESUME_STEPS)
 
 
-@pytest.mark.timeout(900)
-def test_refresh_before_the_group_exists(refreshed):
-    (report,) = (refreshed / "early").glob("mismatch*")
-    assert "the ranks disagree" in report.read_text()
+def test_lightning(data, tmp_path):
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.strategies import ModelParallelStrategy
 
+    from kvd.lightning import DataModule
 
-def check_samples(directory, case):
-    files = [directory / str(case) / f"rank{rank}.json" for rank in range(RANKS)]
-    assert all(file.exists() for file in files), (directory / "log").read_text()[-5000:]
-    ranks = [json.loads(file.read_text()) for file in files]
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = Model()
 
-    # To give the ranks equal work, accelerate repeats samples until the last step is full.
-    # PyTorch's way is to repeat fewer samples than there are ranks.
-    is_accelerate = case.framework in ("accelerate", "trainer")
-    padding = RANKS * BATCH_SIZE - 1 if is_accelerate else RANKS - 1
-    for run in ["first"] if case.resumes_at_wrong_place else ["first", "resumed"]:
-        orders = []
-        for epoch in range(EPOCHS):
-            shards = [[ids for e, ids in rank[run] if e == epoch] for rank in ranks]
-            seen = [i for shard in shards for batch in shard for i in batch]
-            assert set(seen) == set(range(SAMPLES)), (run, epoch)
-            assert len(seen) <= SAMPLES + padding, (run, epoch)
-            if "uneven_batches" not in case.options:
-                assert len(shards[0]) == len(shards[1]), (run, epoch)
-            if run == "first" or not case.resumes_with_first_order:
-                assert seen not in orders, (run, epoch)
-            orders.append(seen)
-    if case.save_after and not case.resumes_at_wrong_place:
-        assert [rank["resumed"] for rank in ranks] == [rank["first"] for rank in ranks]
+        def configure_model(self):
+            pass  # ModelParallelStrategy requires it
+
+        def training_step(self, batch):
+            return self.model(**batch)["loss"]
+
+        def validation_step(self, batch):
+            pass
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0)
+
+    class WithValidation(DataModule):
+        def val_dataloader(self):
+            return DataLoader(range(13), group=self.group, pad=False)
+
+    def train(batch_size, checkpoint=None, workers=0, **options):
+        module = Module()
+        trainer = lightning.Trainer(
+            accelerator="cpu",
+            devices=dist.get_world_size(),
+            max_epochs=EPOCHS,
+            logger=False,
+            enable_checkpointing="callbacks" in options,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            **options,
+        )
+        loaders = WithValidation(
+            data.dataset(), batch_size=batch_size, shuffle=True, num_workers=workers
+        )
+        trainer.fit(module, loaders, ckpt_path=checkpoint and tmp_path / f"{checkpoint}.ckpt")
+        if "max_steps" in options and not checkpoint:
+            trainer.save_checkpoint(tmp_path / "stopped.ckpt")
+        return module.model.seen
+
+    def start():
+        train(6, max_steps=7)
+        moments = {
+            "batch": {"every_n_train_steps": 1},
+            "epoch": {"every_n_epochs": 2, "save_on_train_epoch_end": True},
+            "validation": {"every_n_epochs": 1, "save_on_train_epoch_end": False},
+        }
+        callbacks = [
+            ModelCheckpoint(tmp_path, name + "-{step}", save_top_k=-1, **when)
+            for name, when in moments.items()
+        ]
+        return train(6, workers=2, callbacks=callbacks)
+
+    def train_in_pairs():
+        strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=2)
+        return train(6, strategy=strategy)
+
+    checkpoints = {f"batch-step={step}": step for step in RESUME_STEPS}
+    checkpoints |= {"epoch-step=10": 10, "validation-step=10": 10}
+
+    def resume():
+        with pytest.raises(kvd.InvalidError, match="global batch size changed from 12 to 18"):
+            train(6, "batch-step=7")
+        return [train(4, name) for name in checkpoints]
+
+    def resume_after_stop():
+        return train(STEP_SIZE, "stopped", max_steps=2 * EPOCH_STEPS)
+
+    shares = run_ranks(2, start)
+    assert global_batches(shares) == data.steps
+    assert run_ranks(4, train_in_pairs) == [shares[0], shares[0], shares[1], shares[1]]
+    data.grow()
+    data.check_resumed(run_ranks(3, resume), checkpoints.values())
+    assert global_batches(run_ranks(1, resume_after_stop)) == data.steps[7 : 2 * EPOCH_STEPS]

@@ -8,13 +8,14 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from torch.utils.data import ConcatDataset, DataLoader
-from torchdata.stateful_dataloader import StatefulDataLoader
+import torch
+from torch.utils.data import ConcatDataset
 
 import kvd
 import kvd.torch
 from cluster import dev_cluster, eventually, s3_server
 from kvd._meter import IDLE, WAIT, Meter
+from kvd.torch import DataLoader
 
 SAMPLES = 100_000
 PERIOD = 10  # seconds over which the page averages
@@ -33,6 +34,7 @@ def watched(monkeypatch, bucket):
     with dev_cluster(f"--store={bucket.url}") as cluster:
         cluster.kvctl("namespace", "create", "train", "--origin=s3://bucket")
         monkeypatch.setenv("KVD_JOB", "resnet")
+        monkeypatch.setattr("kvd._loader.reader._BYTES_AHEAD", 0)  # it would hide the origin
         yield cluster
 
 
@@ -117,44 +119,21 @@ def test_page_agrees_with_the_loop(watched, bucket):
 
 
 def test_loader_without_workers_delays_the_loop_by_all_its_time(watched):
-    job = Job(watched, workers=0, loader=StatefulDataLoader, wrap=lambda d: ConcatDataset([d]))
+    job = Job(watched, workers=0, wrap=lambda d: ConcatDataset([d]))
     job.transform.value, job.step = 0.05, 0.2
     assert job.train_until("Job resnet is limited by its own transform")["transform"] < 0.3
 
 
-@pytest.mark.parametrize("loader", [DataLoader, StatefulDataLoader])
-def test_starting_a_loader_is_a_wait(client, data, loader):
+def test_the_loop_waits_only_while_it_asks_for_a_batch(client, data):
     dataset = kvd.torch.Dataset(client, list(data))
     meter = Meter.of_thread(client._pool, 0, loop=True)
-    phases = []
-
-    class Recorder(list):
-        def __iter__(self):
-            phases.append(meter._phase)
-            return super().__iter__()
-
-    iter(loader(dataset, batch_sampler=Recorder([[0]])))
-    assert set(phases) == {WAIT}
-    assert meter._phase == IDLE
+    loader = DataLoader(dataset, 50, collate_fn=lambda _: meter._phase)
+    assert [(phase, meter._phase) for phase in loader] == [(WAIT, IDLE)] * 3
 
 
 def test_page_admits_that_it_cannot_see_a_loop(watched):
-    class Wrapper:
-        def __init__(self, dataset):
-            self.dataset = dataset
-
-        def __len__(self):
-            return len(self.dataset)
-
-        def __getitem__(self, index):
-            time.sleep(0.1)
-            return self.dataset[index]
-
-    job = Job(watched, workers=1, wrap=Wrapper)
+    job = Job(watched, workers=1, loader=torch.utils.data.DataLoader)
+    job.collate.value = 0.1
     job.train_until("Job resnet is reading")
     assert job.own_wait() > 0.5
     assert job.page()["findings"][0]["level"] == "info"
-
-    # A validation loader starts the measurement, which must then include the other loader.
-    next(iter(DataLoader(job.dataset, collate_fn=list)))
-    job.train_until("Job resnet is waiting for its data loader")

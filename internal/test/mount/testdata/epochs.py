@@ -30,13 +30,10 @@ def shuffled(keys):
 
 def torch_epochs(namespace):
     import kvd.torch
-    from torch.utils.data import DataLoader
 
     dataset = kvd.torch.Dataset(kvd.Client(namespace), PREFIX, digest, revision="v1")
-    sampler = kvd.torch.Sampler(dataset)
-    loader = DataLoader(dataset, batch_size=8, sampler=sampler, num_workers=1, collate_fn=list)
-    for epoch in itertools.count():
-        sampler.set_epoch(epoch)
+    loader = kvd.torch.DataLoader(dataset, 8, shuffle=True, num_workers=1, collate_fn=list)
+    while True:
         yield itertools.chain.from_iterable(loader)
 
 

@@ -1,0 +1,242 @@
+"""Finds the sources inside a dataset, and translates its indices to their samples' IDs."""
+
+from __future__ import annotations
+
+import abc
+import hashlib
+import math
+from collections.abc import Callable, Sequence, Sized
+from typing import Any
+
+import numpy as np
+from torch.utils.data import ConcatDataset, IterableDataset, Subset
+
+from .._errors import InvalidError
+from .._locality import Indices
+from .._meter import Meter
+from .._outage import OutagePolicy
+from .._permutation import Spans
+from .._samples import FileSamples
+from .._sources import Sample, Source
+from .mixture import Mixture, group_by, locate
+
+
+class BaseDataset(abc.ABC):
+    """What the loader needs of kvd's datasets."""
+
+    _source: Source
+    _outages: OutagePolicy
+    _is_agreed: bool
+    """Whether all ranks are known to have the same samples."""
+
+    @abc.abstractmethod
+    def __len__(self) -> int: ...
+
+    @abc.abstractmethod
+    def _return_to(self, revision: str | None, digest: str) -> None:
+        """Switch to `revision`, if that is allowed and gives the dataset this digest."""
+
+    @abc.abstractmethod
+    def _load_from(
+        self, read: Callable[[], list[Sample]], indices: list[int], window: int | None
+    ) -> list[Any]:
+        """Like `__getitems__`, but get the values at `indices` from `read`."""
+
+    @abc.abstractmethod
+    def _meter(self, loop: bool = False) -> Meter:
+        """Return the calling thread's meter."""
+
+
+def stored_samples(dataset: Any) -> Source | None:
+    """Return a dataset's values in kvd, unless it is not kvd's or a subclass renumbers them."""
+    if isinstance(dataset, BaseDataset) and len(dataset) == len(dataset._source):
+        return dataset._source
+    return None
+
+
+def indexes_like(dataset: Any, base: type) -> bool:
+    """Report whether `dataset` is a `base` that overrides none of the methods that read it."""
+    methods = "__getitem__", "__getitems__", "__len__"
+    return isinstance(dataset, base) and all(
+        getattr(type(dataset), name, None) is getattr(base, name, None) for name in methods
+    )
+
+
+class Node(abc.ABC):
+    """A dataset, or one that it wraps."""
+
+    size: int
+    digest: str
+    """Identifies the samples and their order."""
+    sample_size: float
+    """The mean bytes of a sample. Only samples inside files count, as only they need windows."""
+
+    @abc.abstractmethod
+    def ids(self, indices: Indices) -> Indices: ...
+
+    def spans(self, window: int) -> Spans:
+        """Return runs of consecutive IDs that cover the samples, in the order of their indices."""
+        raise InvalidError(
+            "window cannot be used with this dataset; use a TarDataset, JsonLinesDataset or "
+            "TokenDataset, a Mixture of those, or a Subset of one whose indices are a range"
+        )
+
+
+class Leaf(Node):
+    """A source, whose IDs begin at `first`."""
+
+    def __init__(self, dataset: Any, first: int) -> None:
+        self._first = first
+        self.size = len(dataset)
+        self.digest = _hash(self.size, _digest_of(dataset))
+        stored = stored_samples(dataset)
+        self._files = stored if isinstance(stored, FileSamples) else None
+        self.sample_size = self._files.size / self.size if self._files else 0
+
+    def ids(self, indices: Indices) -> Indices:
+        return self._first + indices
+
+    def spans(self, window: int) -> Spans:
+        if self._files is None:
+            return super().spans(window)
+        spans = self._files.spans(window)
+        return spans._replace(firsts=self.ids(spans.firsts))
+
+
+class Selection(Node):
+    """A `Subset`. A range of indices takes no memory."""
+
+    def __init__(self, child: Node, indices: Sequence[int]) -> None:
+        self._child = child
+        self._indices = indices if isinstance(indices, range) else np.asarray(indices, np.int64)
+        self.size = len(indices)
+        self.sample_size = child.sample_size
+        if isinstance(self._indices, range):
+            self.digest = _hash(child.digest, indices)
+            extremes = np.array([*indices[:1], *indices[-1:]])
+        else:
+            self.digest = _hash(child.digest, hashlib.sha256(self._indices.tobytes()).digest())
+            extremes = self._indices
+        # An index beyond one source would otherwise select a sample of the next.
+        if self.size and not -child.size <= extremes.min() <= extremes.max() < child.size:
+            raise IndexError(f"a Subset has indices beyond its dataset's {child.size} samples")
+
+    def ids(self, indices: Indices) -> Indices:
+        if isinstance(self._indices, range):
+            selected = self._indices.start + indices * self._indices.step
+        else:
+            selected = self._indices[indices]
+        return self._child.ids(selected % self._child.size)
+
+    def spans(self, window: int) -> Spans:
+        selected = self._indices
+        if not isinstance(selected, range) or selected.step != 1 or selected.start < 0:
+            return super().spans(window)
+        return self._child.spans(window).between(selected.start, selected.stop)
+
+
+class Combination(Node):
+    """A `Mixture` or `ConcatDataset`."""
+
+    def __init__(self, children: list[Node], weights: Sequence[float] | None, size: int) -> None:
+        self.children = children
+        self.weights = weights
+        self.size = size
+        self.digest = _hash([child.digest for child in children], weights, size)
+        self._sizes = [child.size for child in children]
+        shares = weights or self._sizes
+        parts = zip(shares, children, strict=True)
+        total = math.fsum(share * child.sample_size for share, child in parts)
+        self.sample_size = total / math.fsum(shares) if total else 0
+
+    def ids(self, indices: Indices) -> Indices:
+        parts, inner = locate(self._sizes, self.weights, indices)
+        ids = np.empty_like(indices)
+        for part, places in group_by(parts):
+            ids[places] = self.children[part].ids(inner[places])
+        return ids
+
+    def spans(self, window: int) -> Spans:
+        if self.weights:
+            return super().spans(window)
+        return Spans.join([child.spans(window) for child in self.children])
+
+
+class Layout:
+    """The structure that a dataset has at one time."""
+
+    def __init__(self, dataset: Any) -> None:
+        self.sources: list[Any] = []
+        """A source that is used several times is listed for each use."""
+        self._sizes: list[int] = []
+        self._fixed: list[int] = []  # the numbers of the sources that must keep their revisions
+        self.root = self._add(dataset, is_fixed=False)
+        self.digests = list(map(_digest_of, self.sources))
+        self.revisions = [
+            source._source.revision if isinstance(source, BaseDataset) else None
+            for source in self.sources
+        ]
+
+    def _add(self, dataset: Any, is_fixed: bool) -> Node:
+        if isinstance(dataset, IterableDataset | str) or not isinstance(dataset, Sized):
+            raise TypeError(f"expected a map-style dataset, not {type(dataset).__name__}")
+        wrapper: Any = dataset
+        if indexes_like(wrapper, Mixture):
+            children = [self._add(child, is_fixed) for child in wrapper.datasets]
+            return Combination(children, wrapper.weights, len(wrapper))
+        # PyTorch's wrappers keep indices or lengths, which would be wrong in another revision.
+        if indexes_like(wrapper, ConcatDataset):
+            children = [self._add(child, is_fixed=True) for child in wrapper.datasets]
+            return Combination(children, None, sum(child.size for child in children))
+        if indexes_like(wrapper, Subset):
+            return Selection(self._add(wrapper.dataset, is_fixed=True), wrapper.indices)
+        leaf = Leaf(dataset, first=sum(self._sizes))
+        if is_fixed:
+            self._fixed.append(len(self.sources))
+        self.sources.append(dataset)
+        self._sizes.append(leaf.size)
+        return leaf
+
+    def locate(self, ids: Indices) -> tuple[Indices, Indices]:
+        """Return, for each ID, the number of its source and the index in that."""
+        return locate(self._sizes, None, ids)
+
+    def is_current(self) -> bool:
+        """Report whether the sources still have the same samples."""
+        sizes = list(map(len, self.sources))
+        return sizes == self._sizes and list(map(_digest_of, self.sources)) == self.digests
+
+    def return_to(self, revisions: Sequence[str | None], digests: Sequence[str]) -> None:
+        """Switch the sources to saved revisions, where that is safe. This outdates the layout."""
+        if len(revisions) != len(self.sources):
+            return
+        fixed = {id(self.sources[number]) for number in self._fixed}
+        for source, revision, digest in zip(self.sources, revisions, digests, strict=True):
+            if isinstance(source, BaseDataset) and id(source) not in fixed:
+                source._return_to(revision, digest)
+
+
+def advise_revisions(saved: list[str | None], current: list[str | None]) -> str:
+    """Return the end of a message that says how to resume from the `saved` revisions."""
+    if saved == current or not any(saved):
+        return ""
+    if not any(current):
+        return "; if the dataset is now inside a wrapper class, copy its digest to the wrapper"
+    if len(saved) == 1:
+        return f"; create the dataset with revision={saved[0]!r}"
+    return f"; create the datasets with the revisions {saved}, in this order"
+
+
+def _digest_of(source: Any) -> str:
+    """Identify a source's samples as far as possible. It may be a subclass of a wrapper."""
+    if isinstance(source, Subset):
+        return Layout(Subset(source.dataset, source.indices)).root.digest
+    if isinstance(source, ConcatDataset | Mixture):
+        weights = source.weights if isinstance(source, Mixture) else None
+        return Layout(Mixture(source.datasets, weights)).root.digest
+    digest = getattr(source, "digest", "")
+    return digest if isinstance(digest, str) else ""
+
+
+def _hash(*contents: object) -> str:
+    return hashlib.sha256(repr(contents).encode()).hexdigest()[:16]

@@ -1,0 +1,112 @@
+"""Datasets that combine other datasets."""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+import torch.utils.data
+
+from .._errors import InvalidError
+from .._locality import Indices
+from .._permutation import Interleaving
+from .._types import require_positive
+
+T = TypeVar("T")
+
+
+class Mixture(torch.utils.data.Dataset[T]):
+    """The samples of several datasets, one after another or in given proportions.
+
+    With weights, every stretch of the mixture has each dataset's share, to within a few samples.
+    A dataset supplies its samples in order, and starts again once it has supplied all. The mixture
+    takes no memory per sample.
+
+    `kvd.torch.DataLoader` shuffles a weighted mixture by shuffling each dataset, and continues each
+    where the previous epoch left it. The shares thus still hold, and no sample is repeated before
+    its dataset is used up. Another loader, or a wrapper such as `Subset` around the mixture, can
+    only reorder the samples that the unshuffled mixture has.
+
+    Args:
+        datasets: Map-style datasets, which may be mixtures themselves.
+        weights: Each dataset's share of the samples, as positive numbers with any sum. Without
+            them, the datasets are concatenated.
+        samples: The length of a weighted mixture. The default is that of all datasets together.
+    """
+
+    def __init__(
+        self,
+        datasets: Iterable[torch.utils.data.Dataset[T]],
+        weights: Iterable[float] | None = None,
+        *,
+        samples: int | None = None,
+    ) -> None:
+        if isinstance(datasets, torch.utils.data.Dataset):
+            raise TypeError("datasets must be a list of datasets, not one dataset")
+        self.datasets: tuple[Any, ...] = tuple(datasets)
+        self.weights = None if weights is None else tuple(map(float, weights))
+        self._samples = None if samples is None else operator.index(samples)
+        if not self.datasets:
+            raise InvalidError("a mixture needs at least one dataset")
+        if self.weights is None:
+            if samples is not None:
+                raise InvalidError("samples needs weights; use a Subset to shorten a concatenation")
+            return
+        if len(self.weights) != len(self.datasets):
+            raise InvalidError(f"got {len(self.weights)} weights for {len(self.datasets)} datasets")
+        if not all(0 < weight < math.inf for weight in self.weights):
+            raise InvalidError(f"weights must be positive and finite, got {self.weights}")
+        if not all(map(len, self.datasets)):
+            raise InvalidError("an empty dataset cannot supply its share; leave it out")
+        require_positive(samples=len(self))
+
+    def __len__(self) -> int:
+        # The lengths are not kept, because they change when a loader restores older revisions.
+        return sum(map(len, self.datasets)) if self._samples is None else self._samples
+
+    def __getitem__(self, index: int) -> T:
+        return self._load([index])[0]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[T]:
+        if type(self).__getitem__ is not Mixture.__getitem__:
+            return [self[index] for index in indices]
+        return self._load(indices)
+
+    def _load(self, indices: Sequence[int]) -> list[T]:
+        checked = np.fromiter(map(range(len(self)).__getitem__, indices), np.int64)
+        parts, inner = locate(list(map(len, self.datasets)), self.weights, checked)
+        wanted = defaultdict(list)
+        for part, index in zip(parts.tolist(), inner.tolist(), strict=True):
+            wanted[part].append(index)
+        loaded = {part: iter(get_items(self.datasets[part], wanted[part])) for part in wanted}
+        return [next(loaded[part]) for part in parts.tolist()]
+
+
+def locate(
+    sizes: Sequence[int], weights: Sequence[float] | None, indices: Indices
+) -> tuple[Indices, Indices]:
+    """Return, for each index of a mixture, the number of its dataset and the index in that."""
+    if weights is None:
+        starts = np.cumsum([0, *sizes])
+        parts = starts.searchsorted(indices, "right") - 1
+        return parts, indices - starts[parts]
+    parts, counts = Interleaving(weights, "unshuffled")(indices)
+    return parts, counts % np.array(sizes)[parts]
+
+
+def group_by(values: Indices) -> Iterator[tuple[int, Indices]]:
+    """Yield each distinct value, and the places at which it occurs, in ascending order."""
+    places = np.argsort(values, kind="stable")
+    distinct, starts = np.unique(values[places], return_index=True)
+    return zip(distinct.tolist(), np.split(places, starts)[1:], strict=True)
+
+
+def get_items(dataset: Any, indices: list[int]) -> Any:
+    """Read a batch of any map-style dataset, as PyTorch's loader does."""
+    if read_batch := getattr(dataset, "__getitems__", None):
+        return read_batch(indices)
+    return [dataset[index] for index in indices]

@@ -1,0 +1,106 @@
+"""Shuffled orders. Saved positions depend on every detail of them, including the keys."""
+
+from __future__ import annotations
+
+import math
+from typing import Protocol
+
+import numpy as np
+
+from .._locality import Indices
+from .._permutation import Interleaving, Permutation, Spans, Windows
+from .layout import Combination, Node
+from .mixture import group_by
+
+
+class Order(Protocol):
+    def ids(self, positions: Indices) -> Indices:
+        """Return the ID at each position."""
+
+    def windows_at(self, position: int) -> list[Spans]:
+        """Return the windows that are in use at a position, and those that follow them."""
+
+
+def shuffled(node: Node, key: str, window: int | None) -> Order:
+    """Return an order that depends only on the arguments.
+
+    Raises:
+        InvalidError: The samples cannot be divided into windows.
+    """
+    if not isinstance(node, Combination) or not node.weights or (window and not node.sample_size):
+        return _Windowed(node, key, window) if window else _Permuted(node, key)
+    orders = []
+    total = math.fsum(node.weights) * node.sample_size
+    for number, (child, weight) in enumerate(zip(node.children, node.weights, strict=True)):
+        # Each dataset gets its share of the bytes that are read, so all windows last equally long.
+        share = math.ceil(window * weight * child.sample_size / total) if window else None
+        orders.append(shuffled(child, f"{key}/dataset/{number}", share))
+    return _Interleaved(orders, Interleaving(node.weights, key))
+
+
+class _Permuted:
+    """One permutation of the samples after another. Each is a *cycle*."""
+
+    def __init__(self, node: Node, key: str) -> None:
+        self._node = node
+        self._key = key
+
+    def ids(self, positions: Indices) -> Indices:
+        cycles, indices = np.divmod(positions, self._node.size)
+        for cycle, places in group_by(cycles):
+            indices[places] = Permutation(self._node.size, f"{self._key}/{cycle}")(indices[places])
+        return self._node.ids(indices)
+
+    def windows_at(self, position: int) -> list[Spans]:
+        return []
+
+
+class _Windowed:
+    """Like `_Permuted`, but each cycle proceeds window by window."""
+
+    def __init__(self, node: Node, key: str, window: int) -> None:
+        self._size = node.size
+        self._spans = node.spans(window)
+        self._key = key
+        self._window = window
+        self._recent: dict[int, Windows] = {}  # by cycle
+
+    def ids(self, positions: Indices) -> Indices:
+        cycles, offsets = np.divmod(positions, self._size)
+        ids = np.empty_like(positions)
+        for cycle, places in group_by(cycles):
+            ids[places] = self._windows(cycle)(offsets[places])
+        return ids
+
+    def windows_at(self, position: int) -> list[Spans]:
+        cycle, offset = divmod(position, self._size)
+        windows = self._windows(cycle)
+        number = int(windows.starts.searchsorted(offset, "right")) - 1
+        if windows.starts[number + 1] < self._size:
+            return [windows.spans(number, 2)]
+        return [windows.spans(number, 1), self._windows(cycle + 1).spans(0, 1)]
+
+    def _windows(self, cycle: int) -> Windows:
+        if cycle not in self._recent:
+            self._recent = {c: kept for c, kept in self._recent.items() if abs(c - cycle) == 1}
+            self._recent[cycle] = Windows(self._spans, self._window, f"{self._key}/{cycle}")
+        return self._recent[cycle]
+
+
+class _Interleaved:
+    """The order of a weighted mixture, in which each dataset advances through its own order."""
+
+    def __init__(self, orders: list[Order], interleaving: Interleaving) -> None:
+        self._orders = orders
+        self._interleaving = interleaving
+
+    def ids(self, positions: Indices) -> Indices:
+        parts, counts = self._interleaving(positions)
+        ids = np.empty_like(positions)
+        for part, places in group_by(parts):
+            ids[places] = self._orders[part].ids(counts[places])
+        return ids
+
+    def windows_at(self, position: int) -> list[Spans]:
+        counts = self._interleaving.counts(position).items()
+        return [spans for part, count in counts for spans in self._orders[part].windows_at(count)]

@@ -1,0 +1,84 @@
+"""Where a loader is, and where its next pass starts."""
+
+from __future__ import annotations
+
+from .._errors import InvalidError
+from .._log import log
+from .plan import Cursor
+
+_PEEKS_BEFORE_WARNING = 3
+
+
+class Progress:
+    """Only a finished pass moves `start`.
+
+    A rank can thus look at a batch without losing it, and without getting ahead of the others.
+    """
+
+    def __init__(self, size: int, restored: Cursor | None = None) -> None:
+        self._size = size
+        self._restored = restored  # until a pass has finished
+        self.cursor = restored or Cursor(0, 0)
+        """What a checkpoint saves. After an epoch's last batch, it is the end of that epoch."""
+        is_finished = restored is not None and restored.position == size
+        self._move_start(Cursor(self.cursor.epoch + 1, 0) if is_finished else self.cursor)
+
+    def select(self, epoch: int) -> None:
+        restored = self._restored
+        if restored and epoch < restored.epoch:
+            raise InvalidError(
+                f"cannot select epoch {epoch}: the loader has resumed in epoch {restored.epoch}; "
+                "begin the loop over the epochs at loader.epoch"
+            )
+        self.cursor = restored if restored and epoch == restored.epoch else Cursor(epoch, 0)
+        self._move_start(self.cursor)
+
+    def check_can_begin(self, shuffle: bool) -> None:
+        """Refuse to repeat an unfinished pass, if the caller may be expecting a new epoch."""
+        if self._batches and self.cursor.position == self._size:
+            raise InvalidError(
+                f"cannot tell whether the one batch that was left of epoch {self.start.epoch} has "
+                "been used or only looked at; call set_epoch, or use kvd.lightning.DataModule"
+            )
+        if shuffle and self._batches > 1:
+            raise InvalidError(
+                f"cannot begin another pass: it would repeat the {self._batches} batches of the "
+                f"unfinished epoch {self.start.epoch}; keep the iterator to continue that epoch, "
+                "or call set_epoch to begin it again or to begin another"
+            )
+        if shuffle and self._passes == _PEEKS_BEFORE_WARNING:
+            log.warning("each new iterator begins with the same batch; keep one to get the others")
+
+    def begin(self) -> object:
+        """Begin a pass, and return a token that is `current` until something supersedes it."""
+        self.cursor = self.start
+        self.current: object = object()
+        self._passes += 1
+        self._batches = 0
+        return self.current
+
+    def advance(self, cursor: Cursor, is_last: bool) -> None:
+        """Note that the caller has received a batch."""
+        self.cursor = cursor
+        self._batches += 1
+        # A caller that knows the length does not ask for more, so the last batch ends the pass.
+        may_be_peek = self._batches == 1 and self.start.position > 0
+        if is_last and not may_be_peek:
+            self._finish()
+
+    def end(self, token: object) -> None:
+        """Note that the caller has asked for a batch after the last."""
+        if token is self.current:
+            self._finish()
+        if self.cursor.epoch < self.start.epoch:  # without padding, a rank may lack the last step
+            self.cursor = Cursor(self.cursor.epoch, self._size)
+
+    def _finish(self) -> None:
+        self._restored = None
+        self._move_start(Cursor(self.start.epoch + 1, 0))
+
+    def _move_start(self, start: Cursor) -> None:
+        self.start = start
+        self.current = None
+        self._passes = 0  # that have begun at start
+        self._batches = 0  # of the latest of them

@@ -1,0 +1,270 @@
+"""The loader and mixtures in one process."""
+
+import json
+import random
+import subprocess
+import sys
+from collections import Counter
+from itertools import islice
+
+import pytest
+import torch
+from torch.utils.data import ConcatDataset, Subset, random_split
+
+import kvd
+from kvd._connection import Connection, Op
+from kvd.torch import DataLoader, Dataset, Mixture
+from ranks import SEED, flatten
+
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+
+
+def number(key, _):
+    return int(key[-3:])
+
+
+@pytest.fixture
+def dataset(client, key, data):
+    return Dataset(client, key, number)
+
+
+def shuffled(dataset=range(101), **options):
+    return DataLoader(dataset, 10, shuffle=True, **options)
+
+
+def epochs(loader, count):
+    return [flatten(loader) for _ in range(count)]
+
+
+def test_importing_changes_nothing_in_pytorch():
+    script = """if True:
+        from multiprocessing.reduction import ForkingPickler
+        from torch.utils.data import _utils, dataloader
+
+        classes = [value for value in vars(dataloader).values() if isinstance(value, type)]
+        tables = [vars(dataloader), *map(vars, classes)]
+        tables += _utils.collate.default_collate_fn_map, ForkingPickler._extra_reducers
+        before = list(map(dict, tables))
+        import kvd.torch
+        assert list(map(dict, tables)) == before
+    """
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_each_pass_is_a_new_epoch():
+    loader = shuffled()
+    first = flatten(islice(loader, len(loader)))  # as frameworks do, without asking for more
+    second = flatten(loader)
+    assert sorted(first) == sorted(second) == list(range(101))
+    assert first != second
+    assert loader.epoch == 2
+    loader.set_epoch(1)
+    assert flatten(loader) == second
+    assert flatten(shuffled([])) == []
+
+
+def test_the_order_never_changes():
+    """A checkpoint holds only a position, so it must mean the same in every version of kvd."""
+    mixture = Mixture([range(5), range(10, 90)], [3, 1], samples=8)
+    assert epochs(shuffled(mixture, seed=1), 2) == [
+        [63, 2, 1, 0, 4, 3, 3, 33],
+        [22, 1, 0, 4, 49, 2, 0, 1],
+    ]
+
+
+@pytest.mark.parametrize("steps", [0, 4, 10, 11])
+@pytest.mark.parametrize("workers", [0, 2])
+def test_resume_survives_a_peek(dataset, steps, workers):
+    old = shuffled(dataset, num_workers=workers)
+    seen = flatten(islice(old, steps))
+    new = shuffled(dataset, num_workers=workers, persistent_workers=workers > 0)
+    next(iter(new))
+    new.load_state_dict(json.loads(json.dumps(old.state_dict())))
+    assert new.state_dict() == old.state_dict()
+    next(iter(new))
+    if steps == 10:
+        with pytest.raises(kvd.InvalidError, match="only looked at"):
+            next(iter(new))
+        new.set_epoch(new.epoch)
+    assert seen + flatten(epochs(new, 2 - new.epoch)) == flatten(epochs(shuffled(), 2))
+
+
+def test_a_loop_that_saves_its_own_epoch():
+    old, new = shuffled(), shuffled()
+    epochs(old, 2)
+    new.load_state_dict(old.state_dict())
+    with pytest.raises(kvd.InvalidError, match="resumed in epoch 1"):
+        new.set_epoch(0)
+    new.set_epoch(1)
+    assert epochs(new, 2) == [[], flatten(old)]
+
+
+def test_an_unfinished_pass_is_never_repeated_silently(caplog):
+    loader = shuffled()
+    for _ in range(4):
+        next(iter(loader))
+    assert "the same batch" in caplog.text
+    batches = iter(loader)
+    seen = flatten(islice(batches, 3))
+    with pytest.raises(kvd.InvalidError, match="repeat the 3 batches"):
+        next(iter(loader))
+    loader.set_epoch(0)
+    with pytest.raises(kvd.InvalidError, match="cannot continue"):
+        next(batches)
+    assert flatten(loader)[:30] == seen
+
+    validation = DataLoader(range(101), 10)
+    flatten(islice(validation, 3))
+    assert flatten(validation) == list(range(101))
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_failed_batch_is_not_skipped(client, data, dataset, workers):
+    client.delete(list(data)[60])
+    batches = iter(DataLoader(dataset, 10, num_workers=workers))
+    assert flatten(islice(batches, 6)) == list(range(60))
+    with pytest.raises(kvd.NotFoundError):
+        next(batches)
+    client.put_many(data)
+    assert flatten(batches) == list(range(60, 101))
+
+
+def test_resume_refuses_other_batches(client, data, dataset):
+    def mix(first=dataset, second=dataset, seed=0, weights=(3, 1)):
+        part, _ = random_split(first, [80, 21], torch.Generator().manual_seed(seed))
+        return Mixture([part + second, range(9)], weights)
+
+    changed = Dataset(client, reversed(data))
+    state = shuffled(mix()).state_dict()
+    shuffled(mix()).load_state_dict(state)
+    others = mix(first=changed), mix(second=changed), mix(seed=1), mix(weights=(2, 1)), dataset
+    loaders = shuffled(mix(), seed=1), DataLoader(mix(), 10), DataLoader(mix(), 9, shuffle=True)
+    for loader in *map(shuffled, others), *loaders:
+        with pytest.raises(kvd.InvalidError, match="cannot resume"):
+            loader.load_state_dict(state)
+
+
+def test_refusals(monkeypatch):
+    for options in {"sampler": [0]}, {"in_order": False}, {"window": 1 << 30}, {"drop_last": True}:
+        with pytest.raises(kvd.InvalidError):
+            shuffled(range(5), **options)
+    for weights in [1], [1, 0], [1, float("nan")]:
+        with pytest.raises(kvd.InvalidError, match="weights"):
+            Mixture([range(5), range(5)], weights)
+    with pytest.raises(IndexError):
+        shuffled(Mixture([Subset(range(5), [5]), range(5)]))
+
+    early = shuffled()
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    for call in shuffled, early.__iter__:
+        with pytest.raises(kvd.InvalidError, match="group="):
+            call()
+
+
+def test_a_mixture_keeps_shares_and_repeats_nothing_early():
+    for case in range(30):
+        rng, note = random.Random(f"{SEED}/{case}"), f"KVD_SEED={SEED}, case {case}"
+        parts = [range(i * 1000, i * 1000 + rng.randint(1, 200)) for i in range(rng.randint(1, 8))]
+        weights = [rng.choice([1, 3, 0.01 + rng.random()]) for _ in parts]
+        mixture = Mixture(parts, weights, samples=rng.randint(1, 200))
+        plain = flatten(torch.utils.data.DataLoader(mixture, 50))
+        assert epochs(DataLoader(mixture, 7), 2) == [plain, plain], note
+        assert mixture[-1] == plain[-1], note
+        assert flatten(DataLoader(Mixture(parts), 99)) == flatten(parts), note
+        for order in plain, flatten(epochs(shuffled(mixture, seed=case), 3)):
+            for part, weight in zip(parts, weights, strict=True):
+                places = [place for place, sample in enumerate(order) if sample in part]
+                for count, place in enumerate([*places, len(order)]):
+                    assert abs(count - place * weight / sum(weights)) <= 3, note
+                for start in range(0, len(places), len(part)):
+                    cycle = [order[place] for place in places[start : start + len(part)]]
+                    assert len(set(cycle)) == len(cycle), note
+
+
+def test_no_rank_gets_only_one_dataset_of_a_huge_mixture():
+    loader = shuffled(Mixture([range(10**9), range(10**9, 2 * 10**9)], [3, 1], samples=10**12))
+    loader.load_state_dict(loader.state_dict() | {"epoch": 9, "position": 10**12 - 4000})
+    order = flatten(loader)
+    by_rank = Counter(place % 4 for place, sample in enumerate(order) if sample >= 10**9)
+    assert (len(set(order)), by_rank.total()) == (4000, 1000)
+    assert max(by_rank.values()) < 300
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    """The number of keys in each read that this process has sent to the agent."""
+    sizes, send = [], Connection.send
+
+    def record(connection, op, fields=(), *args, **options):
+        if op == Op.GET_LISTED:
+            sizes.append(len(fields))
+        send(connection, op, fields, *args, **options)
+
+    monkeypatch.setattr(Connection, "send", record)
+    return sizes
+
+
+@pytest.mark.parametrize(
+    "combine",
+    [
+        ConcatDataset,
+        lambda parts: Mixture(parts, [3, 1]),
+        lambda parts: Subset(Mixture(parts), range(599, -1, -1)),
+    ],
+)
+def test_batches_and_read_ahead_reach_the_sources(client, data, requests, combine):
+    keys = list(data)
+    dataset = combine([Dataset(client, part * 6, number) for part in (keys[:50], keys[50:100])])
+    batches = iter(DataLoader(dataset, 64, shuffle=True))
+    seen = flatten(islice(batches, 2))
+    assert sum(requests) > 4 * 64
+    seen += flatten(batches)
+    assert sum(requests) == 600
+    assert len(requests) <= 12
+    assert seen == flatten(shuffled(combine([[*range(50)] * 6, [*range(50, 100)] * 6])))
+
+
+def test_workers_read_ahead_only_for_their_own_batches(dataset, requests):
+    options = {"num_workers": 2, "multiprocessing_context": "fork"}
+    loader = DataLoader(dataset, 2, collate_fn=lambda _: sum(requests), **options)
+    assert list(loader)[2:-1] == [51, 50] * 24
+
+
+def test_read_ahead_is_limited_in_bytes(dataset, data, requests, monkeypatch):
+    monkeypatch.setattr("kvd._loader.reader._BYTES_AHEAD", 9 * len(data[min(data)]))
+    for step, _ in enumerate(DataLoader(dataset, 2), 1):
+        assert sum(requests) <= 2 * step + 2 + 9  # the request in use may hold two more samples
+        assert sum(requests) > 2 * step or not 1 < step <= 50
+
+
+@pytest.mark.parametrize(("stall", "depth"), [(0, 8), (600, 1)])
+def test_read_ahead_grows_while_it_waits(dataset, requests, monkeypatch, stall, depth):
+    monkeypatch.setattr("kvd._readahead._MIN_REQUEST", 2)
+    monkeypatch.setattr("kvd._readahead._MAX_DEPTH", 8)
+    monkeypatch.setattr("kvd._readahead._STALL_SECONDS", stall)
+    assert flatten(islice(DataLoader(dataset, 2), 10)) == list(range(20))
+    assert sum(requests) == 20 + 2 * depth
+
+
+class Negated(Dataset):
+    def __getitem__(self, index):
+        try:
+            return -super().__getitem__(index)
+        except kvd.NotFoundError:
+            return 1
+
+
+class Reversed(Dataset):
+    def __getitem__(self, index):
+        return super().__getitem__(100 - index)
+
+
+@pytest.mark.parametrize("kind", [DataLoader, torch.utils.data.DataLoader])
+def test_subclasses(client, key, data, requests, kind):
+    dataset = Negated(client, key, number)
+    assert flatten(kind(dataset, 8)) == [-i for i in range(101)]
+    assert sum(requests) == 101
+    assert flatten(kind(Reversed(client, key, number), 10)) == list(range(100, -1, -1))
+    client.delete(list(data)[20])
+    assert flatten(kind(dataset, 8)) == [1 if i == 20 else -i for i in range(101)]

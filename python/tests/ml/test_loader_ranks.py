@@ -1,0 +1,278 @@
+"""The loader in jobs of several ranks, with data, tensor and pipeline parallelism."""
+
+import itertools
+import json
+import os
+import random
+import shutil
+import signal
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.utils.data import Subset
+
+import kvd
+from kvd.torch import DataLoader, Dataset, Mixture, TokenDataset
+from ranks import SEED, flatten, gather, global_batches, run_ranks
+
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
+
+# Each layout lists its data-parallel groups. A rank in none is a pipeline stage that loads nothing.
+LAYOUTS = [[[0, 1, 2, 3]], [[0, 2], [1, 3]], [[0, 1], [2, 3]], [[1, 2, 3]], [[0], [3]], [[2]]]
+STEP_SIZE, CONTEXT, VOCABULARY = 12, 8, 256
+
+
+def first_token(tokens):
+    return int(tokens[0])
+
+
+def token_file(numbers):
+    """Return sequences that count up from each of the numbers."""
+    return np.add.outer(numbers, np.arange(CONTEXT)).astype(np.uint8).tobytes()
+
+
+class Corpus:
+    """Two URLs with token files, and one with an object for each sample."""
+
+    def __init__(self, url, write):
+        self.url, self._write = url, write
+        write({f"web/{i}.bin": token_file(range(i, 130, 7)) for i in range(7)})
+        write({f"code/{i}.bin": token_file(range(200 + i, 223, 3)) for i in range(3)})
+        write({f"objects/{i}": b"%d" % i for i in range(300, 317)})
+
+    def tokens(self, name, transform=first_token, **options):
+        url = f"{self.url}/{name}"
+        return TokenDataset(url, transform=transform, length=CONTEXT, dtype="uint8", **options)
+
+    def objects(self):
+        return Dataset(f"{self.url}/objects", transform=lambda _, value: int(value))
+
+    def grow(self):
+        """Add a sample that moves all others of its dataset."""
+        self._write({f"web/-{os.urandom(8).hex()}.bin": token_file([199])})
+        kvd.Client(f"{self.url}/web").refresh()
+
+
+@pytest.fixture
+def corpus(origin, key, write):
+    return Corpus(f"file://{origin}/{key}", write)
+
+
+def join(layout):
+    """Return the loader's arguments for a layout, or None if this rank loads nothing."""
+    peers = dist.new_group(sorted(flatten(layout)))
+    groups = [dist.new_group(ranks) for ranks in layout]
+    for ranks, group in zip(layout, groups, strict=True):
+        if dist.get_rank() in ranks:
+            return {"group": group, "peers": peers}
+    return None
+
+
+def draw_dataset(corpus, seed):
+    rng = random.Random(seed)
+    web, code, objects = corpus.tokens("web"), corpus.tokens("code"), corpus.objects()
+    code = rng.choice([code, Subset(code, range(3, 20)), code + code])
+    weights = [rng.choice([1, 3, 0.1 + rng.random()]) for _ in range(3)]
+    flat = Mixture([web, code, objects], weights, samples=rng.randint(20, 150))
+    nested = Mixture([objects, Mixture([code, web], weights[1:])], weights[:2])
+    return rng.choice([web, Mixture([code, web]), flat, flat, nested])
+
+
+def check_resumptions(corpus, seed, layouts, alone):
+    rng = random.Random(seed)
+    shuffle, window = rng.choice([(False, None), (True, None), (True, 400)])
+    order = {"shuffle": shuffle, "window": window, "seed": rng.randrange(99), "collate_fn": list}
+    whole = DataLoader(draw_dataset(corpus, seed), 50, **order, **alone)
+    state = whole.state_dict()
+    for left in [flatten(whole) for _ in range(2)]:
+        while left:
+            layout, groups = rng.choice(layouts)
+            ranks, batch_size, steps = len(layout[0]), rng.randint(1, 9), rng.randint(1, 20)
+            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), "pad": False, **order}
+            batches = None
+            if groups:
+                dataset = draw_dataset(corpus, seed)
+                loader = DataLoader(
+                    dataset, batch_size, allow_batch_change=True, **groups, **options
+                )
+                loader.load_state_dict(state)
+                batches = list(itertools.islice(loader, steps))
+                state = loader.state_dict()
+            shares, states = zip(*gather((batches, state)), strict=True)
+
+            size = ranks * batch_size
+            used, left = left[: steps * size], left[steps * size :]
+            want = [sorted(used[i : i + size]) for i in range(0, len(used), size)]
+            first = [shares[rank] for rank in layout[0]]
+            assert global_batches(first) == want, seed
+            assert all([shares[rank] for rank in group] == first for group in layout), seed
+            state = states[layout[0][0]]
+            assert all(states[rank] == state for rank in flatten(layout)), seed
+        if dist.get_rank() == 0:
+            corpus.grow()
+        dist.barrier()
+
+
+@pytest.mark.timeout(600)
+def test_any_layouts_continue_the_order_of_one_process(corpus, monkeypatch):
+    monkeypatch.setattr("kvd._loader.reader._SEGMENT", 16)
+    monkeypatch.setattr("kvd._loader.reader._MIN_SEGMENT_STEPS", 2)
+    monkeypatch.setattr("kvd._samples._MIN_SPAN", 40)
+
+    def run():
+        layouts = [(layout, join(layout)) for layout in LAYOUTS]
+        alone = join([[0], [1], [2], [3]])
+        for case in range(12):
+            check_resumptions(corpus, f"{SEED}/{case}", layouts, alone)
+
+    run_ranks(4, run)
+
+
+def test_the_last_step():
+    def run():
+        for size, drop_last in itertools.product([1, 12, 13, 17, 23], [False, True]):
+            if drop_last and size < 12:
+                continue
+            ours = DataLoader(range(size), 4, group=dist.group.WORLD, drop_last=drop_last)
+            sampler = torch.utils.data.DistributedSampler(
+                range(size), shuffle=False, drop_last=drop_last
+            )
+            theirs = torch.utils.data.BatchSampler(sampler, 4, drop_last)
+            assert (len(ours), flatten(ours), ours.epoch) == (len(theirs), flatten(theirs), 1)
+            evaluation = DataLoader(range(size), 4, group=dist.group.WORLD, pad=False)
+            assert sorted(flatten(gather(flatten(evaluation)))) == list(range(size))
+
+    run_ranks(3, run)
+
+
+def test_a_difference_is_an_error_on_every_rank(corpus):
+    old = corpus.tokens("web")
+    corpus.grow()
+    new = corpus.tokens("web")
+
+    def run():
+        is_odd = dist.get_rank() == 1
+        usual = {"dataset": old, "shuffle": True, "group": join([[0], [1]])["group"]}
+        with pytest.raises(kvd.RevisionMismatchError, match=new.revision):
+            DataLoader(**usual | {"dataset": new if is_odd else old})
+        changes = {"seed": 1, "batch_size": 2, "window": 99, "pad": False, "sampler": [0]}
+        for name, value in [*changes.items(), ("dataset", Subset(old, range(129, -1, -1)))]:
+            with pytest.raises(kvd.InvalidError, match=name):
+                DataLoader(**usual | ({name: value} if is_odd else {}))
+        loader = DataLoader(**usual)
+        for name in "position", "epoch", "seed":
+            with pytest.raises(kvd.InvalidError, match=name):
+                loader.load_state_dict(loader.state_dict() | {name: int(is_odd)})
+        with pytest.raises(kvd.InvalidError, match="tensor or pipeline"):
+            DataLoader(**usual, local=True)
+
+    run_ranks(2, run)
+
+
+def test_one_tag_with_two_meanings_on_hosts_without_a_cluster(corpus, tmp_path):
+    def run():
+        del os.environ["KVD_ENDPOINTS"]
+        os.environ["KVD_CACHE_DIR"] = str(tmp_path / f"host{dist.get_rank()}")
+        for turn in range(2):
+            if turn == dist.get_rank():
+                client = kvd.Client(f"{corpus.url}/web")
+                corpus.grow()
+                client.tag("v1")
+            dist.barrier()
+        dataset = corpus.tokens("web", revision="v1")
+        with pytest.raises(kvd.RevisionMismatchError):
+            DataLoader(dataset, group=dist.group.WORLD)
+        with pytest.raises(kvd.InvalidError, match=dataset.revision):
+            list(torch.utils.data.DataLoader(dataset, 50))
+        list(torch.utils.data.DataLoader(corpus.tokens("web", revision=dataset.revision), 50))
+
+    try:
+        run_ranks(2, run)
+    finally:
+        shutil.rmtree(tmp_path, ignore_errors=True)  # which ends the caches' processes
+
+
+class GPT(nn.Module):
+    """One block, with heads of four dimensions."""
+
+    def __init__(self, width=16):
+        super().__init__()
+        self.tokens = nn.Embedding(VOCABULARY, width)
+        self.places = nn.Parameter(torch.zeros(CONTEXT - 1, width))
+        self.q, self.k, self.v, self.out = (nn.Linear(width, width) for _ in range(4))
+        self.up, self.down = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+        self.head = nn.Linear(width, VOCABULARY)
+
+    def forward(self, tokens):
+        x = self.tokens(tokens[:, :-1]) + self.places
+        heads = (f(x).unflatten(2, (-1, 4)).transpose(1, 2) for f in (self.q, self.k, self.v))
+        attention = nn.functional.scaled_dot_product_attention(*heads, is_causal=True)
+        x = x + self.out(attention.transpose(1, 2).flatten(2))
+        x = x + self.down(nn.functional.gelu(self.up(x)))
+        return nn.functional.cross_entropy(self.head(x).transpose(1, 2), tokens[:, 1:])
+
+
+def train_gpt(corpus, directory, shape, kill_step):
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("dp", "tp"))
+    group = mesh["dp"].get_group()
+    torch.manual_seed(0)
+    columns = dict.fromkeys(["q", "k", "v", "up"], ColwiseParallel())
+    rows = dict.fromkeys(["out", "down"], RowwiseParallel())
+    model = parallelize_module(GPT(), mesh["tp"], columns | rows)
+    data = Mixture([corpus.tokens("web", None), corpus.tokens("code", None)], [3, 1], samples=120)
+    loader = DataLoader(data, STEP_SIZE // shape[0], shuffle=True, group=group, num_workers=1)
+    state, checkpoint = {"model": model, "loader": loader, "step": 0}, directory / "checkpoint"
+    if checkpoint.exists():
+        dcp.load(state, checkpoint_id=checkpoint)
+
+    for _ in range(loader.epoch, 2):
+        for tokens in loader:
+            loss = model(tokens)
+            model.zero_grad()
+            loss.backward()
+            with torch.no_grad():
+                for weight in model.parameters():
+                    is_sharded = hasattr(weight.grad, "to_local")
+                    dist.all_reduce(
+                        weight.grad.to_local() if is_sharded else weight.grad, group=group
+                    )
+                    weight -= weight.grad / shape[0]
+            state["step"] += 1
+            shares, losses = zip(*gather((tokens[:, 0].tolist(), loss.item())), strict=True)
+            if dist.get_rank() == 0:
+                record = state["step"], sorted(flatten(shares[:: shape[1]])), np.mean(losses)
+                with (directory / "log").open("a") as log:
+                    print(json.dumps(record), file=log)
+            if state["step"] == 12:
+                dcp.save(state, checkpoint_id=checkpoint)
+            if state["step"] == kill_step:
+                try:
+                    dist.barrier()
+                finally:
+                    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.mark.timeout(600)
+def test_gpt_resumes_on_another_layout(corpus, tmp_path_factory):
+    def train(directory, shape, kill_step=None):
+        code = -signal.SIGKILL if kill_step else 0
+        run_ranks(
+            shape[0] * shape[1], train_gpt, corpus, directory, shape, kill_step, exit_code=code
+        )
+        return list(map(json.loads, (directory / "log").read_text().splitlines()))
+
+    whole = train(tmp_path_factory.mktemp("whole"), (1, 1))
+    assert all(sum(sample >= 200 for sample in samples) == 3 for _, samples, _ in whole)
+    assert whole[-1][2] < whole[0][2]
+
+    directory = tmp_path_factory.mktemp("killed")
+    train(directory, (2, 2), kill_step=15)
+    corpus.grow()
+    want = [[*record, pytest.approx(loss, rel=1e-3)] for *record, loss in whole[:15] + whole[12:]]
+    assert train(directory, (3, 1)) == want
