@@ -222,6 +222,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
+	$(GO) run ./jepsen --control nested-unordered,siblings-ordered,new-file-unordered,overwrite-unordered
 
 JOBSIM_TIME ?= 30m
 jobsim: ## simulate training jobs on a failing fleet, with new seeds for JOBSIM_TIME

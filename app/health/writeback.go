@@ -3,6 +3,7 @@ package health
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -111,6 +112,51 @@ func Backlogs(cluster admin.ClusterReport) (backlogs []*kvdv1.Backlog) {
 		}
 	}
 	return backlogs
+}
+
+// An Upload says how far the bucket is behind the writers of one URL, and why.
+type Upload struct {
+	URL     string `json:"url"`
+	Changes int64  `json:"changes"`
+	Bytes   int64  `json:"bytes"`
+	AgeMs   int64  `json:"age_ms"` // of the oldest change
+	// State is "uploading", "deferred", "waiting", "retrying" or "blocked".
+	State  string `json:"state"`
+	Reason string `json:"reason,omitempty"`
+}
+
+// Uploads returns the URLs that have changes in some backlogs, the most urgent of each backlog first.
+func Uploads(backlogs ...*kvdv1.Backlog) (uploads []Upload) {
+	for _, b := range backlogs {
+		for _, d := range b.GetDirectories() {
+			u := Upload{URL: d.GetUrl(), Changes: d.GetChanges(), Bytes: d.GetBytes(), AgeMs: d.GetAgeMs()}
+			u.State, u.Reason = uploadState(d)
+			uploads = append(uploads, u)
+		}
+	}
+	return uploads
+}
+
+func uploadState(d *kvdv1.DirectoryBacklog) (state, reason string) {
+	var causes []string
+	if d.GetWaitsFor() != "" {
+		causes = append(causes, "behind a writer of "+d.GetWaitsFor())
+	}
+	if d.GetError() != nil {
+		causes = append(causes, d.GetError().GetMessage())
+	}
+	reason = strings.Join(causes, ": ")
+	switch {
+	case d.GetBlocked():
+		return "blocked", reason
+	case d.GetError() != nil:
+		return "retrying", reason
+	case d.GetWaitsFor() != "":
+		return "waiting", reason
+	case d.GetDeferred():
+		return "deferred", "only logs, which are uploaded at intervals"
+	}
+	return "uploading", ""
 }
 
 // CheckBacklog returns the reasons that concern one writable namespace, the most urgent first. They say

@@ -90,6 +90,7 @@ type namespaceView struct {
 	DirtyAge     float64            `json:"dirtyAge"` // of the oldest, in seconds
 	Clients      int                `json:"clients"`
 	Fallbacks    int                `json:"fallbacks"` // clients using a fallback transport
+	Uploads      []health.Upload    `json:"uploads,omitempty"`
 
 	originBlocked float64 // age of the oldest unanswered origin request, in seconds
 	jobs          []*jobView
@@ -293,6 +294,7 @@ func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *vie
 	for _, info := range namespaces {
 		ns := newNamespaceView(info, s.activity)
 		ns.backlog = backlogs[ns.Name]
+		ns.Uploads = health.Uploads(ns.backlog)
 		v.Namespaces = append(v.Namespaces, ns)
 		v.Clients = append(v.Clients, newClientViews(info.GetName(), s.activity)...)
 	}

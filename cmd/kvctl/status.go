@@ -20,8 +20,9 @@ import (
 func newStatus(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show node status",
+		Short: "Show the status of nodes and uploads",
 		Long: `Show the status of each node, and warn of writes that lack copies or are not reaching their origin.
+For each URL that is being written, show how far its bucket is behind, and why.
 If a namespace is writable, also show how many pairs of partners, which hold the two copies of a
 large write, share a zone.
 The exit code is 5 if no node responds, and 6 if the endpoints belong to different clusters or do
@@ -41,10 +42,11 @@ not match --cluster-id.`,
 				}
 				defer warnOfWrites(cmd, report)
 				if s.output == "json" {
-					return printStatusJSON(cmd, nodes)
+					return printStatusJSON(cmd, nodes, report)
 				}
 				printNodes(cmd, nodes)
 				printPairs(cmd, health.Pairs(report))
+				printUploads(cmd, health.Uploads(health.Backlogs(report)...))
 				return nil
 			})
 		},
@@ -59,6 +61,23 @@ func printPairs(cmd *cobra.Command, pairs *kvdv1.PairCounts) {
 	}
 }
 
+func printUploads(cmd *cobra.Command, uploads []health.Upload) {
+	if len(uploads) == 0 {
+		return
+	}
+	fmt.Fprintln(cmd.OutOrStdout())
+	t := newTable(cmd.OutOrStdout(), "url", "not uploaded", "size", "oldest", "state", "reason")
+	for _, u := range uploads {
+		age := (time.Duration(u.AgeMs) * time.Millisecond).Round(time.Second)
+		// Writers choose the names, which may have control characters.
+		t.AppendRow([]any{
+			printableKey([]byte(u.URL)), plural(uint64(u.Changes), "change"), humanize.IBytes(uint64(u.Bytes)),
+			age, u.State, printableKey([]byte(u.Reason)),
+		})
+	}
+	t.Render()
+}
+
 // warnOfWrites reports the writes that are at risk, which no single node's status shows.
 func warnOfWrites(cmd *cobra.Command, report admin.ClusterReport) {
 	for _, b := range health.Backlogs(report) {
@@ -70,16 +89,21 @@ func warnOfWrites(cmd *cobra.Command, report admin.ClusterReport) {
 	}
 }
 
-func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus) error {
+func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus, report admin.ClusterReport) error {
 	type row struct {
 		NodeID  uint64          `json:"node_id"`
 		Address string          `json:"address"`
 		Error   string          `json:"error,omitempty"`
 		Status  json.RawMessage `json:"status,omitempty"`
+		Uploads []health.Upload `json:"uploads,omitempty"` // of the queues that the node leads
+	}
+	uploads := map[uint64][]health.Upload{}
+	for _, n := range report.Nodes {
+		uploads[n.NodeID] = health.Uploads(n.Backlogs...)
 	}
 	rows := []row{}
 	for _, n := range nodes {
-		r := row{NodeID: n.NodeID, Address: n.Address}
+		r := row{NodeID: n.NodeID, Address: n.Address, Uploads: uploads[n.NodeID]}
 		if n.Err != nil {
 			r.Error = n.Err.Error()
 		} else {

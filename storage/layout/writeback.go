@@ -1,6 +1,9 @@
 package layout
 
-import "encoding/binary"
+import (
+	"bytes"
+	"encoding/binary"
+)
 
 // WriteBackPrefix starts the stored key of everything that is written to a namespace with an origin. The
 // namespace's ID follows, and then the name of the object. Only the ID chooses the shard (see HashKey),
@@ -30,14 +33,62 @@ func WriteBackName(key []byte) []byte { return key[writtenHeaderSize:] }
 // below it is still dirty. The key precedes all other write-back keys.
 func WatermarkKey(namespace uint32) []byte { return WriteBackKey(namespace, nil) }
 
-// EncodeWatermark returns the value of a WatermarkKey.
-func EncodeWatermark(index uint64) []byte { return binary.AppendUvarint(nil, index) }
+// Watermarks is the value of a WatermarkKey. It is a sequence of watermarks in ascending order, each
+// with the directory that it applies to: a varint log index, a varint length, and the name. The last
+// one has the empty name, and so applies to all keys that the others do not.
+type Watermarks []byte
 
-// DecodeWatermark is the inverse of EncodeWatermark. It returns zero for an empty value.
-func DecodeWatermark(value []byte) uint64 {
-	index, _ := binary.Uvarint(value)
-	return index
+// A DirectoryWatermark is the watermark of the writers that have declared a directory.
+type DirectoryWatermark struct {
+	Directory string
+	Index     uint64
 }
+
+// maxWatermarksSize is the size beyond which the remaining directories share their lowest watermark,
+// because every upload rewrites the value.
+const maxWatermarksSize = 6 << 10
+
+// EncodeWatermarks encodes the watermarks of some directories, which must be in ascending order, and
+// that of all other keys.
+func EncodeWatermarks(directories []DirectoryWatermark, others uint64) (w Watermarks) {
+	for _, d := range directories {
+		if len(w) >= maxWatermarksSize {
+			return w.add("", d.Index)
+		}
+		w = w.add(d.Directory, d.Index)
+	}
+	return w.add("", others)
+}
+
+func (w Watermarks) add(directory string, index uint64) Watermarks {
+	w = binary.AppendUvarint(w, index)
+	w = binary.AppendUvarint(w, uint64(len(directory)))
+	return append(w, directory...)
+}
+
+// Under returns a log index such that no write or delete at or below it is still dirty if its name has
+// a prefix. It returns zero if w is empty or malformed.
+func (w Watermarks) Under(prefix []byte) uint64 {
+	for {
+		index, n := binary.Uvarint(w)
+		if n <= 0 {
+			return 0
+		}
+		w = w[n:]
+		length, n := binary.Uvarint(w)
+		if n <= 0 || length > uint64(len(w)-n) {
+			return 0
+		}
+		directory := w[n:][:length]
+		if bytes.HasPrefix(prefix, directory) || bytes.HasPrefix(directory, prefix) {
+			return index
+		}
+		w = w[n:][length:]
+	}
+}
+
+// DecodeWatermark returns the lowest of some Watermarks, which is that of the whole namespace.
+func DecodeWatermark(value []byte) uint64 { return Watermarks(value).Under(nil) }
 
 // Tombstone returns the value of a deleted key: the manifest of an origin object without a version.
 func Tombstone() Manifest { return Manifest{ChunkSize: ChunkSize, InOrigin: true} }

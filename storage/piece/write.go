@@ -77,6 +77,19 @@ func (s *Store) CheckRoom(ctx context.Context, id ID, chunkSize, chunks int) err
 	})
 }
 
+// CheckHalfFree returns ErrOccupied if copies take more than half of the room that the drives have for
+// them. It reserves nothing.
+func (s *Store) CheckHalfFree(ctx context.Context) error {
+	return s.tryDrives(ctx, func(d *drive) error {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if d.sealedBytes+d.reserved.Load() > max(s.room(d), 0) {
+			return fmt.Errorf("%w, except for the half that is kept for writers whose uploads work", ErrOccupied)
+		}
+		return nil
+	})
+}
+
 // tryDrives calls try for one working drive after another, after measuring its free space, until
 // try succeeds. Otherwise it returns ErrNoDrive.
 func (s *Store) tryDrives(ctx context.Context, try func(*drive) error) error {

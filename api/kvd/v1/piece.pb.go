@@ -779,12 +779,13 @@ func (x *Assignment) GetCopyId() uint64 {
 }
 
 type PrepareCopyRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Assignment    *Assignment            `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
-	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`                   // Identifies the only client that may send chunks.
-	DryRun        bool                   `protobuf:"varint,10,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"` // Only check that the node could create the file.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Assignment     *Assignment            `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
+	Owner          string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`                                           // Identifies the only client that may send chunks.
+	DryRun         bool                   `protobuf:"varint,10,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`                         // Only check that the node could create the file.
+	UploadsBlocked bool                   `protobuf:"varint,70,opt,name=uploads_blocked,json=uploadsBlocked,proto3" json:"uploads_blocked,omitempty"` // The copy may stay dirty for long, so it must leave room for other writers.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PrepareCopyRequest) Reset() {
@@ -834,6 +835,13 @@ func (x *PrepareCopyRequest) GetOwner() string {
 func (x *PrepareCopyRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *PrepareCopyRequest) GetUploadsBlocked() bool {
+	if x != nil {
+		return x.UploadsBlocked
 	}
 	return false
 }
@@ -1454,14 +1462,15 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\n" +
 	"Assignment\x12#\n" +
 	"\x05piece\x18\x01 \x01(\v2\r.kvd.v1.PieceR\x05piece\x12\x17\n" +
-	"\acopy_id\x18\x02 \x01(\x06R\x06copyId\"w\n" +
+	"\acopy_id\x18\x02 \x01(\x06R\x06copyId\"\xa0\x01\n" +
 	"\x12PrepareCopyRequest\x122\n" +
 	"\n" +
 	"assignment\x18\x01 \x01(\v2\x12.kvd.v1.AssignmentR\n" +
 	"assignment\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x17\n" +
 	"\adry_run\x18\n" +
-	" \x01(\bR\x06dryRun\"\x15\n" +
+	" \x01(\bR\x06dryRun\x12'\n" +
+	"\x0fuploads_blocked\x18F \x01(\bR\x0euploadsBlocked\"\x15\n" +
 	"\x13PrepareCopyResponse\"L\n" +
 	"\x14ConfirmCopiesRequest\x124\n" +
 	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"\xea\x01\n" +

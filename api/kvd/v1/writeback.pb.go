@@ -358,7 +358,6 @@ type Backlog struct {
 	// The changes by the directory that their writers have declared: first those that fail, and then the
 	// oldest. A long list is cut short, and a flush gets none.
 	Directories []*DirectoryBacklog `protobuf:"bytes,70,rep,name=directories,proto3" json:"directories,omitempty"`
-	Watermark   uint64              `protobuf:"varint,71,opt,name=watermark,proto3" json:"watermark,omitempty"` // No change under the request's prefix has this log index or a lower one.
 	// For the first request of a flush, the other namespaces that may have changes under its prefix.
 	Overlaps      []uint32 `protobuf:"varint,90,rep,packed,name=overlaps,proto3" json:"overlaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -540,13 +539,6 @@ func (x *Backlog) GetDirectories() []*DirectoryBacklog {
 		return x.Directories
 	}
 	return nil
-}
-
-func (x *Backlog) GetWatermark() uint64 {
-	if x != nil {
-		return x.Watermark
-	}
-	return 0
 }
 
 func (x *Backlog) GetOverlaps() []uint32 {
@@ -2995,7 +2987,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
 	"\x06writer\x18P \x01(\bR\x06writer\x12\x1c\n" +
 	"\tdirectory\x18F \x01(\fR\tdirectory\x12\x18\n" +
-	"\aoverlap\x18Z \x01(\rR\aoverlap\"\xbb\x06\n" +
+	"\aoverlap\x18Z \x01(\rR\aoverlap\"\x9d\x06\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -3023,8 +3015,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x0fdeparting_nodes\x18\x1a \x03(\x04R\x0edepartingNodes\x12#\n" +
 	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12.\n" +
 	"\x13awaits_late_request\x18= \x01(\bR\x11awaitsLateRequest\x12:\n" +
-	"\vdirectories\x18F \x03(\v2\x18.kvd.v1.DirectoryBacklogR\vdirectories\x12\x1c\n" +
-	"\twatermark\x18G \x01(\x04R\twatermark\x12\x1a\n" +
+	"\vdirectories\x18F \x03(\v2\x18.kvd.v1.DirectoryBacklogR\vdirectories\x12\x1a\n" +
 	"\boverlaps\x18Z \x03(\rR\boverlaps\"\xe7\x01\n" +
 	"\x10DirectoryBacklog\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n" +

@@ -71,6 +71,15 @@ const NAMESPACE_COLUMNS = [
   ["Not uploaded", "", (ns) => ns.dirtyChanges && [bytes(ns.dirty), muted(` oldest ${count(ns.dirtyAge)} s`)]],
   ["Warm-up", "", (ns) => ns.warmTotal && usage(ns.warmDone, ns.warmTotal)],
 ];
+const UPLOAD_LEVELS = { uploading: "healthy", blocked: "degraded" };
+const UPLOAD_COLUMNS = [
+  ["URL", "wrap", (u) => element("strong", "", u.url)],
+  ["Changes", "number", (u) => count(u.changes)],
+  ["Size", "number", (u) => bytes(u.bytes)],
+  ["Oldest", "number", (u) => `${count(u.age_ms / 1000)} s`],
+  ["State", "", (u) => badge(UPLOAD_LEVELS[u.state] ?? "info", u.state)],
+  ["Reason", "wrap", (u) => u.reason],
+];
 const RANK_COLUMNS = [
   ["Job", "wrap", (r) => element("strong", "", r.job)],
   ["Rank", "number", (r) => String(r.rank)],
@@ -158,6 +167,7 @@ function render({ unixMs, intervalMs, health, findings, namespaces = [], nodes =
   for (const update of charts) update(selected, unixMs, intervalMs || REFRESH_MS);
 
   renderTable($("#ranks"), RANK_COLUMNS, ranks.filter((r) => selected.some((ns) => ns.name === r.namespace)));
+  renderTable($("#uploads"), UPLOAD_COLUMNS, selected.flatMap((ns) => ns.uploads ?? []));
   renderTable($("#namespaces"), NAMESPACE_COLUMNS, namespaces);
   renderTable($("#nodes"), NODE_COLUMNS, nodes);
   const shown = clients.filter((c) => selected.some((ns) => ns.name === c.namespace));

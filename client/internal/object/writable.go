@@ -100,14 +100,14 @@ func (f *writableFinder) lost(o *Object) error {
 	return missingChunk(o)
 }
 
-// watermark returns the version up to which all write-back keys are clean.
-func (f *writableFinder) watermark(ctx context.Context, consistency read.Consistency) (uint64, error) {
+// watermarks returns the versions up to which write-back keys are clean.
+func (f *writableFinder) watermarks(ctx context.Context, consistency read.Consistency) (layout.Watermarks, error) {
 	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil,
 		read.Options{Consistency: consistency})
 	if err != nil && !errors.Is(err, conn.ErrNotFound) {
-		return 0, fmt.Errorf("check whether the bucket has the value: %w", err)
+		return nil, fmt.Errorf("check whether the bucket has the value: %w", err)
 	}
-	return layout.DecodeWatermark(record.Data), nil
+	return record.Data, nil
 }
 
 // dirty reports whether an object was written to the namespace and has not reached its origin yet.
@@ -116,8 +116,8 @@ func (ns *Namespace) dirty(ctx context.Context, o *Object, consistency read.Cons
 	if !ok || (o.InOrigin() && o.Manifest.OriginKey == "") {
 		return false, nil
 	}
-	watermark, err := f.watermark(ctx, consistency)
-	return o.Version > watermark, err
+	watermarks, err := f.watermarks(ctx, consistency)
+	return o.Version > watermarks.Under(o.Key), err
 }
 
 // An overlay is one page of write-back keys.
@@ -148,12 +148,12 @@ func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, err
 	if len(page.GetItems()) == 0 {
 		return o, nil
 	}
-	watermark, err := f.watermark(ctx, q.consistency())
+	watermarks, err := f.watermarks(ctx, q.consistency())
 	for _, it := range page.GetItems() {
 		item := overlayItem{Item: listedItem(it), deleted: it.GetDeleted()}
 		item.Key = layout.WriteBackName(item.Key)
 		item.WriteOrder = item.Version // write-back keys share a shard, and so a log
-		item.Dirty = item.Version > watermark
+		item.Dirty = item.Version > watermarks.Under(item.Key)
 		o.items = append(o.items, item)
 	}
 	if page.GetMore() {

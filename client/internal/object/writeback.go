@@ -239,11 +239,11 @@ func (ns *Namespace) HasUnlistedWrites(ctx context.Context) (bool, error) {
 	if err != nil || backlog.Changes > 0 {
 		return backlog.Changes > 0, err
 	}
-	watermark, err := f.watermark(ctx, read.Linearizable)
+	watermarks, err := f.watermarks(ctx, read.Linearizable)
 	if err != nil {
 		return false, err
 	}
 	catalog, err := ns.origin.revisions.Catalog(ctx, read.Linearizable)
-	isOlder := func(l *kvdv1.Listing) bool { return l.GetWatermark() < watermark }
+	isOlder := func(l *kvdv1.Listing) bool { return l.GetWatermark() < watermarks.Under(l.GetPrefix()) }
 	return slices.ContainsFunc(catalog.GetListings(), isOlder), err
 }

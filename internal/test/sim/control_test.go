@@ -33,6 +33,7 @@ var rareVariants = []string{
 	// Unit tests catch these.
 	"rows-unfenced",
 	"upload-unordered", "key-unordered", "merged-across", "log-unordered", "delete-before-log", "late-request-ignored",
+	"nested-unordered", "siblings-ordered", "new-file-unordered", "overwrite-unordered",
 }
 
 // focusOf maps each deliberate bug that random faults rarely expose to a scenario that does.

@@ -65,8 +65,8 @@ type Components struct {
 	Directory *pieces.Directory
 	Reader    *holder.Reader
 	Holder    *holder.Service
-	Manager   *pieces.Manager
 	WriteBack *writeback.Service
+	Manager   *pieces.Manager
 }
 
 // Open returns the Components, which the caller must close.
@@ -74,6 +74,7 @@ func Open(cfg Config) *Components {
 	c := &Components{cfg: cfg}
 	c.openPieces()
 	c.openWriteBack()
+	c.openManager()
 	return c
 }
 
@@ -114,12 +115,18 @@ func (c *Components) openPieces() {
 		Logger:      cfg.Logger,
 		Metrics:     cfg.Metrics,
 	})
+}
+
+func (c *Components) openManager() {
+	cfg := c.cfg
+	members := cfg.Cluster.Members
 	c.Manager = pieces.NewManager(pieces.ManagerConfig{
 		NodeID:      members.NodeID(),
 		PieceChunks: cfg.PieceChunks,
 		Directory:   c.Directory,
 		Namespaces:  cfg.Cluster.Meta,
 		Quotas:      cfg.Store.Quotas,
+		Uploads:     c.WriteBack,
 		Holder:      c.Holder,
 		Dialer:      cfg.Cluster.Peers,
 		Health:      cfg.Cluster.Health,

@@ -211,7 +211,8 @@ var errStopping = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "the node is st
 
 // Prepare implements kvdv1.CopiesServer. It creates this node's data file for a piece that a client
 // is about to write, reserves space for it, and starts accepting its chunks. A dry run only checks for
-// that space.
+// that space. Writers whose uploads are blocked get only half of the drives, because nothing would
+// free what they take.
 func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*kvdv1.PrepareCopyResponse, error) {
 	if s.stopping.Load() {
 		return nil, errStopping
@@ -219,6 +220,11 @@ func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*
 	id, err := parse(req.GetAssignment())
 	if err != nil {
 		return nil, err
+	}
+	if req.GetUploadsBlocked() {
+		if err := s.cfg.Store.CheckHalfFree(ctx); err != nil {
+			return nil, toStatus(ctx, err)
+		}
 	}
 	p := req.GetAssignment().GetPiece()
 	if req.GetDryRun() {

@@ -108,15 +108,20 @@ func (h *holders) prepare(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCop
 	return h.sendPrepare(ctx, c.GetNodeId(), req)
 }
 
-// checkRoom asks the node that is to store c whether prepare would succeed.
-func (h *holders) checkRoom(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy) error {
+// checkRoom asks the node that is to store c whether prepare would succeed. blocked says that the
+// uploads of the piece's writer are blocked.
+func (h *holders) checkRoom(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy, blocked bool) error {
 	req := &kvdv1.PrepareCopyRequest{Assignment: &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, DryRun: true}
+	req.UploadsBlocked = blocked
 	return h.sendPrepare(ctx, c.GetNodeId(), req)
 }
 
 func (h *holders) sendPrepare(ctx context.Context, node uint64, req *kvdv1.PrepareCopyRequest) error {
 	_, err := call(ctx, h.cfg, node, prepareTimeout, kvdv1.Copies_Prepare_FullMethodName, req, kvdv1.CopiesServer.Prepare)
-	h.penalize(ctx, node, err)
+	// A node that has no room for a blocked writer is still a good place for the others.
+	if !req.GetUploadsBlocked() {
+		h.penalize(ctx, node, err)
+	}
 	return err
 }
 

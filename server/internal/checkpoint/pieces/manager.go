@@ -21,6 +21,7 @@ type ManagerConfig struct {
 	Directory  *Directory
 	Namespaces auth.Namespaces
 	Quotas     Quotas
+	Uploads    Uploads
 	// Holder stores pieces on this node, and Dialer connects to the same service on other nodes.
 	Holder kvdv1.CopiesServer
 	Dialer peer.Dialer
@@ -35,6 +36,13 @@ type ManagerConfig struct {
 type Quotas interface {
 	// CheckChunk returns a status error unless a namespace may store more chunks.
 	CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
+}
+
+// Uploads knows whose writes are not reaching the origin. writeback.Service implements it.
+type Uploads interface {
+	// BlockedReason returns "" unless the uploads of the writers that have declared a directory are
+	// blocked.
+	BlockedReason(namespace uint32, directory string) string
 }
 
 // A Manager replicates pieces, the runs of chunks in which large written values are stored. For the

@@ -31,7 +31,8 @@ const (
 	maxCauses = 3
 	// maxRefusals is the number of refusals after which Open no longer asks the nodes that have
 	// lately refused another piece. Otherwise every writer that waits for room would ask every
-	// node, at each retry. A node that has room again is found once its penalty has ended.
+	// node, at each retry. A node that has room again is found once its penalty has ended. A writer
+	// whose uploads are blocked causes no penalties, and so asks no further nodes at all.
 	maxRefusals = 6
 
 	applied = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
@@ -97,16 +98,21 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 		return nil, err
 	}
 	owner := auth.FromContext(ctx).Owner()
+	upload, err := l.replica.Upload(id.upload[:])
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	blocked := m.cfg.Uploads.BlockedReason(ns.GetId(), string(upload.GetDirectory())) != ""
 	refused := refusals{}
 	for ctx.Err() == nil {
 		p := m.place(req, id, refused)
-		if p == nil {
+		if p == nil || (blocked && len(refused) >= maxRefusals) {
 			return nil, refused.err(m.directory.view().required)
 		}
 		// Holders that are likely to refuse are asked first, or a writer that waits for room would
 		// cost a log entry for each pair of full nodes, at each retry.
-		checkRoom := func(c *kvdv1.PieceCopy) error { return m.holders.checkRoom(ctx, p, c) }
-		doubtful := len(refused) > 0 || !m.directory.view().allHealthy(p)
+		checkRoom := func(c *kvdv1.PieceCopy) error { return m.holders.checkRoom(ctx, p, c, blocked) }
+		doubtful := blocked || len(refused) > 0 || !m.directory.view().allHealthy(p)
 		if doubtful && !refused.askAll(p, checkRoom) {
 			continue
 		}

@@ -1,16 +1,19 @@
 package writeback
 
 import (
-	"bytes"
+	"cmp"
 	"context"
+	"maps"
+	"slices"
 	"time"
+
+	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -22,6 +25,8 @@ const (
 	// blockedAge is how long changes must have awaited upload before a temporary error makes their
 	// namespace count as blocked.
 	blockedAge = 10 * time.Second
+	// listedDirectories is the number of directories that a backlog lists.
+	listedDirectories = 1000
 )
 
 // GetBacklog implements kvdv1.WriteBackServer. It describes a namespace's backlog, which is the
@@ -66,8 +71,8 @@ func (s *Service) queueIsEmpty(ns *kvdv1.NamespaceInfo) bool {
 	return r != nil && r.Usage(ns.GetId()).DirtyChanges == 0
 }
 
-// backlog describes the queued changes up to the log index req.Through. If that is zero, it uses
-// the index of the last change under req.Prefix, or the whole queue if there is no prefix either.
+// backlog describes the queued changes up to the log index req.Through, in the directories that
+// overlap req.Prefix. If the index is zero, it uses that of the last change under the prefix.
 // With req.Wait, it first waits briefly for those changes to be uploaded.
 func (s *Service) backlog(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
@@ -84,63 +89,62 @@ func (s *Service) backlog(
 		return nil, err
 	}
 	queue := r.Queue(ns.GetId())
+	prefix := string(req.GetPrefix())
 	through := req.GetThrough()
-	if through == 0 && len(req.GetPrefix()) == 0 {
+	if through == 0 && prefix == "" {
 		return s.wholeBacklog(ns, r)
 	}
 	if through == 0 {
-		prefix := layout.WriteBackKey(ns.GetId(), req.GetPrefix())
-		err = queue.Scan(0, func(c *kvdv1.Change) bool {
-			if bytes.HasPrefix(c.Key, prefix) {
-				through = c.Index
-			}
-			return true
-		})
+		through = queue.LastUnder(prefix)
 	}
-	if err == nil && req.GetWait() {
+	if req.GetWait() {
 		if l := s.leaderOf(ns.GetId()); l != nil {
-			l.uploader.expedite(through)
+			l.uploader.expedite(prefix, through)
 		}
-		err = awaitWatermark(ctx, r.Shard, queue, through)
-	}
-	if err != nil {
-		return nil, rpcerr.FromEngine(err)
+		awaitUploads(ctx, r.Shard, queue, prefix, through)
 	}
 	limits := s.cfg.Members.WriteLimits(ns)
 	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: through, LimitBytes: limits.Dirty}
-	// Every host of a job may be waiting here, so only the oldest change is read. That record, and
-	// not the count in memory, decides whether any change is left.
-	err = queue.Scan(0, func(oldest *kvdv1.Change) bool {
-		if oldest.Index <= through {
-			b.Changes, b.Bytes = queue.SizeThrough(through)
-			b.Changes = max(b.Changes, 1)
-			b.AgeMs = s.ageMs(oldest)
-		}
-		return false
-	})
-	if err != nil {
-		return nil, rpcerr.FromEngine(err)
+	directories := queue.Directories(prefix, through)
+	b.Changes, b.Bytes = totalSize(directories)
+	if err := queue.AwaitRemovals(ctx); err != nil {
+		return nil, status.FromContextError(err).Err()
 	}
-	return s.addUploadStatus(ns, r, b)
+	if len(directories) > 0 {
+		// Every host of a job may be waiting here, so only the oldest change is read.
+		oldest, err := queue.Change(directories[0].Oldest)
+		if err != nil {
+			return nil, rpcerr.FromEngine(err)
+		}
+		b.AgeMs = ageMs(oldest, s.cfg.Clock.Now())
+	}
+	return s.addUploadStatus(ns, r, b, prefix)
 }
 
-// awaitWatermark waits for up to maxWait until the writes and deletes up to a Raft log index have
-// left an upload queue.
-func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, index uint64) error {
+func totalSize(directories []fsm.Directory) (changes, bytes int64) {
+	for _, d := range directories {
+		changes += d.Changes
+		bytes += d.Bytes
+	}
+	return changes, bytes
+}
+
+// awaitUploads waits for up to maxWait until the directories that overlap a prefix have no change up
+// to a log index.
+func awaitUploads(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, prefix string, through uint64) {
 	ctx, cancel := context.WithTimeout(ctx, maxWait)
 	defer cancel()
 	for ctx.Err() == nil {
 		applied := shard.AppliedIndex()
-		if watermark, err := queue.Watermark(); err != nil || watermark >= index {
-			return err
+		changes, _ := totalSize(queue.Directories(prefix, through))
+		if changes == 0 {
+			return
 		}
 		// Nearly every change needs a log entry of its own to leave the queue. Looking again after each
 		// entry would multiply the work of the uploads by the number of flushes that wait.
-		changes, _ := queue.SizeThrough(index)
 		entries := max(uint64(changes)/2, 1)
 		_ = shard.WaitApplied(ctx, applied+entries) // WaitApplied fails only if ctx is done
 	}
-	return nil
 }
 
 // wholeBacklog describes all of a namespace's writes and deletes that await upload. It reads only
@@ -154,17 +158,15 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 	}
 	b.Changes = size.Changes
 	b.Bytes = size.Bytes
-	if size.Oldest != nil {
-		b.AgeMs = s.ageMs(size.Oldest)
-	}
-	return s.addUploadStatus(ns, r, b)
+	b.AgeMs = ageMs(size.Oldest, s.cfg.Clock.Now())
+	return s.addUploadStatus(ns, r, b, "")
 }
 
 // addUploadStatus completes b, a description of the upload queue in replica r. It adds the bytes
 // reserved for writes that clients have not finished, any warning that writes may have been lost,
 // and the progress and first error of the uploads to the origin.
 func (s *Service) addUploadStatus(
-	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog,
+	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog, prefix string,
 ) (*kvdv1.Backlog, error) {
 	var err error
 	// A rollback empties the queue too, so it must be looked for after the queue has been read.
@@ -197,9 +199,9 @@ func (s *Service) addUploadStatus(
 	if _, err := s.origin(ns); err != nil {
 		b.Error = rpcerr.Item(err)
 	} else if l := s.leaderOf(ns.GetId()); l != nil {
-		l.uploader.describe(b)
+		l.uploader.describe(b, prefix)
 	}
-	b.Blocked = needsOperator(b.Error) || (b.Error != nil && b.AgeMs >= blockedAge.Milliseconds())
+	b.Blocked = isBlocked(b.Error, b.AgeMs)
 	return b, nil
 }
 
@@ -215,20 +217,20 @@ func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 		ns.GetName(), ns.GetOrigin(), ns.GetPossibleLoss()))
 }
 
-// BlockedReason returns why a namespace's uploads to its origin were blocked when this node, as the
-// leader of their queue, last checked. It returns "" if they were not blocked. It is cheap enough
-// to call for every write.
-func (s *Service) BlockedReason(namespace uint32) string {
+// BlockedReason returns why the uploads of the writers that have declared a directory were blocked
+// when this node, as the leader of their queue, last checked. It returns "" if they were not. It is
+// cheap enough to call for every write.
+func (s *Service) BlockedReason(namespace uint32, directory string) string {
 	if queueErrors := s.queueErrors.Load(); queueErrors != nil {
-		return (*queueErrors)[namespace].message
+		return (*queueErrors)[namespace].messages[directory]
 	}
 	return ""
 }
 
-// A queueError says why a namespace's queued changes cannot be uploaded.
+// A queueError says why some of a namespace's queued changes cannot be uploaded.
 type queueError struct {
-	message string
-	lost    bool // whether a queued change has lost its data
+	messages map[string]string // by blocked directory
+	lost     bool              // whether a queued change has lost its data
 }
 
 // CheckLoss returns a status error if this node leads a namespace's upload queue, and the data of a
@@ -254,19 +256,80 @@ func (s *Service) CheckLoss(namespace uint32) error {
 func (s *Service) recordQueueErrors() {
 	queueErrors := map[uint32]queueError{}
 	for _, ns := range s.cfg.Namespaces.List() {
-		if r := s.localReplica(ns); r == nil || r.Usage(ns.GetId()).DirtyChanges == 0 {
+		r := s.localReplica(ns)
+		if r == nil || r.ServedTerm() == 0 || r.Usage(ns.GetId()).DirtyChanges == 0 {
 			continue
 		}
-		b := s.LedBacklog(ns)
-		lost := b.GetLostChanges() > 0
-		if lost || b.GetBlocked() {
-			queueErrors[ns.GetId()] = queueError{message: b.GetError().GetMessage(), lost: lost}
+		b, _ := s.wholeBacklog(ns, r) // as in LedBacklog
+		if b.GetError() == nil && b.GetLostChanges() == 0 {
+			continue
 		}
+		messages := map[string]string{}
+		for name, d := range s.directoryBacklogs(ns, r, b) {
+			if d.Blocked {
+				messages[name] = d.Error.GetMessage()
+			}
+		}
+		queueErrors[ns.GetId()] = queueError{messages: messages, lost: b.GetLostChanges() > 0}
 	}
 	s.queueErrors.Store(&queueErrors)
 }
 
-func (s *Service) ageMs(c *kvdv1.Change) int64 { return max(s.cfg.Clock.Now().UnixMilli()-c.UnixMs, 0) }
+// directoryBacklogs divides a namespace's whole backlog by the names of its directories.
+func (s *Service) directoryBacklogs(
+	ns *kvdv1.NamespaceInfo, r *replica.Replica, whole *kvdv1.Backlog,
+) map[string]*kvdv1.DirectoryBacklog {
+	if l := s.leaderOf(ns.GetId()); l != nil {
+		return l.uploader.describeDirectories(ns.GetOrigin())
+	}
+	// Whatever keeps the uploader from starting holds up all directories.
+	backlogs := map[string]*kvdv1.DirectoryBacklog{}
+	queue := r.Queue(ns.GetId())
+	for _, d := range queue.Directories("", wholeQueue) {
+		backlogs[d.Name] = newDirectoryBacklog(queue, ns.GetOrigin(), d, whole.GetError(), s.cfg.Clock.Now())
+	}
+	return backlogs
+}
+
+func newDirectoryBacklog(
+	queue fsm.Queue, originURL string, d fsm.Directory, failure *kvdv1.ItemError, now time.Time,
+) *kvdv1.DirectoryBacklog {
+	oldest, _ := queue.Change(d.Oldest) // as in LedBacklog
+	age := ageMs(oldest, now)
+	return &kvdv1.DirectoryBacklog{
+		Url:      originURL + d.Name,
+		Changes:  d.Changes,
+		Bytes:    d.Bytes,
+		AgeMs:    age,
+		Error:    failure,
+		Blocked:  isBlocked(failure, age),
+		Deferred: d.OldestOrdered == 0,
+	}
+}
+
+// compareUrgency puts failing backlogs first, and then the oldest.
+func compareUrgency(a, b *kvdv1.DirectoryBacklog) int {
+	switch {
+	case a.Error != nil && b.Error == nil:
+		return -1
+	case a.Error == nil && b.Error != nil:
+		return 1
+	}
+	return cmp.Or(cmp.Compare(b.AgeMs, a.AgeMs), cmp.Compare(a.Url, b.Url))
+}
+
+// ageMs returns how long a change has been queued, or zero for nil.
+func ageMs(c *kvdv1.Change, now time.Time) int64 {
+	if c == nil {
+		return 0
+	}
+	return max(now.UnixMilli()-c.UnixMs, 0)
+}
+
+// isBlocked reports whether a backlog's error needs an operator or has outlasted a few retries.
+func isBlocked(e *kvdv1.ItemError, ageMs int64) bool {
+	return needsOperator(e) || (e != nil && ageMs >= blockedAge.Milliseconds())
+}
 
 // LedBacklog returns a namespace's backlog, the changes that await upload, if this node leads its
 // queue, and nil otherwise. It does not wake an idle shard.
@@ -277,6 +340,10 @@ func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 	}
 	// An error is ignored, because a replica that cannot be read reports its own failure.
 	b, _ := s.wholeBacklog(ns, r)
+	if b.GetChanges() > 0 {
+		directories := slices.SortedFunc(maps.Values(s.directoryBacklogs(ns, r, b)), compareUrgency)
+		b.Directories = directories[:min(len(directories), listedDirectories)]
+	}
 	return b
 }
 

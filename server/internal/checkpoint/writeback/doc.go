@@ -4,8 +4,9 @@
 // A change is a write or delete that the cluster has acknowledged. It is dirty until the origin has
 // it, and its value is clean afterwards. Frameworks mark a checkpoint as complete by writing a last
 // file, and then delete older checkpoints, so the order of the changes matters as much as their
-// contents. The rule is that the origin gets the changes in the order of their commits, as if from
-// one slow writer that used it directly.
+// contents. The rule is that the origin gets each job's changes in the order of their commits, as
+// if from one slow writer that used it directly. A job is known by the directory that its writers
+// declare, and is independent of the jobs whose directories do not overlap that.
 //
 // Package fsm appends each change to the namespace's upload queue, in the Raft log entry that
 // commits it. The leader of that shard runs an uploader, which has a task for each of the oldest
@@ -17,6 +18,7 @@
 //
 //   - uploader.go: the upload queue, and the steps of one change.
 //   - order.go: which changes wait for which, and logs, whose uploads are deferred.
+//   - dispatch.go: which changes have tasks.
 //   - task.go: late requests, which the origin applies after their sender has given up.
 //   - conflict.go: objects that another program has changed.
 //   - precedence.go: objects that kvd has written without this cluster.
@@ -34,8 +36,9 @@
 // completion of a multipart upload.
 //
 //  1. A task sends a visible request only after the earlier changes of its key, and every change
-//     that was acknowledged before its own arrived, have left the queue. Only deletes wait for the
-//     logs of other keys. A completion marker thus never appears without its files.
+//     of an overlapping directory that was acknowledged before its own arrived, have left the queue.
+//     A large new file arrives, in this sense, when it is opened. Only deletes wait for the logs of
+//     other keys. A completion marker thus never appears without its files.
 //  2. A change leaves the queue only once the origin has it, when it is merged into an earlier
 //     change, or when an operator discards it. An empty queue therefore means that nothing is left
 //     to upload.
@@ -53,7 +56,7 @@
 //  7. A node inspects and changes an origin only if it has just seen the namespace's mark there, or
 //     has recreated the mark in a bucket where it saw it before. A misconfigured node would
 //     otherwise upload to the wrong place.
-//  8. While a change is known to lack data, no change with a higher index sends a visible request,
+//  8. While a change is known to lack data, no later change of its job sends a visible request,
 //     even if the two were concurrent, so that the origin keeps its last complete checkpoint. That
 //     knowledge is not stored, so it ends when a holder returns.
 //  9. If the cluster saves its state under a lease (see package state), this package sends a

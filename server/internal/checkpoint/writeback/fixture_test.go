@@ -268,7 +268,7 @@ func (w *world) overwrite(name string) error {
 }
 
 // flush does what a waiting client's request does.
-func (w *world) flush() { w.uploader.expedite(w.shard.AppliedIndex()) }
+func (w *world) flush() { w.uploader.expedite("", w.shard.AppliedIndex()) }
 
 func (w *world) replaced() int64 {
 	r, err := w.shard.Queue(1).Replacements()
@@ -316,7 +316,7 @@ func pass(d time.Duration) {
 func (w *world) backlog() *kvdv1.Backlog {
 	u := w.shard.Usage(1)
 	b := &kvdv1.Backlog{Through: w.shard.AppliedIndex(), Changes: u.DirtyChanges, Bytes: u.DirtyBytes}
-	w.uploader.describe(b)
+	w.uploader.describe(b, "")
 	return b
 }
 
@@ -555,7 +555,7 @@ func (n *node) Condition(p *kvdv1.Piece) pieces.Condition {
 }
 
 func (n *node) SendPart(
-	_ context.Context, _ uint64, u origin.Upload, p origin.Part, m layout.Manifest,
+	_ context.Context, _ *kvdv1.Change, u origin.Upload, p origin.Part, m layout.Manifest,
 ) (origin.Part, error) {
 	err := n.request("part", u.Key, func() error {
 		if n.down[m.Extents[0].ID] {

@@ -115,7 +115,7 @@ func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
 
 // SendPart implements Cluster. It prefers a node that has the part on its own drives.
 func (l *leader) SendPart(
-	ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest,
+	ctx context.Context, c *kvdv1.Change, u origin.Upload, p origin.Part, m layout.Manifest,
 ) (origin.Part, error) {
 	holders, err := holdersOf(l.replica.Shard, m)
 	if err != nil {
@@ -129,7 +129,7 @@ func (l *leader) SendPart(
 		Offset:      p.Offset,
 		Manifest:    m.Encode(),
 	}
-	job := partJob{change: change, size: m.Size, holders: holders}
+	job := partJob{change: c.Index, directory: string(c.Directory), size: m.Size, holders: holders}
 	err = l.senders.do(ctx, job, func(ctx context.Context, node uint64) (err error) {
 		p.Tag, err = l.node.sendPartFrom(ctx, node, req, m.Size)
 		return err

@@ -110,36 +110,6 @@ func (u *uploader) lostChanges() (lost []*kvdv1.Change) {
 	return lost
 }
 
-// checkEarlier returns a status error while a write that is queued for upload before the given Raft
-// log index has lost its data, or has it only on unreachable nodes.
-func (u *uploader) checkEarlier(index uint64) error {
-	lacking := u.lostIndexes()
-	for _, v := range u.unavailableChanges() {
-		lacking = append(lacking, v.Index)
-	}
-	for _, earlier := range lacking {
-		if earlier >= index {
-			continue
-		}
-		c, err := u.queue.Change(earlier)
-		if err != nil {
-			return err
-		}
-		if c != nil {
-			return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-				"waiting for the earlier write of %q, whose data is on no node that answers", layout.WriteBackName(c.Key))
-		}
-	}
-	return nil
-}
-
-// progressesBefore reports whether writes or deletes that were queued before a Raft log index are
-// still being sent to the origin, and none of them is failing.
-func (u *uploader) progressesBefore(index uint64) bool {
-	earlier := slices.DeleteFunc(u.currentTasks(), func(t *task) bool { return t.index >= index })
-	return len(earlier) > 0 && !slices.ContainsFunc(earlier, func(t *task) bool { return t.failure.Load() != nil })
-}
-
 // lossError returns a status error that reports the given queued writes as having lost their data,
 // or nil if there are none.
 func (u *uploader) lossError(lost []*kvdv1.Change) error {
@@ -173,7 +143,11 @@ func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*k
 	if err != nil || !isDue(plan) {
 		return plan, err
 	}
-	err = u.whilePaused(ctx, func() error {
+	var indexes []uint64
+	for _, t := range u.currentTasks() {
+		indexes = append(indexes, t.index)
+	}
+	err = u.whilePaused(ctx, indexes, func() error {
 		var uncertain []*kvdv1.Change
 		plan, uncertain, err = u.planRollback()
 		if err != nil || !isDue(plan) {

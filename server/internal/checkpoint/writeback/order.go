@@ -1,15 +1,15 @@
 package writeback
 
 import (
-	"bytes"
 	"context"
-	"slices"
+	"iter"
 	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -17,17 +17,28 @@ import (
 //
 // Uploading one change at a time would be correct but slow, since a checkpoint has a file for each
 // rank. Uploading all at once could make a completion marker visible before the files, or delete
-// the old checkpoint before the new one is complete. So a change waits for exactly those changes
+// the old checkpoint before the new one is complete. So a change waits for the changes of its job
 // that its writer could have seen acknowledged. When a write arrives, the leader notes its commit
 // index, which becomes Change.After. Each change has a turn in an order, and waits for:
 //
 //   - the earlier changes of its own key and of the key that it was copied from, and any pending
 //     server-side copy of the object that it replaces (awaitKeys);
-//   - all changes up to Change.After (awaitEarlier).
+//   - all changes up to Change.After whose writers have declared a directory that overlaps its own
+//     (awaitEarlier).
+//
+// fsm.ChangeSet defines that relation.
 //
 // For example, two ranks write the files a and b concurrently, and rank 0 then writes the marker.
 // The files do not wait for each other, and the marker waits for both. If the upload of b keeps
 // failing, the origin has a but no marker, as it would if a direct writer had stalled.
+//
+// # Large new files
+//
+// Ranks close their files at different times, and completing a multipart upload takes long, so by
+// that rule 512 ranks would queue behind each other for minutes. A file above the inline size
+// therefore waits only for the changes from before its writer opened it (Change.Opened), if the
+// origin has no object under its key (task.awaitTurn). Such a file destroys nothing, and can declare
+// others complete only if it was opened after them.
 //
 // # Logs
 //
@@ -40,7 +51,7 @@ import (
 // A delete does wait for logs, because it may remove data that has been moved into a log, or a file
 // that the log's previous version names. A put destroys nothing under another key. The deferral
 // ends early (expedite) if a change or a flush waits for the log, or if writers wait for room. A
-// flush waits for all earlier logs, so that the watermark can be a single number.
+// flush waits for the earlier logs of its directories, so that each needs only one watermark.
 
 // logInterval is how long the upload of a file that grows by appends is deferred, so that many
 // appends share one upload. The deferral ends early if a flush or another upload waits for the
@@ -51,20 +62,20 @@ const logInterval = 30 * time.Second
 // wait for which. Each waits only for those with lower Raft log indexes, so there can be no
 // deadlock. The zero value is empty.
 type order struct {
-	mu    sync.Mutex
-	turns []*turn // sorted by index
+	mu      sync.Mutex
+	changes fsm.ChangeSet
+	turns   map[uint64]*turn // by log index
 }
 
 // A turn is the position of one queued write or delete in the order of uploads. The task that
 // uploads it uses the turn to wait for earlier writes and deletes.
 type turn struct {
 	order     *order
+	queued    *kvdv1.Change // as of when the turn was added
 	index     uint64
 	storedKey []byte
+	directory string
 	isLog     bool
-	// stubSource is set if the queued write copies an origin object whose bytes the cluster does
-	// not have. It is the key of that object.
-	stubSource []byte
 
 	// The upload of a file that jobs keep appending to is delayed, so that one request covers many
 	// appends. expedited is notified to end that delay, for example because a flush is waiting.
@@ -72,23 +83,26 @@ type turn struct {
 	done      chan struct{} // closed when the change has left the queue
 }
 
-// add appends a queued write or delete to the order of uploads, and returns its position. Every
-// earlier one that is still queued must have been added already, or c would not wait for it.
+// add gives a queued change its turn. Its predecessors must have been added already, or it would not
+// wait for them.
 func (o *order) add(c *kvdv1.Change) *turn {
 	t := &turn{
 		order:     o,
+		queued:    c,
 		index:     c.Index,
 		storedKey: c.Key,
+		directory: string(c.Directory),
 		isLog:     c.Log,
 		expedited: syncutil.NewSignal(),
 		done:      make(chan struct{}),
 	}
-	if len(c.Stub) > 0 {
-		t.stubSource = c.SourceKey
-	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.turns = append(o.turns, t)
+	if o.turns == nil {
+		o.turns = map[uint64]*turn{}
+	}
+	o.turns[t.index] = t
+	o.changes.Add(c)
 	return t
 }
 
@@ -97,50 +111,59 @@ func (o *order) add(c *kvdv1.Change) *turn {
 func (t *turn) end() {
 	t.order.mu.Lock()
 	defer t.order.mu.Unlock()
-	t.order.turns = slices.DeleteFunc(t.order.turns, func(other *turn) bool { return other == t })
+	delete(t.order.turns, t.index)
+	t.order.changes.Remove(t.queued)
 	close(t.done)
 }
 
 func (t *turn) key() string { return string(layout.WriteBackName(t.storedKey)) }
 
-// earlier returns the turns before t for which match returns true.
-func (t *turn) earlier(match func(*turn) bool) (turns []*turn) {
-	t.order.mu.Lock()
-	defer t.order.mu.Unlock()
-	for _, other := range t.order.turns {
-		if other == t {
-			break
+// predecessors is a method of fsm.ChangeSet that finds one kind of a change's predecessors.
+type predecessors func(*fsm.ChangeSet, *kvdv1.Change) iter.Seq[uint64]
+
+// find returns the turn of one of c's predecessors, or nil. It is a late one, so that few are left
+// once it has ended.
+func (o *order) find(kind predecessors, c *kvdv1.Change) *turn {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for index := range kind(&o.changes, c) {
+		t := o.turns[index]
+		if t.isLog && !c.Log && !c.Delete && chaos.Broken(chaos.KeyUnordered) {
+			continue
 		}
-		if match(other) {
-			turns = append(turns, other)
-		}
+		return t
 	}
-	return turns
+	return nil
 }
 
-// awaitKeys waits until the origin has the earlier queued changes on which t depends because of
-// their keys; see dependsOnKey. If t's value was copied from another key, source is that key.
-// awaitKeys returns false if ctx is done first.
-func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
-	turns := t.earlier(func(other *turn) bool { return t.dependsOnKey(other, source) })
-	if !t.isLog {
-		expedite(turns)
+// await waits until c has no predecessors of a kind. It returns false if ctx is done first.
+func (o *order) await(ctx context.Context, kind predecessors, c *kvdv1.Change) bool {
+	for t := o.find(kind, c); t != nil; t = o.find(kind, c) {
+		select {
+		case <-t.done:
+		case <-ctx.Done():
+			return false
+		}
 	}
-	return await(ctx, turns)
+	return true
 }
 
-// dependsOnKey reports whether t must wait for an earlier queued write or delete because of the
-// keys that the two involve. That is so if the earlier one has t's key, if its key is source (the
-// key from which t's value was copied), or if it has yet to copy the origin object that t replaces.
-// Files that grow by appends are not exempt from this rule.
-func (t *turn) dependsOnKey(earlier *turn, source []byte) bool {
-	if earlier.isLog && !t.isLog && chaos.Broken(chaos.KeyUnordered) {
-		return false
+// expedite ends the deferral of the logs among c's predecessors of a kind.
+func (o *order) expedite(kind predecessors, c *kvdv1.Change) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for index := range kind(&o.changes, c) {
+		o.turns[index].expedited.Notify()
 	}
-	if bytes.Equal(earlier.stubSource, t.storedKey) {
-		return true
+}
+
+// awaitKeys waits until the origin has the changes on which c depends because of their keys. It
+// returns false if ctx is done first.
+func (o *order) awaitKeys(ctx context.Context, c *kvdv1.Change) bool {
+	if !c.Log {
+		o.expedite((*fsm.ChangeSet).KeyPredecessors, c)
 	}
-	return bytes.Equal(earlier.storedKey, t.storedKey) || bytes.Equal(earlier.storedKey, source)
+	return o.await(ctx, (*fsm.ChangeSet).KeyPredecessors, c)
 }
 
 // awaitDue delays the upload of a file that grows by appends until logInterval has passed or
@@ -158,60 +181,44 @@ func (t *turn) awaitDue(ctx context.Context) bool {
 	return true
 }
 
-// awaitEarlier waits until the writes and deletes that c's writer could have seen acknowledged have
-// left the upload queue. It skips writes to files that grow by appends, whose uploads are deferred,
-// unless c is a delete. It returns false if ctx is done first.
-func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
-	ordered := t.earlier(func(other *turn) bool { return t.mustFollow(other, c.After) })
-	if !await(ctx, ordered) {
-		return false
-	}
-	if !waitsForLogs(c) {
+// awaitEarlier waits until the origin has the changes on which c depends because of their
+// directories. It returns false if ctx is done first.
+func (o *order) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
+	if (c.Log && chaos.Broken(chaos.LogUnordered)) || (!c.Log && chaos.Broken(chaos.UploadUnordered)) {
 		return true
 	}
-	// A delete must also wait for earlier writes to files that grow by appends, whose uploads are
-	// deferred. The deferral is ended only now that all other earlier changes have been uploaded,
-	// so that each such file is uploaded once, with everything that was appended in the meantime.
-	logs := t.earlier(func(other *turn) bool { return other.index <= c.After })
-	expedite(logs)
-	return await(ctx, logs)
-}
-
-// mustFollow reports whether t must reach the origin after an earlier queued change of any key.
-// That is so if t's writer could have seen the earlier change acknowledged, meaning that its Raft
-// index is at most after, the leader's commit index when t arrived. Writes to files that grow by
-// appends are exempt, because their uploads are deferred and would delay checkpoints.
-func (t *turn) mustFollow(earlier *turn, after uint64) bool {
-	if (t.isLog && chaos.Broken(chaos.LogUnordered)) || (!t.isLog && chaos.Broken(chaos.UploadUnordered)) {
+	if !o.await(ctx, (*fsm.ChangeSet).OrderedPredecessors, c) {
 		return false
 	}
-	return earlier.index <= after && !earlier.isLog
+	// The deferral of logs is ended only now that all other earlier changes have been uploaded, so
+	// that each is uploaded once, with everything that was appended in the meantime.
+	o.expedite((*fsm.ChangeSet).LogPredecessors, c)
+	return o.await(ctx, (*fsm.ChangeSet).LogPredecessors, c)
 }
 
-// waitsForLogs reports whether c must wait for the deferred uploads of other files that grow by
-// appends. Only a delete must. The deleted file's data may have been moved into such a file, or the
-// version of such a file that the origin has may still refer to the deleted one. Neither applies to
-// a directory marker, the empty object that represents a directory.
-func waitsForLogs(c *kvdv1.Change) bool {
-	isMarker := bytes.HasSuffix(c.Key, []byte("/"))
-	return c.Delete && !isMarker && !chaos.Broken(chaos.DeleteBeforeLog)
-}
-
-// expedite ends the delay that awaitDue imposes on uploads of files that grow by appends, for the
-// given turns. It has no effect on other uploads.
-func expedite(turns []*turn) {
-	for _, t := range turns {
-		t.expedited.Notify()
+// awaitTurn is like awaitEarlier for a task whose value is final, but lets a large new file go ahead
+// of the changes that were made while it was open.
+func (t *task) awaitTurn(ctx context.Context) bool {
+	c := t.change
+	if c.Opened == 0 {
+		return t.order.awaitEarlier(ctx, c)
 	}
-}
-
-func await(ctx context.Context, turns []*turn) bool {
-	for _, t := range turns {
-		select {
-		case <-t.done:
-		case <-ctx.Done():
-			return false
-		}
+	asOpened := &kvdv1.Change{Directory: c.Directory, After: min(c.Opened, c.After)}
+	if !chaos.Broken(chaos.NewFileUnordered) && !t.order.awaitEarlier(ctx, asOpened) {
+		return false
 	}
-	return true
+	if t.order.find((*fsm.ChangeSet).OrderedPredecessors, c) == nil {
+		return true
+	}
+	// Only the origin can tell that the file is new, because the cluster has no record of most keys.
+	var current *kvdv1.OriginState
+	inspected := t.retry(ctx, func(ctx context.Context) (err error) {
+		current, _, err = inspect(ctx, t.origin, t.key())
+		return err
+	})
+	if !inspected {
+		return false
+	}
+	isNew := len(current.GetVersion()) == 0 || chaos.Broken(chaos.OverwriteUnordered)
+	return isNew || t.order.awaitEarlier(ctx, c)
 }

@@ -41,6 +41,12 @@ import (
 // for at most half of the dirty limit, and an upload that does not fit under the hard limit beside
 // the other open uploads fails instead of waiting. Letting only the oldest upload exceed the limit
 // would need less space, but would deadlock that process.
+//
+// The jobs of a namespace share its limits, but one that is slow or blocked must leave room for the
+// others. So a write passes the dirty limit if its directory is not blocked and has less than an even
+// share of that limit, and a blocked directory gets no room beyond half of the hard limit. Namespaces
+// in turn share the drives, where a holder keeps half of its room from blocked writers (see
+// holder.Service.Prepare).
 
 const (
 	// dirtyRetryDelay is how long a client waits before it asks for room again.
@@ -67,7 +73,11 @@ type room struct {
 	// pending is the number of bytes reserved for writes whose Raft log entries are still in
 	// flight. open may already include some of them.
 	pending int64
-	blocked bool // whether the namespace's uploads to its origin are failing
+
+	// The remaining fields describe the directory of the write in question.
+	blocked  bool  // whether its uploads to the origin are failing
+	ownDirty int64 // the size of its changes and those of overlapping directories
+	others   int   // the number of other directories with changes
 }
 
 // A decision is the answer to a write's request for room under the limits on data that awaits
@@ -90,13 +100,17 @@ func (r room) decide(c kv.Claim) (decision, int64) {
 	// most half of that limit. If reservations alone could reach the limit, a process that must
 	// finish this write before it finishes those values would wait forever.
 	atDirtyLimit := r.dirty+min(r.open, r.dirtyLimit/2) >= r.dirtyLimit
+	belowShare := r.others > 0 && r.ownDirty < r.dirtyLimit/int64(r.others+1)
 	free := r.free()
 	switch {
 	case c.Bytes > r.hardLimit, c.Begun && c.Bytes > r.hardLimit-r.open:
 		return refused, 0
 	case c.Bytes > free:
 		return mustWait, 0
-	case atDirtyLimit && (!c.Begun || r.blocked):
+	case r.blocked && c.Directory != "" && r.dirty+r.open >= r.hardLimit/2:
+		// A blocked writer of the whole namespace holds up all others, so it need leave them no room.
+		return mustWait, 0
+	case atDirtyLimit && (r.blocked || (!c.Begun && !belowShare)):
 		// Too much data awaits upload, so new writes wait. A write whose client has already begun
 		// to send data may continue, because pausing it would only risk a timeout. It waits too if
 		// uploads to the origin are failing.
@@ -127,7 +141,7 @@ func newClaimTable() *claimTable {
 func (s *Service) ClaimRoom(
 	ns *kvdv1.NamespaceInfo, queue *replica.Replica, c kv.Claim,
 ) (bytes int64, release func(), err error) {
-	bytes, err = s.claims.claim(ns, s.cfg.Members.WriteLimits(ns), queue, c, s.BlockedReason(ns.GetId()))
+	bytes, err = s.claims.claim(ns, s.cfg.Members.WriteLimits(ns), queue, c, s.BlockedReason(ns.GetId(), c.Directory))
 	if err != nil {
 		return 0, nil, err
 	}
@@ -135,7 +149,7 @@ func (s *Service) ClaimRoom(
 }
 
 // claim returns the number of bytes that a write is granted, or a status error. blockedReason is
-// empty while the namespace's uploads to its origin are succeeding.
+// empty while the uploads of the write's directory are succeeding.
 func (t *claimTable) claim(
 	ns *kvdv1.NamespaceInfo, limits meta.WriteLimits, queue *replica.Replica, c kv.Claim, blockedReason string,
 ) (int64, error) {
@@ -150,6 +164,9 @@ func (t *claimTable) claim(
 		pending:    t.pending[ns.GetId()],
 		blocked:    blockedReason != "",
 	}
+	own := queue.Queue(ns.GetId()).Directories(c.Directory, wholeQueue)
+	_, r.ownDirty = totalSize(own)
+	r.others = queue.Queue(ns.GetId()).NumDirectories() - len(own)
 	answer, bytes := r.decide(c)
 	switch answer {
 	case refused:

@@ -110,3 +110,23 @@ func TestWaitingWriteIsToldTheCause(t *testing.T) {
 		require.Regexp(t, test.want, errNoRoom(ns, r, c, "").Error())
 	}
 }
+
+func TestBacklogLeavesRoomForOtherDirectories(t *testing.T) {
+	for _, test := range []struct {
+		room
+		want decision
+	}{
+		{room{dirty: 100, others: 1}, granted},
+		{room{dirty: 149, ownDirty: 49, others: 1}, granted},
+		{room{dirty: 150, ownDirty: 50, others: 1}, mustWait},
+		{room{dirty: 101, ownDirty: 1, others: 1, blocked: true}, mustWait},
+		{room{dirty: 400, others: 1}, mustWait},
+		{room{dirty: 1, open: 198, blocked: true}, granted},
+		{room{dirty: 1, open: 199, blocked: true}, mustWait},
+	} {
+		test.dirtyLimit = 100
+		test.hardLimit = 400
+		answer, _ := test.decide(kv.Claim{Directory: "job/", Bytes: 1})
+		require.Equal(t, test.want, answer, "%+v", test.room)
+	}
+}

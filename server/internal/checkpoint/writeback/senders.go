@@ -55,16 +55,18 @@ var errStraggler = errors.New("the node is much slower than another holder")
 // A partJob is a part of a multipart upload that some node must send to the origin.
 type partJob struct {
 	// change is the Raft log index of the queued write that the part belongs to.
-	change  uint64
-	size    int64    // in bytes
-	holders []uint64 // the nodes that can read the part from their own drives
+	change    uint64
+	directory string   // that its writer has declared
+	size      int64    // in bytes
+	holders   []uint64 // the nodes that can read the part from their own drives
 
 	tried []uint64 // the nodes that have been asked to send the part
 }
 
 // senders decides which node sends each part of a namespace's multipart uploads. It prefers a
 // holder, a node that stores the part, so that the bytes cross the network only on their way to the
-// origin. The parts of older changes go first, because later changes cannot complete before them.
+// origin. Directories share a node's window evenly, so that no job waits for another's backlog.
+// Within one, the parts of older changes go first, because later changes wait for them.
 type senders struct {
 	self      uint64
 	nodes     func() []uint64 // returns the IDs of this node and the nodes connected to it
@@ -74,11 +76,18 @@ type senders struct {
 
 	mu      sync.Mutex
 	busy    map[uint64]int
+	shares  map[share]int  // the parts in flight
 	windows map[uint64]int // see windowLocked
 	latest  map[uint64]sentPart
 	// waiting has the parts of multipart uploads that wait because all nodes that could send them
 	// are busy. It is sorted by the Raft log index of the write that each part belongs to.
 	waiting []*waiter
+}
+
+// A share identifies the part of a node's window that one directory uses.
+type share struct {
+	node      uint64
+	directory string
 }
 
 type sentPart struct {
@@ -104,6 +113,7 @@ func newSenders(
 		capacity:  capacity,
 		health:    health,
 		busy:      map[uint64]int{},
+		shares:    map[share]int{},
 		windows:   map[uint64]int{},
 		latest:    map[uint64]sentPart{},
 	}
@@ -130,7 +140,7 @@ func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Con
 				s.health.Uploader(s.namespace, failed).Fail()
 			}
 		}
-		s.release(node)
+		s.release(node, job)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
@@ -255,7 +265,7 @@ func (s *senders) acquire(ctx context.Context, job partJob) (node uint64, err er
 	}
 	s.mu.Unlock()
 	if i < 0 {
-		s.release(<-w.granted)
+		s.release(<-w.granted, job)
 	}
 	return 0, ctx.Err()
 }
@@ -273,27 +283,50 @@ func (s *senders) grantLocked(w *waiter) bool {
 		return false
 	}
 	s.busy[node]++
+	s.shares[share{node, w.job.directory}]++
 	w.granted <- node
 	return true
 }
 
 // release records that a node chosen by acquire has stopped sending its part of a multipart upload.
-// It fills the node's window with the oldest waiting parts that the node may send.
-func (s *senders) release(node uint64) {
+// It fills the node's window with waiting parts that the node may send.
+func (s *senders) release(node uint64, job partJob) {
 	if node == 0 {
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.busy[node]--
-	for i := 0; s.roomLocked(node) > 0; {
-		skipped := slices.IndexFunc(s.waiting[i:], func(w *waiter) bool {
-			return slices.Contains(w.candidates, node) && s.grantLocked(w)
-		})
-		if skipped < 0 {
+	used := share{node, job.directory}
+	s.shares[used]--
+	if s.shares[used] == 0 {
+		delete(s.shares, used)
+	}
+	for s.roomLocked(node) > 0 {
+		i := s.nextWaiterLocked(node)
+		if i < 0 {
 			return
 		}
-		i += skipped
-		s.waiting = slices.Delete(s.waiting, i, i+1)
+		// If this fails, the node is no longer among the waiter's candidates.
+		if s.grantLocked(s.waiting[i]) {
+			s.waiting = slices.Delete(s.waiting, i, i+1)
+		}
 	}
+}
+
+// nextWaiterLocked returns the position of the oldest part that a node may send for the directories
+// that use the least of its window, or -1.
+func (s *senders) nextWaiterLocked(node uint64) int {
+	next := -1
+	var fewest int
+	for i, w := range s.waiting {
+		if !slices.Contains(w.candidates, node) {
+			continue
+		}
+		if parts := s.shares[share{node, w.job.directory}]; next < 0 || parts < fewest {
+			next = i
+			fewest = parts
+		}
+	}
+	return next
 }

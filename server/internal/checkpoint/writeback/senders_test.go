@@ -133,8 +133,32 @@ func TestOlderChangesAreSentFirst(t *testing.T) {
 			}()
 			synctest.Wait()
 		}
-		s.release(1)
+		s.release(1, partJob{})
 		require.Equal(t, []uint64{5, 7, 9}, []uint64{<-sent, <-sent, <-sent})
+	})
+}
+
+func TestDirectoriesShareAWindow(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, withParts(minWindow), &health.Table{})
+		backlog := partJob{change: 1, directory: "a/"}
+		for range minWindow {
+			_, err := s.acquire(t.Context(), backlog)
+			require.NoError(t, err)
+		}
+		started := make(chan string)
+		for _, job := range []partJob{backlog, {change: 2, directory: "b/"}} {
+			go func() {
+				_, err := s.acquire(t.Context(), job)
+				assert.NoError(t, err)
+				started <- job.directory
+			}()
+		}
+		synctest.Wait()
+		for _, want := range []string{"b/", "a/"} {
+			s.release(1, backlog)
+			require.Equal(t, want, <-started)
+		}
 	})
 }
 

@@ -303,7 +303,7 @@ func (s *Service) retireLeaders() {
 func (s *Service) expediteForWriters() {
 	for _, ns := range s.cfg.Namespaces.List() {
 		if l := s.leaderOf(ns.GetId()); l != nil && s.claims.writersWaiting(ns.GetId()) {
-			l.uploader.expedite(l.replica.AppliedIndex())
+			l.uploader.expedite("", l.replica.AppliedIndex())
 		}
 	}
 }

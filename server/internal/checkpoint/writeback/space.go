@@ -190,18 +190,19 @@ func bytesByHolder(all []*kvdv1.Piece) map[uint64]int64 {
 }
 
 // pruneInputs summarizes the state that decides which records of uploaded keys can be removed.
-// watermark is the Raft log index up to which the origin has all writes. sequence is the version of
+// watermarks say up to which Raft log indexes the origin has all writes. sequence is the version of
 // the catalog of the origin's listings, and running is the number of listings in progress. Pruning
 // has new work only if one of them has changed.
 type pruneInputs struct {
-	watermark, sequence uint64
-	running             int
+	watermarks string
+	sequence   uint64
+	running    int
 }
 
 // pruneIfChanged removes the obsolete records of all keys unless the inputs equal last, and returns
 // the inputs of the latest successful pruning. Skipping the work lets idle shards stay quiesced.
 func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInputs, error) {
-	watermark, err := l.uploader.queue.Watermark()
+	watermarks, err := l.uploader.queue.Watermarks()
 	if err != nil {
 		return last, err
 	}
@@ -209,7 +210,7 @@ func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInp
 	if err != nil {
 		return last, err
 	}
-	inputs := pruneInputs{watermark: watermark, sequence: c.Sequence, running: len(c.Running())}
+	inputs := pruneInputs{watermarks: string(watermarks), sequence: c.Sequence, running: len(c.Running())}
 	if inputs == last {
 		return last, nil
 	}
@@ -262,7 +263,7 @@ func (l *leader) prune(ctx context.Context, prefix []byte) error {
 	// one of those deletes removed. In the opposite order, a listing could start between the two
 	// reads and see such an object, which would reappear once prune removed the record of its
 	// deletion.
-	watermark, err := l.uploader.queue.Watermark()
+	watermarks, err := l.uploader.queue.Watermarks()
 	if err != nil {
 		return err
 	}
@@ -273,7 +274,7 @@ func (l *leader) prune(ctx context.Context, prefix []byte) error {
 	isUnlisted := func(r record) bool { return catalog.Longest(c.Listings, r.name) == nil }
 	unlisted := 0
 	var stubs []uint64
-	err = l.scanClean(prefix, watermark, func(page []record) error {
+	err = l.scanClean(prefix, watermarks, func(page []record) error {
 		for _, r := range page {
 			if r.tombstone && isUnlisted(r) {
 				unlisted++
@@ -298,7 +299,7 @@ func (l *leader) prune(ctx context.Context, prefix []byte) error {
 			return err
 		}
 	}
-	return l.scanClean(prefix, watermark, func(page []record) error {
+	return l.scanClean(prefix, watermarks, func(page []record) error {
 		if !invalidate {
 			page = slices.DeleteFunc(page, isUnlisted)
 		}
@@ -367,11 +368,11 @@ func (l *leader) forget(ctx context.Context, records []obsoleteRecord) error {
 	return nil
 }
 
-// scanClean calls f with pages of the records under a prefix whose versions are at or below
-// watermark, which means that they have been uploaded. It omits a key if a request to the origin
+// scanClean calls f with pages of the records under a prefix whose versions are at or below their
+// watermarks, which means that they have been uploaded. It omits a key if a request to the origin
 // got no answer and may still take effect, because the record makes the key's next write wait for
 // that request to expire.
-func (l *leader) scanClean(prefix []byte, watermark uint64, f func([]record) error) error {
+func (l *leader) scanClean(prefix []byte, watermarks layout.Watermarks, f func([]record) error) error {
 	id := l.ns.GetId()
 	options := engine.ListOptions{
 		Prefix:     layout.WriteBackKey(id, prefix),
@@ -393,7 +394,8 @@ func (l *leader) scanClean(prefix []byte, watermark uint64, f func([]record) err
 			if err != nil {
 				return rpcerr.FromEngine(err)
 			}
-			if it.Value.Version > watermark || state.GetUnsettledUntilUnixMs() > l.cfg.Clock.Now().UnixMilli() {
+			dirty := it.Value.Version > watermarks.Under(layout.WriteBackName(it.Key))
+			if dirty || state.GetUnsettledUntilUnixMs() > l.cfg.Clock.Now().UnixMilli() {
 				continue
 			}
 			page = append(page, record{

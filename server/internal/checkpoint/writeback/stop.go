@@ -82,7 +82,7 @@ func (s *Service) Depart(ctx context.Context, req *kvdv1.DepartRequest) (*kvdv1.
 		return nil, err
 	}
 	if l := s.leaderOf(ns.GetId()); l != nil && (dep.GetQuorumDeparts() || dep.GetDirtyPieces() > 0) {
-		l.uploader.expedite(b.GetThrough())
+		l.uploader.expedite("", b.GetThrough())
 	}
 	return &kvdv1.DepartResponse{Backlog: b, Dependence: dep}, nil
 }

@@ -63,7 +63,11 @@ type task struct {
 	sharedParts      chan struct{}
 	// checkEarlier returns an error while a queued write before the given Raft log index cannot be
 	// uploaded because its data is lost or on unreachable nodes.
-	checkEarlier func(index uint64) error
+	checkEarlier func(directory string, index uint64) error
+
+	// The dispatcher sets these. stopped is closed once run has returned.
+	cancel  context.CancelFunc
+	stopped chan struct{}
 
 	// Only the goroutine that executes task.run uses these four fields.
 	// change is the queued write or delete. Until freeze is called, a newer write of the key can
@@ -97,7 +101,7 @@ func (f *failure) isLoss() bool {
 // succeeds. It returns true once the write or delete has left the upload queue, and false if ctx is
 // done first.
 func (t *task) run(ctx context.Context) bool {
-	if !t.awaitKeys(ctx, t.change.SourceKey) || !t.retry(ctx, t.reload) {
+	if !t.order.awaitKeys(ctx, t.change) || !t.retry(ctx, t.reload) {
 		return false
 	}
 	if t.change == nil {
@@ -112,9 +116,10 @@ func (t *task) run(ctx context.Context) bool {
 	// upload are invisible, so they may be sent before earlier queued writes have been uploaded.
 	// Single-request uploads, deletes and files that grow by appends instead wait for those writes
 	// first. They do so before t.freeze makes their value final, so that a newer write of the key
-	// can still replace the queued value, which saves an upload.
+	// can still replace the queued value, which saves an upload. A file that may be large and new
+	// waits only in awaitTurn.
 	ahead := t.multipart() && !t.isLog
-	if !ahead && !t.awaitEarlier(ctx, t.change) {
+	if !ahead && t.change.Opened == 0 && !t.order.awaitEarlier(ctx, t.change) {
 		return false
 	}
 	if !t.retry(ctx, t.freeze) {
@@ -133,7 +138,7 @@ func (t *task) run(ctx context.Context) bool {
 	// reach the origin after everything that was committed before it arrived, which may be more
 	// than the original write had to wait for. The task therefore always waits at this point, even
 	// if it has already waited before t.freeze.
-	return t.awaitEarlier(ctx, t.change) && t.retry(ctx, t.publish)
+	return t.awaitTurn(ctx) && t.retry(ctx, t.publish)
 }
 
 // reload reads the task's entry in the upload queue into t.change again. It sets t.change to nil if
@@ -192,7 +197,7 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 // mark an incomplete checkpoint as complete. Only a deliberately broken variant for tests returns
 // true.
 func (t *task) mayGiveUp() bool {
-	return chaos.Broken(chaos.LostChangeSkipped) && t.checkEarlier(t.index+1) != nil
+	return chaos.Broken(chaos.LostChangeSkipped) && t.checkEarlier(t.directory, t.index+1) != nil
 }
 
 func isInvalidKey(err error) bool {
@@ -459,7 +464,7 @@ func (t *task) sendParts(ctx context.Context) error {
 		g.Go(func() error {
 			defer release()
 			part := layout.Compose(layout.ValueID{}, m.Slice(p.Offset, min(size, m.Size-p.Offset)))
-			sent, err := t.cluster.SendPart(ctx, t.index, t.upload, p, part)
+			sent, err := t.cluster.SendPart(ctx, t.change, t.upload, p, part)
 			if err != nil {
 				failed.Store(true)
 				return err
@@ -658,7 +663,7 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	logged := false
 	w := t.write()
 	w.Approve = func(current origin.Object, writeID string) error {
-		if err := t.checkEarlier(t.index); err != nil {
+		if err := t.checkEarlier(t.directory, t.index); err != nil {
 			return err
 		}
 		minGeneration, err := t.cluster.MinUploadGeneration()

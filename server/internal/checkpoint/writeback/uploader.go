@@ -31,7 +31,7 @@ import (
 // above the watermark.
 //
 // Service.UpdateLeaders starts an uploader for each term in which this node leads the shard.
-// uploader.dispatch starts a task for each of the oldest changes, and task.run takes these steps:
+// It starts tasks for the oldest changes of each directory (dispatch.go), which take these steps:
 //
 //  1. awaitKeys waits for the earlier changes of the same key.
 //  2. freeze makes the value final. Until then, the state machine merges a later put of the key
@@ -39,7 +39,7 @@ import (
 //     rewritten during an outage thus does not make the queue grow.
 //  3. For a large value, prepare creates a multipart upload, records its ID, and has the parts sent
 //     (senders.go). If the origin has the bytes under another key, it makes a server-side copy.
-//  4. awaitEarlier waits for the changes that were committed before this one arrived (order.go). A
+//  4. awaitTurn waits for the job's changes from before this one arrived (order.go). A
 //     change without parts does that before step 2 as well.
 //  5. publish inspects the key in the origin, checks for a conflict (conflict.go), records the
 //     attempt, and sends the conditional request that makes the change visible. The first put of a
@@ -47,8 +47,8 @@ import (
 //  6. finish removes the change from the queue, which advances the watermark.
 //
 // A step that fails is retried indefinitely, and the namespace's backlog reports the error
-// (backlog.go). A blocked change blocks the later ones of its namespace, so unrelated jobs should
-// use different namespaces. If only the leader cannot write to the origin, it transfers its
+// (backlog.go). A blocked change holds up only those that wait for it, and so no job in another
+// directory. If only the leader cannot write to the origin, it transfers its
 // leadership (transfer.go).
 //
 // For example, suppose that the leader crashes between steps 5 and 6. The next leader finds the
@@ -60,10 +60,8 @@ import (
 // state machine would let the dirty bytes grow throughout an outage.
 
 const (
-	// maxTasks limits the number of queued writes and deletes that are being uploaded at a time.
-	// Writes to files that grow by appends do not count, because their uploads are deferred, and
-	// they would keep other uploads from starting while they wait.
-	maxTasks = 256
+	// readBatch is the number of changes that are read from the queue at a time.
+	readBatch = 256
 	// maxServerSideCopies limits the number of values that the origin is copying at a time. A value
 	// counts once for each of its parts, but at most maxCopyWeight times.
 	maxServerSideCopies = 128
@@ -111,10 +109,9 @@ type Cluster interface {
 	Describe(ctx context.Context, key string) (layout.Description, error)
 	// Read returns the bytes of a large value.
 	Read(ctx context.Context, m layout.Manifest) ([]byte, error)
-	// SendPart has some node upload the bytes of m as part p of the multipart upload u. The change
-	// parameter is the Raft log index of the queued write that u belongs to. SendPart limits the
-	// number of parts in flight.
-	SendPart(ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
+	// SendPart has some node upload the bytes of m as part p of the multipart upload u. c is the
+	// change that u belongs to. SendPart limits the number of parts in flight.
+	SendPart(ctx context.Context, c *kvdv1.Change, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
 	// Alone reports whether this node is the only one, and so stores all data itself.
 	Alone() bool
 	// DeleteWait returns how much longer a request of an earlier cluster may arrive in the origin.
@@ -148,19 +145,18 @@ type uploader struct {
 	serverSideCopies *semaphore.Weighted
 	sharedParts      chan struct{} // a semaphore; see maxSharedParts
 	pauses           chan pause
-
-	mu    sync.Mutex
-	tasks []*task // in order of their changes
+	dispatcher       *dispatcher
 }
 
-// A pause is a request to stop all tasks, call work, and start the tasks again.
+// A pause is a request to stop the tasks of some changes, call work, and start them again.
 type pause struct {
-	work   func() error
-	result chan<- error
+	indexes []uint64
+	work    func() error
+	result  chan<- error
 }
 
 func newUploader(cfg uploaderConfig) *uploader {
-	return &uploader{
+	u := &uploader{
 		uploaderConfig:   cfg,
 		queue:            cfg.shard.Queue(cfg.scope.Namespace),
 		originClock:      &originClock{local: cfg.clock, originNow: cfg.origin.Now},
@@ -168,110 +164,87 @@ func newUploader(cfg uploaderConfig) *uploader {
 		sharedParts:      make(chan struct{}, maxSharedParts),
 		pauses:           make(chan pause),
 	}
+	u.dispatcher = newDispatcher(u.queue, u.newTask)
+	return u
 }
 
 // run uploads the namespace's queued writes and deletes to the origin until ctx is done.
 func (u *uploader) run(ctx context.Context) {
-	// The monitor, which scans for values that have lost data, keeps running while uploads are
-	// paused to drop writes from the queue. The two cannot interfere, because the monitor evicts
-	// only values that have already been uploaded.
-	var monitoring sync.WaitGroup
-	defer monitoring.Wait()
-	monitoring.Go(func() { u.monitor.Run(ctx) })
-	for ctx.Err() == nil {
-		// Uploads start only after a scan for queued writes whose data is lost. Otherwise, if a file of
-		// a checkpoint were lost, a later file that declares the checkpoint complete could reach the
-		// origin before the loss is noticed.
-		u.monitor.Scan()
-		working, stop := context.WithCancel(ctx)
-		var wg sync.WaitGroup
-		wg.Go(func() { u.dispatch(working, &wg) })
-		wg.Go(func() { u.learn(working) })
-		var p pause
+	// Uploads start only after a scan for lost data, on which checkEarlier relies.
+	u.monitor.Scan()
+	defer u.dispatcher.running.Wait()
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { u.monitor.Run(ctx) })
+	wg.Go(func() { u.learn(ctx) })
+	wg.Go(func() { u.watchLog(ctx) })
+	wg.Go(func() { u.dispatch(ctx) })
+	for {
 		select {
-		case p = <-u.pauses:
-		case <-ctx.Done():
-		}
-		stop()
-		wg.Wait()
-		// All upload tasks have stopped, so p.work can drop writes from the queue with no risk that
-		// a task is sending them. The next iteration starts new tasks for the remaining writes.
-		if p.work != nil {
+		case p := <-u.pauses:
+			u.dispatcher.pause(p.indexes)
 			err := p.work()
-			// The stopped tasks are forgotten, or their errors would still be reported for writes
-			// that p.work has dropped from the queue.
-			u.forgetTasks()
+			u.monitor.Scan()
+			u.dispatcher.resume(ctx)
 			p.result <- err
+		case <-ctx.Done():
+			return
 		}
 	}
 }
 
-// whilePaused stops all tasks, calls work, and restarts the tasks. ctx must be done once run has
-// returned, or the call could block forever.
-func (u *uploader) whilePaused(ctx context.Context, work func() error) error {
+// whilePaused calls work while the changes with the given log indexes have no running task, so that
+// it can discard them. ctx must be done once run has returned, or the call could block forever.
+func (u *uploader) whilePaused(ctx context.Context, indexes []uint64, work func() error) error {
 	result := make(chan error, 1)
 	select {
-	case u.pauses <- pause{work, result}:
+	case u.pauses <- pause{indexes, work, result}:
 		return <-result
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-// dispatch starts an upload task for each queued write or delete in order, and waits for more to be
-// queued, until ctx is done.
-func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
-	var turns order
-	slots := semaphore.NewWeighted(maxTasks)
-	for next := uint64(0); ctx.Err() == nil; {
+// watchLog notifies the dispatcher of each entry that may have queued a change, until ctx is done.
+func (u *uploader) watchLog(ctx context.Context) {
+	for ctx.Err() == nil {
 		applied := u.shard.AppliedIndex()
-		changes, err := u.read(next)
-		if err != nil {
+		if u.queue.NumDirectories() > 0 {
+			u.dispatcher.changed.Notify()
+		}
+		_ = u.shard.WaitApplied(ctx, applied+1) // WaitApplied fails only if ctx is done
+	}
+}
+
+// dispatch starts tasks whenever it can, until ctx is done.
+func (u *uploader) dispatch(ctx context.Context) {
+	for ctx.Err() == nil {
+		if err := u.dispatcher.dispatch(ctx, u.shard.AppliedIndex()); err != nil {
 			u.log.Warn("failed to read the upload queue; will retry", "err", err)
 			syncutil.Sleep(ctx, maxRetryDelay)
 			continue
 		}
-		if len(changes) == 0 {
-			_ = u.shard.WaitApplied(ctx, applied+1) // WaitApplied fails only if ctx is done
-		}
-		for _, c := range changes {
-			weight := int64(1)
-			if c.Log {
-				weight = 0
-			}
-			if slots.Acquire(ctx, weight) != nil {
-				return
-			}
-			next = c.Index + 1
-			t := u.add(c, turns.add(c))
-			wg.Go(func() {
-				defer slots.Release(weight)
-				if t.run(ctx) {
-					u.remove(t)
-				}
-			})
+		select {
+		case <-u.dispatcher.changed:
+		case <-ctx.Done():
 		}
 	}
 }
 
-// read returns up to maxTasks queued writes and deletes, starting at the given Raft log index.
+// read returns up to readBatch queued writes and deletes, starting at the given Raft log index.
 func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	if u.shard.Usage(u.scope.Namespace).DirtyChanges == 0 {
-		// An empty queue is not scanned. The shortcut matters because dispatch calls read after
-		// every Raft log entry that the shard applies, and the queue is usually empty.
 		return nil, nil
 	}
 	err = u.queue.Scan(from, func(c *kvdv1.Change) bool {
 		changes = append(changes, c)
-		return len(changes) < maxTasks
+		return len(changes) < readBatch
 	})
 	return changes, err
 }
 
-// add creates and registers the task that uploads the queued write or delete c to the origin. The
-// caller starts the task.
-func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
-	t := &task{
+func (u *uploader) newTask(c *kvdv1.Change, turn *turn) *task {
+	return &task{
 		uploaderConfig:   &u.uploaderConfig,
 		originClock:      u.originClock,
 		turn:             turn,
@@ -282,59 +255,9 @@ func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
 		change:           c,
 		alone:            u.cluster.Alone(),
 	}
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.tasks = append(u.tasks, t)
-	return t
 }
 
-func (u *uploader) remove(t *task) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.tasks = slices.DeleteFunc(u.tasks, func(other *task) bool { return other == t })
-	t.end()
-}
-
-func (u *uploader) forgetTasks() {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.tasks = nil
-}
-
-func (u *uploader) currentTasks() []*task {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return slices.Clone(u.tasks)
-}
-
-// describe adds to b which nodes store the queued data, and the progress and first failure of the
-// uploads to the origin.
-func (u *uploader) describe(b *kvdv1.Backlog) {
-	b.Pieces = u.dirtyPieces()
-	lost := u.lostChanges()
-	b.LostChanges = int64(len(lost))
-	// A queued write that has lost its data is reported as an error, which makes a waiting flush
-	// give up. The error is withheld while earlier writes are still uploading successfully, so that
-	// the flush waits for everything that can be saved.
-	if len(lost) > 0 && lost[0].Index <= b.Through && !u.progressesBefore(lost[0].Index) {
-		b.BlockedKey = layout.WriteBackName(lost[0].Key)
-		b.Error = rpcerr.Item(u.lossError(lost))
-	}
-	for _, t := range u.currentTasks() {
-		if t.index > b.Through {
-			break
-		}
-		b.SentBytes = min(b.SentBytes+t.sent.Load(), b.Bytes)
-		if until := t.unsettledUntil.Load(); until != nil && time.Now().Before(*until) {
-			b.AwaitsLateRequest = true
-		}
-		if f := t.failure.Load(); f != nil && !f.isLoss() && b.Error == nil {
-			b.BlockedKey = []byte(t.key())
-			b.Error = f.err
-			b.ErrorAgeMs = time.Since(f.began).Milliseconds()
-		}
-	}
-}
+func (u *uploader) currentTasks() []*task { return u.dispatcher.all() }
 
 // dirtyPieces describes the copies of the dirty and open pieces. It returns nil before the first
 // scan.
@@ -345,14 +268,11 @@ func (u *uploader) dirtyPieces() *kvdv1.DirtyPieces {
 	return nil
 }
 
-// expedite starts the deferred uploads of files that grow by appends, for writes up to the given
-// Raft log index. It misses writes for which dispatch has not yet started a task, so a caller that
-// waits for the uploads must call it repeatedly.
-func (u *uploader) expedite(through uint64) {
-	for _, t := range u.currentTasks() {
-		if t.index <= through {
-			t.expedited.Notify()
-		}
+// expedite ends the deferral of the logs up to a log index in the directories that overlap a prefix.
+// It misses those that have no task yet, so a caller that waits for them must call it repeatedly.
+func (u *uploader) expedite(prefix string, through uint64) {
+	for _, t := range u.dispatcher.tasksOf(u.queue.Directories(prefix, wholeQueue), through) {
+		t.expedited.Notify()
 	}
 }
 
@@ -381,13 +301,22 @@ func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 // key's oldest queued writes have lost their data, it removes only those, because the later ones
 // can still be uploaded. Otherwise it removes all of them.
 func (u *uploader) discard(ctx context.Context, key []byte) error {
-	return u.whilePaused(ctx, func() error { return u.discardStopped(ctx, key) })
+	queued, err := u.queue.ChangesOf(key)
+	if err != nil {
+		return err
+	}
+	var indexes []uint64
+	for _, c := range queued {
+		indexes = append(indexes, c.Index)
+	}
+	return u.whilePaused(ctx, indexes, func() error { return u.discardStopped(ctx, key, indexes) })
 }
 
-// discardStopped does the work of discard. No task may be running.
-func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
+// discardStopped does the work of discard while the changes with the given indexes are paused. Any
+// newer changes of the key wait for those, unless they have all been uploaded just before.
+func (u *uploader) discardStopped(ctx context.Context, key []byte, paused []uint64) error {
 	queued, err := u.queue.ChangesOf(key)
-	if err != nil || len(queued) == 0 {
+	if err != nil || len(queued) == 0 || !slices.Contains(paused, queued[0].Index) {
 		return err
 	}
 	// The requests to the origin get a short timeout, because it must be possible to drop writes from

@@ -49,8 +49,9 @@ import (
 //
 // # Rules
 //
-//   - Two changes are merged only if all queued changes between them are logs. The origin then
-//     skips a state of the key, but sees no ordered changes out of order.
+//   - Two changes are merged only if their writers have declared the same directory, and all
+//     changes between them in overlapping directories (order.go) are logs. The origin then skips a
+//     state of the key, but sees no ordered changes out of order.
 //   - A frozen change keeps its value, because the origin may already have a part of it.
 //   - Deletes are not merged, and a put that copies another key is not merged into an earlier
 //     change. Each must wait for other changes, which may lie between the two.
@@ -144,7 +145,8 @@ func (s *Shard) canMerge(namespace uint32, c, next *kvdv1.Change) bool {
 	if !bytes.Equal(c.Directory, next.Directory) {
 		return false
 	}
-	return !s.outline.hasOrderedBetween(namespace, c.Index, next.Index) || chaos.Broken(chaos.MergedAcross)
+	separated := s.Queue(namespace).hasOrderedBetween(string(c.Directory), c.Index, next.Index)
+	return !separated || chaos.Broken(chaos.MergedAcross)
 }
 
 // merge makes the queued write c upload the value of next, the following write of the same key, and

@@ -25,15 +25,11 @@ import (
 // Waiting is transitive. Jobs in runs/a and runs/b are thus independent, until a writer of all of
 // runs makes a change: that waits for both, and the next changes of both wait for it.
 //
-// The same relation orders the uploads and bounds what a failure holds up or discards.
+// The same relation orders the uploads and bounds what a failure holds up or discards. The
+// uploader relaxes it for a large file that turns out to be new (Change.Opened).
 
 // Overlap reports whether one of two directories, or prefixes of names, contains the other.
-func Overlap(a, b string) bool {
-	if chaos.Broken(chaos.NestedUnordered) {
-		return a == b
-	}
-	return strings.HasPrefix(a, b) || strings.HasPrefix(b, a) || chaos.Broken(chaos.SiblingsOrdered)
-}
+func Overlap(a, b string) bool { return strings.HasPrefix(a, b) || strings.HasPrefix(b, a) }
 
 // A ChangeSet is a set of one namespace's queued changes, in which the predecessors of a change can
 // be found without a scan. It keeps only their log indexes. The zero value is empty. It is not safe
@@ -67,7 +63,8 @@ func (s *ChangeSet) update(c *kvdv1.Change, apply func(*indexLists, string, uint
 // Blocks reports whether the set has a predecessor of c. To find all changes that wait for the set,
 // go through the queue in order, and add each change that the set blocks.
 func (s *ChangeSet) Blocks(c *kvdv1.Change) bool {
-	for _, predecessors := range []iter.Seq[uint64]{s.KeyPredecessors(c), s.OrderedPredecessors(c), s.LogPredecessors(c)} {
+	kinds := []iter.Seq[uint64]{s.KeyPredecessors(c), s.OrderedPredecessors(c), s.LogPredecessors(c)}
+	for _, predecessors := range kinds {
 		for range predecessors {
 			return true
 		}
@@ -140,7 +137,10 @@ func (m *indexLists) remove(name string, index uint64) {
 // overlapping returns the lists of the directories that overlap one, the oldest list first.
 func (m *indexLists) overlapping(directory string) (lists [][]uint64) {
 	for other, list := range *m {
-		if Overlap(directory, other) {
+		if other != directory && chaos.Broken(chaos.NestedUnordered) {
+			continue
+		}
+		if Overlap(directory, other) || chaos.Broken(chaos.SiblingsOrdered) {
 			lists = append(lists, list)
 		}
 	}

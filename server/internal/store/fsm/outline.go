@@ -2,73 +2,123 @@ package fsm
 
 import (
 	"cmp"
+	"context"
+	"iter"
 	"slices"
+	"strings"
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A queueOutline has the position and size of each change in a shard's upload queues. A job queues
-// a file and a log for each rank, and each rank then appends or flushes. If those requests read the
-// queue's records, the work would grow with the square of the ranks.
+// A queueOutline has the position, name and size of each change in a shard's upload queues, by the
+// directory that its writer has declared. One queue serves many jobs, each of which queues a file
+// and a log for each rank. If appends, flushes or the uploader read the queue's records, their work
+// would grow with the square of the ranks, and with the backlogs of other jobs.
 //
 // The outline is derived from the auxChange records, and rebuilt by Load. All replicas therefore
-// have the same one at the same log index, and the state machine may depend on it. It is safe for
-// concurrent use.
+// have the same one at the same log index, and the state machine may depend on it. Other readers
+// see the effect of an entry before the engine has committed it. It is safe for concurrent use.
 type queueOutline struct {
-	mu    sync.Mutex
-	lists map[outlineKey][]outlineEntry // each is sorted by index, and none is empty
+	mu         sync.Mutex
+	namespaces map[uint32]directoryList
+	// deletedAt is an applied index at which the engine has committed all deletions so far.
+	deletedAt uint64
 }
 
-// An outlineKey selects a namespace's logs, or its ordered changes.
-type outlineKey struct {
-	namespace uint32
-	log       bool
+// A directoryList has the directories of one namespace that have changes, sorted by name.
+type directoryList []*directoryOutline
+
+type directoryOutline struct {
+	name          string
+	ordered, logs entryList
+	bytes         int64
 }
+
+// An entryList is sorted by index.
+type entryList []outlineEntry
 
 type outlineEntry struct {
 	index uint64
 	size  int64
+	name  string
 }
 
-func searchOutline(list []outlineEntry, index uint64) (position int, found bool) {
-	return slices.BinarySearchFunc(list, index, func(e outlineEntry, index uint64) int {
-		return cmp.Compare(e.index, index)
-	})
+func (l entryList) search(index uint64) (position int, found bool) {
+	return slices.BinarySearchFunc(l, index, func(e outlineEntry, index uint64) int { return cmp.Compare(e.index, index) })
 }
 
-// save adds or updates a change. Whether a change is a log never changes.
+// after returns the entries above an index.
+func (l entryList) after(index uint64) entryList {
+	i, found := l.search(index)
+	if found {
+		i++
+	}
+	return l[i:]
+}
+
+func (d *directoryOutline) lists() [2]entryList { return [2]entryList{d.ordered, d.logs} }
+
+func (d *directoryOutline) listOf(c *kvdv1.Change) *entryList {
+	if c.Log {
+		return &d.logs
+	}
+	return &d.ordered
+}
+
+// next returns the index of the first change above an index, or zero.
+func (d *directoryOutline) next(after uint64) (index uint64) {
+	for _, list := range d.lists() {
+		if later := list.after(after); len(later) > 0 && (index == 0 || later[0].index < index) {
+			index = later[0].index
+		}
+	}
+	return index
+}
+
+func (l directoryList) search(name string) (position int, found bool) {
+	return slices.BinarySearchFunc(l, name, func(d *directoryOutline, name string) int { return cmp.Compare(d.name, name) })
+}
+
+// save adds or updates a change. Its directory never changes, nor whether it is a log.
 func (o *queueOutline) save(namespace uint32, c *kvdv1.Change) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	key := outlineKey{namespace, c.Log}
-	list := o.lists[key]
-	i, found := searchOutline(list, c.Index)
-	if found {
-		list[i].size = c.Size
-		return
+	if o.namespaces == nil {
+		o.namespaces = map[uint32]directoryList{}
 	}
-	if o.lists == nil {
-		o.lists = map[outlineKey][]outlineEntry{}
+	at, found := o.namespaces[namespace].search(string(c.Directory))
+	if !found {
+		o.namespaces[namespace] = slices.Insert(o.namespaces[namespace], at, &directoryOutline{name: string(c.Directory)})
 	}
-	o.lists[key] = slices.Insert(list, i, outlineEntry{c.Index, c.Size})
+	d := o.namespaces[namespace][at]
+	list := d.listOf(c)
+	i, found := list.search(c.Index)
+	if !found {
+		*list = slices.Insert(*list, i, outlineEntry{index: c.Index, name: string(layout.WriteBackName(c.Key))})
+	}
+	d.bytes += c.Size - (*list)[i].size
+	(*list)[i].size = c.Size
 }
 
-func (o *queueOutline) delete(namespace uint32, c *kvdv1.Change) {
+// delete removes a change. applied is the shard's applied index before the current batch.
+func (o *queueOutline) delete(namespace uint32, c *kvdv1.Change, applied uint64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	key := outlineKey{namespace, c.Log}
-	list := o.lists[key]
-	switch i, found := searchOutline(list, c.Index); {
-	case !found:
-	case len(list) == 1:
-		delete(o.lists, key)
-	case i < len(list)/2:
-		// Most changes leave near the front of a queue that may be long, so move the earlier ones.
-		copy(list[1:], list[:i])
-		o.lists[key] = list[1:]
-	default:
-		o.lists[key] = slices.Delete(list, i, i+1)
+	at, found := o.namespaces[namespace].search(string(c.Directory))
+	if !found {
+		return
+	}
+	o.deletedAt = applied + 1
+	d := o.namespaces[namespace][at]
+	list := d.listOf(c)
+	if i, found := list.search(c.Index); found {
+		d.bytes -= (*list)[i].size
+		*list = deleteAt(*list, i)
+	}
+	if len(d.ordered)+len(d.logs) == 0 {
+		o.namespaces[namespace] = slices.Delete(o.namespaces[namespace], at, at+1)
 	}
 }
 
@@ -76,30 +126,136 @@ func (o *queueOutline) delete(namespace uint32, c *kvdv1.Change) {
 func (o *queueOutline) set(other *queueOutline) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.lists = other.lists
+	o.namespaces = other.namespaces
 }
 
-// hasOrderedBetween reports whether a change that is not a log lies strictly between two indexes.
-func (o *queueOutline) hasOrderedBetween(namespace uint32, low, high uint64) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	ordered := o.lists[outlineKey{namespace, false}]
-	i, _ := searchOutline(ordered, low+1)
-	return i < len(ordered) && ordered[i].index < high
-}
-
-// sizeThrough implements Queue.SizeThrough.
-func (o *queueOutline) sizeThrough(namespace uint32, index uint64) (changes, bytes int64) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	for _, log := range []bool{false, true} {
-		for _, e := range o.lists[outlineKey{namespace, log}] {
-			if e.index > index {
-				break
+// overlapping yields the directories that overlap a prefix, in order of their names. It holds the
+// outline's lock meanwhile.
+func (q Queue) overlapping(prefix string) iter.Seq[*directoryOutline] {
+	return func(yield func(*directoryOutline) bool) {
+		o := &q.shard.outline
+		o.mu.Lock()
+		defer o.mu.Unlock()
+		all := o.namespaces[q.namespace]
+		for end := range len(prefix) {
+			if end > 0 && prefix[end-1] != '/' {
+				continue
 			}
-			changes++
-			bytes += e.size
+			if above, found := all.search(prefix[:end]); found && !yield(all[above]) {
+				return
+			}
+		}
+		first, _ := all.search(prefix)
+		for _, d := range all[first:] {
+			if !strings.HasPrefix(d.name, prefix) || !yield(d) {
+				return
+			}
 		}
 	}
-	return changes, bytes
+}
+
+// hasOrderedBetween reports whether a directory, or one that overlaps it, has a change that is not a
+// log strictly between two indexes.
+func (q Queue) hasOrderedBetween(directory string, low, high uint64) bool {
+	for d := range q.overlapping(directory) {
+		if later := d.ordered.after(low); len(later) > 0 && later[0].index < high {
+			return true
+		}
+	}
+	return false
+}
+
+// A Directory summarizes the queued changes of the writers that have declared one directory.
+type Directory struct {
+	Name           string
+	Changes, Bytes int64
+	// Oldest is the log index of the oldest change. The other two are those of the oldest log and the
+	// oldest other change, or zero.
+	Oldest, OldestLog, OldestOrdered uint64
+}
+
+// Directories summarizes the changes up to a log index, for each directory that has some and
+// overlaps a prefix. The oldest comes first. It reads no record, and may already reflect an entry
+// that is still being applied.
+func (q Queue) Directories(prefix string, through uint64) (directories []Directory) {
+	for d := range q.overlapping(prefix) {
+		if oldest := d.next(0); oldest <= through {
+			directories = append(directories, d.summarize(through))
+		}
+	}
+	slices.SortFunc(directories, func(a, b Directory) int { return cmp.Compare(a.Oldest, b.Oldest) })
+	return directories
+}
+
+func (d *directoryOutline) summarize(through uint64) Directory {
+	summary := Directory{Name: d.name, Bytes: d.bytes, Oldest: d.next(0)}
+	include := func(list entryList) (oldest uint64) {
+		later := list.after(through)
+		for _, e := range later {
+			summary.Bytes -= e.size
+		}
+		if len(later) == len(list) {
+			return 0
+		}
+		summary.Changes += int64(len(list) - len(later))
+		return list[0].index
+	}
+	summary.OldestLog = include(d.logs)
+	summary.OldestOrdered = include(d.ordered)
+	return summary
+}
+
+// AwaitRemovals waits until the records reflect the entries that have made Directories or LastUnder
+// omit a change. Only then can a reader tell whether the change was uploaded or discarded.
+func (q Queue) AwaitRemovals(ctx context.Context) error {
+	o := &q.shard.outline
+	o.mu.Lock()
+	deletedAt := o.deletedAt
+	o.mu.Unlock()
+	return q.shard.WaitApplied(ctx, deletedAt)
+}
+
+// NumDirectories returns the number of directories that have queued changes.
+func (q Queue) NumDirectories() int {
+	o := &q.shard.outline
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return len(o.namespaces[q.namespace])
+}
+
+// LastUnder returns the log index of the last queued change whose name has a prefix, or zero.
+func (q Queue) LastUnder(prefix string) (last uint64) {
+	for d := range q.overlapping(prefix) {
+		for _, list := range d.lists() {
+			for _, e := range slices.Backward(list.after(last)) {
+				if strings.HasPrefix(e.name, prefix) {
+					last = e.index
+					break
+				}
+			}
+		}
+	}
+	return last
+}
+
+// Next returns the oldest change that lies beyond its directory's cursor, among the directories that
+// overlap a prefix. A cursor is a log index. The index is zero if there is no such change.
+func (q Queue) Next(prefix string, cursors map[string]uint64) (directory string, index uint64) {
+	for d := range q.overlapping(prefix) {
+		if next := d.next(cursors[d.name]); next != 0 && (index == 0 || next < index) {
+			directory = d.name
+			index = next
+		}
+	}
+	return directory, index
+}
+
+// DirectoriesBeyond returns the directories that have a change beyond their cursors.
+func (q Queue) DirectoriesBeyond(cursors map[string]uint64) (names []string) {
+	for d := range q.overlapping("") {
+		if d.next(cursors[d.name]) != 0 {
+			names = append(names, d.name)
+		}
+	}
+	return names
 }

@@ -170,10 +170,10 @@ func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
 	return scanChanges(q.shard.Store, auxChange, q.namespace, max(from, watermark), f)
 }
 
-// SizeThrough returns the number of queued changes up to a Raft log index, and the sum of their
-// sizes. It reads no record, and may already omit a change that Scan still finds.
-func (q Queue) SizeThrough(index uint64) (changes, bytes int64) {
-	return q.shard.outline.sizeThrough(q.namespace, index)
+// Watermarks is like Watermark, but also has the watermark of each directory.
+func (q Queue) Watermarks() (layout.Watermarks, error) {
+	v, _, err := q.shard.Store.Get(q.namespace, layout.WatermarkKey(q.namespace))
+	return v.Data, err
 }
 
 // ScanClean calls f for each value that can be evicted because the origin has it too, in the order

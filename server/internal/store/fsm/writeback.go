@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"math"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -26,6 +27,7 @@ import (
 // has it, and clean afterwards. The watermark is a log index up to which no change is queued any
 // longer. It is stored as a key, so that clients can read it: a value counts as dirty if its
 // version is above the watermark. A dirty flag in each value would mean writing each value twice.
+// The key also has a watermark for each directory (order.go), which other jobs cannot hold back.
 //
 // Two kinds of values have no bytes in the cluster. A stub is a manifest that names a version of an
 // object in the origin. A tombstone marks a deleted key, and hides the object that the origin or an
@@ -58,8 +60,7 @@ import (
 //  2. A key that has a queued change or an origin state has a record, if only a tombstone. Reads
 //     thus never fall back to an outdated object, and deleting a namespace's keys finds all its
 //     state.
-//  3. No queued change has an index at or below the watermark. A flush can therefore wait for one
-//     number.
+//  3. No queued change has an index at or below the watermark of the namespace or its directory.
 //  4. The changes of a key leave the queue in order, and only the first can be frozen. An older
 //     value thus never replaces a newer one in the origin.
 
@@ -218,7 +219,7 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 // usage. c must equal the stored record, or the wrong amount would be subtracted.
 func (s *Shard) deleteChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	s.usage.addChange(namespace, auxChange, c, -1)
-	s.outline.delete(namespace, c)
+	s.outline.delete(namespace, c, s.AppliedIndex())
 	return b.DeleteAux(auxChange, changeKey(namespace, c.Index))
 }
 
@@ -542,23 +543,15 @@ func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []by
 	return s.remove(b, index, namespace, key, 0, layout.StateDeleted)
 }
 
-// advanceWatermark moves a namespace's watermark, the Raft log index up to which no write awaits
-// upload, to just before its oldest queued change. If the queue is empty, the watermark becomes
-// index, the index of the entry that is being applied.
+// advanceWatermark moves the watermarks of a namespace and its directories to just before their
+// oldest queued changes. Where there is none, the watermark becomes index, the index of the entry
+// that is being applied.
 func (s *Shard) advanceWatermark(b *engine.Batch, index uint64, namespace uint32) error {
-	old, err := loadWatermark(b, namespace)
-	if err != nil {
-		return err
+	var behind []layout.DirectoryWatermark
+	for _, d := range s.Queue(namespace).Directories("", math.MaxUint64) {
+		behind = append(behind, layout.DirectoryWatermark{Directory: d.Name, Index: d.Oldest - 1})
 	}
-	watermark := index
-	err = scanChanges(b, auxChange, namespace, old, func(oldest *kvdv1.Change) bool {
-		watermark = oldest.Index - 1
-		return false
-	})
-	if err != nil || watermark == old {
-		return err
-	}
-	v := engine.Value{Data: layout.EncodeWatermark(watermark), Version: index}
+	v := engine.Value{Data: layout.EncodeWatermarks(behind, index), Version: index}
 	return s.replace(b, index, namespace, layout.WatermarkKey(namespace), v)
 }
 

@@ -50,7 +50,11 @@ func (r *fixture) step(action kvdv1.WriteBackOp_Action, index uint64, originVers
 func (r *fixture) queued() (changes []*kvdv1.Change) {
 	var size int64
 	requireSize := func(through uint64) {
-		count, bytes := r.shard.Queue(1).SizeThrough(through)
+		var count, bytes int64
+		for _, d := range r.shard.Queue(1).Directories("", through) {
+			count += d.Changes
+			bytes += d.Bytes
+		}
 		require.EqualValues(r.t, len(changes), count)
 		require.Equal(r.t, size, bytes)
 	}

@@ -12,6 +12,8 @@ import (
 // A Claim is a write's request for space under the dirty limit of a writable namespace, which
 // bounds the data that has yet to reach the origin. Sizes are in bytes.
 type Claim struct {
+	// Directory is the one that the writer has declared.
+	Directory string
 	// Bytes is the space that the write needs in addition to what it has already reserved.
 	Bytes int64
 	// Size is the total size of the write's chunks so far.
@@ -44,7 +46,8 @@ func (s *Service) proposeReservation(
 		return nil, err
 	}
 	c := Claim{
-		Size: size,
+		Directory: string(op.GetDirectory()),
+		Size:      size,
 		// A multipart upload never needs more space, because each of its parts is a separate upload
 		// with its own reservation.
 		Grows: op.GetMultipart() == nil,
@@ -58,6 +61,7 @@ func (s *Service) proposeReservation(
 		}
 		held = min(rec.GetReservedBytes(), size)
 		c.Bytes = size - held
+		c.Directory = string(rec.GetDirectory())
 		c.Begun = true
 	}
 	bytes, release, err := s.cfg.WriteBack.ClaimRoom(ns, r, c)

@@ -80,9 +80,9 @@ type WriteBack interface {
 	// CheckLinks returns an error if a symbolic link in the namespace's origin is known to forbid a
 	// change of the object with the given name.
 	CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name string, kind origin.ChangeKind) error
-	// BlockedReason says why a namespace's uploads to its origin are blocked, or returns "" if they
-	// are not.
-	BlockedReason(namespace uint32) string
+	// BlockedReason says why the uploads of the writers that have declared a directory are blocked,
+	// or returns "" if they are not.
+	BlockedReason(namespace uint32, directory string) string
 	// ClaimRoom returns the number of bytes that a write may add to a namespace, or a status error.
 	// The bytes count as used until the caller calls release, which it does once the write has
 	// been applied or has failed. queue is the replica that leads the namespace's queue.

@@ -134,6 +134,7 @@ func (s *Service) checkPut(
 		op.Directory = req.GetDirectory()
 		op.SourceKey = req.GetSourceKey()
 		op.Log = req.GetLog()
+		op.Opened = s.opened(op)
 		return ns, op, s.checkWriteBackPut(ns, op)
 	}
 	return ns, op, nil
@@ -159,7 +160,7 @@ func (s *Service) put(
 	size := len(op.GetValue())
 	resp, err := s.write(ctx, op.GetKey(), putCommand(op, nowMs))
 	s.countPut(ns, size, resp)
-	return s.acknowledge(ctx, ns, resp, err)
+	return s.acknowledge(ctx, ns, op.GetDirectory(), resp, err)
 }
 
 func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteResponse) {
@@ -217,7 +218,7 @@ func (s *Service) Delete(
 		cmd.Format = fsm.WriteBackFormat
 	}
 	resp, err := s.write(ctx, req.GetKey(), cmd)
-	return s.acknowledge(ctx, ns, resp, err)
+	return s.acknowledge(ctx, ns, op.GetDirectory(), resp, err)
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal

@@ -36,7 +36,7 @@ const (
 // write, which might then never be uploaded. If the check fails, acknowledge reports the write's
 // outcome as unknown.
 func (s *Service) acknowledge(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, resp *kvdv1.WriteResponse, err error,
+	ctx context.Context, ns *kvdv1.NamespaceInfo, directory []byte, resp *kvdv1.WriteResponse, err error,
 ) (*kvdv1.WriteResponse, error) {
 	if err != nil || !ns.GetWritable() {
 		return resp, err
@@ -49,7 +49,7 @@ func (s *Service) acknowledge(
 			"the write may never reach %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
 	}
 	if resp != nil {
-		resp.UploadsBlocked = s.cfg.WriteBack.BlockedReason(ns.GetId())
+		resp.UploadsBlocked = s.cfg.WriteBack.BlockedReason(ns.GetId(), string(directory))
 	}
 	return resp, nil
 }
@@ -170,6 +170,12 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 	if err := s.checkNewObject(ns, op.GetKey(), op.GetAttributes()); err != nil {
 		return err
 	}
+	// A copy is ordered with the changes of its source only if their directories overlap.
+	if layout.IsWriteBackKey(op.GetSourceKey()) {
+		if err := checkDirectory(op.GetDirectory(), op.GetSourceKey()); err != nil {
+			return err
+		}
+	}
 	switch {
 	case op.GetExpiresUnixMs() != 0:
 		return rpcerr.Invalid("values in namespace %s cannot expire, because %s keeps them; omit the TTL",
@@ -200,7 +206,8 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 	// origin, but do not keep the space reserved until the put commits. Concurrent puts can
 	// therefore exceed the limit, but only slightly, because admission control bounds the total
 	// size of the requests in flight.
-	_, release, err := s.cfg.WriteBack.ClaimRoom(ns, r, Claim{Bytes: int64(len(op.GetValue()))})
+	claim := Claim{Directory: string(op.GetDirectory()), Bytes: int64(len(op.GetValue()))}
+	_, release, err := s.cfg.WriteBack.ClaimRoom(ns, r, claim)
 	if err != nil {
 		return err
 	}
@@ -323,6 +330,22 @@ func (s *Service) arrival(key []byte) *kvdv1.Arrival {
 		return nil
 	}
 	return &kvdv1.Arrival{Term: term, Commit: max(r.Raft.Status().Commit, r.MaxVisibleIndex())}
+}
+
+// opened returns the log index at which the value of a put was opened, if that is above the inline
+// size and neither a log nor a copy. Otherwise, or if this node cannot tell, it returns zero, which
+// orders the put by its commit.
+func (s *Service) opened(op *kvdv1.PutOp) uint64 {
+	r := s.replicas.Get(s.ShardOf(op.GetKey()))
+	if r == nil || !op.GetManifest() || op.GetLog() || len(op.GetSourceKey()) > 0 {
+		return 0
+	}
+	m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
+	if m.Size <= int64(s.cfg.MaxInlineBytes) {
+		return 0
+	}
+	rec, _ := r.Upload(m.ID[:]) // A failure to read is left to the state machine.
+	return rec.GetOpened()
 }
 
 // prefixItem returns the listing's item for a common prefix, under which the cursor's next key
