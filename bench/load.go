@@ -27,7 +27,9 @@ const (
 	minSampleBytes, maxSampleBytes = 55 << 10, 165 << 10
 )
 
-var loadScenarios = []string{"samples", "floor", "large", "reclaim", "read", "rename", "memory", "checkpoint", "logs"}
+var loadScenarios = []string{
+	"samples", "floor", "large", "reclaim", "read", "rename", "memory", "checkpoint", "logs", "jobs",
+}
 
 // loadBench measures the bulk data path against the limits of the machine.
 type loadBench struct {
@@ -71,6 +73,8 @@ func newLoad() *cobra.Command {
            back in a new process; compare with boto3
   logs     append to a file for a minute; count the bytes that the origin gets,
            and compare checkpoints beside it with checkpoints alone
+  jobs     measure how long jobs that share a bucket, and the ranks of one job,
+           wait for each other's uploads
 
 The disk limit is three writers that append the same bytes and sync every 16 MiB.`,
 		Example: `  go run ./bench load
@@ -151,6 +155,9 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	}
 	if o.selected("logs") {
 		o.measureLogs(ctx)
+	}
+	if o.selected("jobs") {
+		o.measureJobs(ctx)
 	}
 	if o.selected("memory") {
 		o.withCluster(ctx, "memory", o.measureBudget, fmt.Sprintf("--memory=%d", o.memory))

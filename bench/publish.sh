@@ -96,7 +96,7 @@ run_section() {
 		return
 		;;
 	save) bench=(bin/bench load --scenarios checkpoint) ;;
-	load) bench+=(--scenarios "${LOAD_SCENARIOS:-samples,floor,large,reclaim,read,rename,memory,logs}") ;;
+	load) bench+=(--scenarios "${LOAD_SCENARIOS:-samples,floor,large,reclaim,read,rename,memory,logs,jobs}") ;;
 	# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
 	mount) [ "$(id -u)" -ne 0 ] || bench=(unshare --mount "${bench[@]}") ;;
 	esac

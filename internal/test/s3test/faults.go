@@ -19,6 +19,8 @@ import (
 type Faults struct {
 	// Latency delays each response. In JSON it is in nanoseconds.
 	Latency time.Duration
+	// CompletionLatency, if it is longer, replaces Latency for the completion of a multipart upload.
+	CompletionLatency time.Duration
 	// BytesPerSecond limits the rate of each request and response, and thus of each connection.
 	BytesPerSecond int64
 	// RequestsPerSecond refuses the requests beyond that rate with 503 SlowDown. It allows bursts of

@@ -159,7 +159,11 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		body = faults.receive(r)
 		s.add(&s.counts.BytesIn, int64(len(body)))
 	}
-	faults.wait(r.Context(), faults.Latency)
+	latency := faults.Latency
+	if r.Method == http.MethodPost && r.URL.Query().Has("uploadId") {
+		latency = max(latency, faults.CompletionLatency)
+	}
+	faults.wait(r.Context(), latency)
 	s.mu.Lock()
 	s.roundTrips = max(s.roundTrips, roundTrip)
 	s.mu.Unlock()
