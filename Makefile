@@ -220,6 +220,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 		./server ./internal/test/sim ./cmd/kvd
 
 jepsen-controls: ## check the broken variants that chaos leaves out
+	$(GO) run ./jepsen --control rollback-unbounded,rollback-intransitive,fenced-by-key,resolved-loss-forgotten,append-resolves-loss
 	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
 	$(GO) run ./jepsen --control nested-unordered,siblings-ordered,new-file-unordered,overwrite-unordered

@@ -97,8 +97,9 @@ var (
 	// ErrReplaced means that a cluster refuses changes for good, because a successor has taken its state
 	// over. It wraps ErrReadOnly.
 	ErrReplaced = conn.ErrReplaced
-	// ErrPossibleLoss means that writes may have been lost before they reached the origin, as in a
-	// recovery from quorum loss. It lasts until an operator runs kvctl namespace acknowledge-loss.
+	// ErrPossibleLoss means that the origin may lack acknowledged writes, because a rollback has discarded
+	// them, or the cluster was lost or restored. It lasts until [Client.AcknowledgeLoss], or until the
+	// discarded keys have been replaced.
 	ErrPossibleLoss = conn.ErrPossibleLoss
 	// ErrFenced means that the Client was opened before writes may have been lost, and so can no longer
 	// change or flush anything. Its reads go on. Restart the job from its last complete checkpoint, with

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"fmt"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -24,10 +23,10 @@ func (c *Client) WritesBack() bool { return c.objects.WritesBack() }
 // opened. It is an opaque ASCII string of at most [MaxTimelineSize] bytes.
 //
 // A job must not go on after acknowledged writes were lost, because it would mark a checkpoint as complete
-// that lacks files. The cluster therefore fences every Client that was opened before a rollback of its
-// namespace, or before its cluster was replaced, whether or not it has written anything: its changes and
-// flushes fail with [ErrFenced] from then on. A replacement fences nobody if every cluster since the Client
-// was opened has stopped cleanly, with everything uploaded and without a rollback of the namespace.
+// that lacks files. The cluster therefore fences every Client that was opened before a rollback discarded a
+// key under its URL, or before its cluster was replaced, whether or not it has written anything: its changes
+// fail with [ErrFenced] from then on. A replacement fences nobody if every cluster since the Client was opened
+// has stopped cleanly, with everything uploaded.
 type Timeline = conn.Timeline
 
 // MaxTimelineSize is the length in bytes of the longest [Timeline].
@@ -72,8 +71,11 @@ func (c *Client) HasUnlistedWrites(ctx context.Context) (bool, error) {
 //
 // Flush waits through an outage of the origin until ctx is done. It fails as soon as a change meets an
 // obstacle that needs an operator: [ErrOriginConflict], [ErrOriginDenied], [ErrOriginFull], another
-// [ErrOrigin] or [ErrValueLost]. The changes stay queued in any case. If writes may have been lost, Flush
-// waits for the others and then returns [ErrPossibleLoss]. A fenced Client gets [ErrFenced] at once.
+// [ErrOrigin] or [ErrValueLost]. The changes stay queued in any case.
+//
+// If writes under prefix were lost since the Client was opened, Flush returns [ErrFenced] at once. For an
+// earlier loss that has not been acknowledged, it waits for the other changes and then returns
+// [ErrPossibleLoss]. With Config.Writable it ignores earlier rollbacks, so that a job can restart unattended.
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
 	err := c.objects.Flush(ctx, c.fullPrefix(prefix), progress)
 	if err == nil && c.mayNameObject {
@@ -118,25 +120,19 @@ const (
 	Discard = Resolution(kvdv1.ResolveRequest_RESOLUTION_DISCARD)
 )
 
-// Resolve unblocks a key that [Backlog] reports, even while the origin is down. It returns [ErrNotFound] if
-// the key has no dirty change, and requires admin permission on the namespace.
-//
-// It returns [ErrInvalid] if the Client has a [Client.Prefix]: a Backlog's keys include that and other keys do
-// not, and a mix-up would discard another key's writes.
+// Resolve unblocks a key that [Backlog] reports, even while the origin is down. Unlike there, the key does not
+// include [Client.Prefix]. Resolve returns [ErrNotFound] if the key has no dirty change, and requires
+// permission to write.
 func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
-	if len(c.prefix) > 0 {
-		return fmt.Errorf("resolve: %w: the URL is only a part of namespace %s; select that by name, and give the whole key",
-			ErrInvalid, c.Namespace())
-	}
-	return c.objects.Resolve(ctx, key, kvdv1.ResolveRequest_Resolution(r))
+	return c.objects.Resolve(ctx, c.fullPrefix(key), kvdv1.ResolveRequest_Resolution(r))
 }
 
-// A Rollback describes the changes that [Client.RollBack] discards: the oldest one that has lost its data
-// (see [ErrValueLost]), and all later ones. Its fields are:
+// A Rollback describes the changes that [Client.RollBack] discards: those under the Client's URL that have lost
+// their data (see [ErrValueLost]), and all that wait for them. Its fields are:
 //
 //	Changes int64 // their number; zero if none is lost
 //	Bytes   int64 // their size
-//	Earlier int64 // the number of earlier changes, which are kept
+//	Earlier int64 // the number of earlier changes of the same keys, which are kept
 //	Listed  []struct {
 //		Key    string
 //		Delete bool
@@ -145,15 +141,21 @@ func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
 //	} // the oldest 1,000, in order
 type Rollback = object.Rollback
 
-// PlanRollback describes what a rollback would discard. It requires admin permission on the namespace.
+// PlanRollback describes what a rollback would discard. It requires permission to write.
 func (c *Client) PlanRollback(ctx context.Context) (Rollback, error) {
 	return c.objects.PlanRollback(ctx)
 }
 
-// RollBack waits until the origin has the changes before a plan's, and then discards the plan's at once, so
-// that each of their keys has what the origin has. It fences all Clients of the namespace, including this one.
+// RollBack waits until the origin has a plan's earlier changes, and then discards the plan's at once, so that
+// each of their keys has what the origin has. It fences the Clients whose URLs contain one of those keys,
+// including this one.
 //
 // If the plan is outdated, as it is once a holder has returned, it discards nothing and returns [ErrConflict].
 func (c *Client) RollBack(ctx context.Context, plan Rollback) error {
 	return c.objects.RollBack(ctx, plan)
 }
+
+// AcknowledgeLoss ends the reports of [ErrPossibleLoss] under the Client's URL. It recovers nothing, ends no
+// fence, and requires permission to write. If a loss may also concern keys outside the URL, it returns that
+// error, which names the URL to use.
+func (c *Client) AcknowledgeLoss(ctx context.Context) error { return c.objects.AcknowledgeLoss(ctx) }

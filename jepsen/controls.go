@@ -118,6 +118,11 @@ var controls = []control{
 	{variant: "busy-slot-reused", sim: true},
 	{variant: "peer-unverified", sim: true},
 	{variant: "lost-change-skipped", sim: true},
+	{variant: "rollback-unbounded", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
+	{variant: "rollback-intransitive", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
+	{variant: "fenced-by-key", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
+	{variant: "resolved-loss-forgotten", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
+	{variant: "append-resolves-loss", pkg: "server/internal/checkpoint/writeback", test: "TestRollbackScope"},
 	{variant: "rows-unfenced", pkg: "server/internal/store/fsm", test: "TestPieceChanges"},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }

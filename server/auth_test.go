@@ -212,12 +212,16 @@ var allowedCallers = map[string][]string{
 
 	kvdv1.WriteBack_GetBacklog_FullMethodName: append([]string{whoWrites}, readers...),
 	kvdv1.WriteBack_Prune_FullMethodName:      writers,
-	kvdv1.WriteBack_Resolve_FullMethodName:    {whoAdmin, whoOperates, whoRoot},
-	kvdv1.WriteBack_Rollback_FullMethodName:   {whoAdmin, whoOperates, whoRoot},
+	kvdv1.WriteBack_Resolve_FullMethodName:    writers,
+	kvdv1.WriteBack_Rollback_FullMethodName:   writers,
 	kvdv1.WriteBack_Depart_FullMethodName:     {whoNode},
 	kvdv1.WriteBack_Evict_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode},
+
+	kvdv1.WriteBack_AcknowledgeLoss_FullMethodName: writers,
+	kvdv1.WriteBack_GetLosses_FullMethodName:       {whoNode},
+	kvdv1.WriteBack_RestoreLosses_FullMethodName:   {whoNode},
 
 	kvdv1.State_Permit_FullMethodName:    {whoNode},
 	kvdv1.State_Recall_FullMethodName:    {whoNode},
@@ -450,7 +454,8 @@ func callMethod(
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
 		kvdv1.Peer_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,
 		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
-		kvdv1.WriteBack_SendPart_FullMethodName,
+		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_AcknowledgeLoss_FullMethodName,
+		kvdv1.WriteBack_GetLosses_FullMethodName, kvdv1.WriteBack_RestoreLosses_FullMethodName,
 		kvdv1.WriteBack_Rollback_FullMethodName, kvdv1.Pieces_Open_FullMethodName, kvdv1.Pieces_Seal_FullMethodName,
 		kvdv1.Pieces_Locate_FullMethodName, kvdv1.Revisions_FindOverlaps_FullMethodName,
 		kvdv1.WriteBack_Depart_FullMethodName:

@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/admin"
 )
 
 // settleTimeout is how long after the end of all faults the jobs must work again. A request to the
@@ -104,14 +103,12 @@ func (o *operator) attend(namespace string) error {
 	alarm := o.flush(ctx, c)
 	causes := o.ledger.causesOf(namespace)
 	switch {
-	case errors.Is(alarm, client.ErrPossibleLoss) && !causes.serversLost:
+	case errors.Is(alarm, client.ErrPossibleLoss) && !causes.serversLost && !causes.holdersLost && !causes.revived:
 		o.violate(noFalseAlarm, "the servers left namespace %s clean, but: %v", namespace, alarm)
 	case errors.Is(alarm, client.ErrPossibleLoss):
 		o.logf("the operator acknowledges a possible loss in %s", namespace)
 		o.ledger.lossAcknowledged(namespace)
-		err = o.fleet.administer(func(ctx context.Context, a *admin.Client) error {
-			return a.AcknowledgeLoss(ctx, namespace)
-		})
+		err = c.AcknowledgeLoss(ctx)
 	case errors.Is(alarm, client.ErrValueLost) && causes.holdersLost && !o.rollsBack:
 		o.logf("the operator rolls %s back", namespace)
 		err = o.rollBack(ctx, c)

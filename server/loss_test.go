@@ -68,7 +68,7 @@ func (w placedFixture) loseCheckpoint(old, lost []byte) {
 	for _, value := range [][]byte{nil, lost} {
 		_, err = w.runs.Put(w.ctx, []byte("refused"), value)
 		require.ErrorIs(w.t, err, client.ErrValueLost)
-		require.ErrorContains(w.t, err, "kvctl -n runs resolve --rollback")
+		require.ErrorContains(w.t, err, "kvctl resolve "+w.runs.Origin()+"new/ --rollback")
 	}
 	_, err = w.runs.Delete(w.ctx, []byte("new/done"))
 	require.ErrorIs(w.t, err, client.ErrValueLost)
@@ -93,6 +93,8 @@ func TestRollBackALostCheckpoint(t *testing.T) {
 		w.cfg.Endpoints = []string{w.cfgs[0].ListenAddr}
 		w.runs = w.dial("runs")
 		w.store("next", old)
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
+		require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})
 	})
@@ -117,6 +119,8 @@ func TestNamespaceRollsBackByItself(t *testing.T) {
 		w.runs = w.dial("runs")
 		require.Equal(t, []string{"old/data"}, w.names(""))
 		w.store("next", old)
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
+		require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})
 	})

@@ -105,7 +105,7 @@ func TestSuccessorReportsPossibleLoss(t *testing.T) {
 		next.awaitReasons(health.PossibleLoss)
 		runs = next.dial("runs")
 		require.ErrorIs(t, next.flush(runs, time.Minute), client.ErrPossibleLoss)
-		require.NoError(t, next.admin.AcknowledgeLoss(next.ctx, "runs"))
+		next.acknowledgeLoss()
 
 		// Writes that have long been uploaded are no loss.
 		require.NoError(t, next.save(runs, "uploaded"))

@@ -291,7 +291,7 @@ func lateCreateReturns(t *testing.T, lifetime time.Duration) (returned bool) {
 
 		next := s.start(1, func(cfg *Config) { cfg.OriginRequestLifetime = lifetime })
 		next.awaitReasons(health.PossibleLoss)
-		require.NoError(t, next.admin.AcknowledgeLoss(next.ctx, "runs"))
+		next.acknowledgeLoss()
 		runs := next.dial("runs")
 		require.NoError(t, next.save(runs, "DONE"))
 		require.NoError(t, next.flush(runs, testLease), "saves do not wait")

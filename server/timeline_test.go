@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -70,6 +69,13 @@ func (c *stateCluster) commit(runs *client.Client, key string) {
 	require.NoError(c.t, c.flush(runs, time.Minute))
 }
 
+func (c *stateCluster) acknowledgeLoss() {
+	c.t.Helper()
+	runs := c.dial("runs")
+	require.NoError(c.t, runs.AcknowledgeLoss(c.ctx))
+	require.NoError(c.t, runs.Close())
+}
+
 func (c *stateCluster) fencedClients() string {
 	report, err := c.admin.Report(c.ctx)
 	require.NoError(c.t, err)
@@ -99,7 +105,7 @@ func TestTakeoverFencesEarlierClients(t *testing.T) {
 		require.False(t, c.holds())
 		require.ErrorContains(t, c.redial(idle.Timeline()).Flush(c.ctx, nil, nil), "until the lease")
 		c.awaitReasons(health.PossibleLoss)
-		require.NoError(t, c.admin.AcknowledgeLoss(c.ctx, "runs"))
+		c.acknowledgeLoss()
 		requireFenced(t, writer, "step-1")
 		requireFenced(t, idle, "step-1")
 		requireFenced(t, c.redial(idle.Timeline()), "step-1")
@@ -228,8 +234,7 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
-		c.create(admin.NamespaceSpec{Name: "other", Origin: "s3://files/other", Writable: true})
-		other := c.dial("other")
+		other := c.dial("s3://files/runs/other/")
 		runs := c.dial("runs")
 		c.commit(runs, "step-1")
 		setHook(c.files, failWith(origin.ErrUnavailable))
@@ -246,12 +251,22 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 			return plan.Changes > 0
 		})
 		require.NoError(t, runs.RollBack(c.ctx, plan))
+		later := c.dial("runs")
 		c.terminate()
 		c.wipe()
 		time.Sleep(time.Second)
 		require.True(t, c.holds(), "the lease was released")
 		requireFenced(t, runs, "step-1")
 		c.commit(other, "step-1")
+		err = c.flush(c.dial("runs"), time.Minute)
+		require.ErrorIs(t, err, client.ErrPossibleLoss)
+		require.ErrorContains(t, err, `"step-2"`)
+
+		c.acknowledgeLoss()
+		c.terminate()
+		c.wipe()
+		requireFenced(t, runs, "step-1")
+		c.commit(later, "step-3")
 	})
 }
 
@@ -282,7 +297,7 @@ func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
 		next.awaitReasons(health.PossibleLoss)
 		runs = next.dial("runs")
 		put(runs, "900")
-		require.NoError(t, next.admin.AcknowledgeLoss(next.ctx, "runs"))
+		next.acknowledgeLoss()
 		require.NoError(t, next.flush(runs, time.Minute))
 		next.terminate()
 
@@ -300,7 +315,7 @@ func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
 
 		// Its own writes come after the successor's.
 		require.NoError(t, runs.Resolve(revived.ctx, []byte("latest"), client.Discard))
-		require.NoError(t, revived.admin.AcknowledgeLoss(revived.ctx, "runs"))
+		revived.acknowledgeLoss()
 		put(runs, "1000")
 		require.NoError(t, revived.flush(runs, time.Minute))
 		requireLatest("1000")
@@ -326,7 +341,7 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 			err := c.flush(c.dial("runs"), time.Minute)
 			require.ErrorIs(t, err, client.ErrOriginConflict)
 			require.ErrorContains(t, err, key)
-			require.ErrorContains(t, err, "resolve --rollback")
+			require.ErrorContains(t, err, "--rollback")
 		}
 		old := s.startFirst(1)
 		runs := old.dial("runs")
@@ -340,7 +355,7 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 
 		next := s.start(1)
 		next.awaitReasons(health.PossibleLoss)
-		require.NoError(t, next.admin.AcknowledgeLoss(next.ctx, "runs"))
+		next.acknowledgeLoss()
 		runs = next.dial("runs")
 		_, err := runs.Delete(next.ctx, []byte("step-1/shard"))
 		require.NoError(t, err)
@@ -364,7 +379,7 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 		require.NoError(t, err)
 		require.EqualValues(t, 2, plan.Changes)
 		require.NoError(t, runs.RollBack(c.ctx, plan))
-		require.NoError(t, c.admin.AcknowledgeLoss(c.ctx, "runs"))
+		c.acknowledgeLoss()
 		requireFenced(t, runs, "notes")
 
 		runs = c.dial("runs")

@@ -251,14 +251,14 @@ func TestPossibleLossIsReportedUntilAcknowledged(t *testing.T) {
 
 			err = w.runs.Flush(w.ctx, nil, nil)
 			require.ErrorIs(t, err, client.ErrPossibleLoss)
-			require.ErrorContains(t, err, "kvctl namespace acknowledge-loss runs")
+			require.ErrorContains(t, err, "kvctl resolve "+w.runs.Origin()+" --acknowledge")
 			require.ErrorIs(t, w.runs.Flush(w.ctx, []byte("other/"), nil), client.ErrPossibleLoss)
 			require.Contains(t, w.healthCodes(), health.PossibleLoss)
 			left := w.nodes[0].Flush(w.ctx, func(*kvdv1.Backlog) {})
 			require.NotNil(t, left[0].GetLoss())
 			require.Empty(t, w.nodes[0].cluster.Namespaces.ByName("data").GetPossibleLoss())
 
-			require.NoError(t, w.admin.AcknowledgeLoss(w.ctx, "runs"))
+			require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
 			w.flush()
 			require.NotContains(t, w.healthCodes(), health.PossibleLoss)
 		})

@@ -177,7 +177,7 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 	case reason == kvdv1.ErrorDetail_REASON_VALUE_LOST:
 		add(Degraded, ValueLost, "%s", b.GetError().GetMessage())
 	case b.GetLostChanges() > 0:
-		add(Degraded, ValueLost, "namespace %s has lost %s, and refuses new ones; kvctl -n %[1]s flush names them "+
+		add(Degraded, ValueLost, "namespace %s has lost %s, and holds back others; kvctl -n %[1]s flush names them "+
 			"once the earlier changes are uploaded", name, count(uint64(b.GetLostChanges()), "write"))
 	case reason == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
 		add(Degraded, UploadConflict, "%s: %s", state, b.GetError().GetMessage())

@@ -39,6 +39,7 @@ var s3Errors = []struct {
 	{client.ErrOriginArchived, apiError(http.StatusForbidden, "InvalidObjectState", "")},
 	// Not InternalError, which clients would retry and often report without its message.
 	{client.ErrValueLost, apiError(http.StatusConflict, "ValueLost", "")},
+	{client.ErrPossibleLoss, apiError(http.StatusConflict, "PossibleLoss", "")},
 	{client.ErrFenced, apiError(http.StatusConflict, "ClientFenced", "")},
 	{client.ErrQuotaExceeded, apiError(http.StatusForbidden, "QuotaExceeded", "")},
 	{client.ErrOutcomeUnknown, apiError(http.StatusInternalServerError, "InternalError", "")},

@@ -103,7 +103,7 @@ func New(cfg Config) *Gateway {
 		slots:      make(chan struct{}, cmp.Or(cfg.MaxRequests, DefaultMaxRequests)),
 	}
 	if _, ok := cfg.Keyring.Credentials(); ok {
-		g.clients.learnTimelines(cfg.Keyring.token)
+		g.clients.learnTimeline(cfg.Keyring.token)
 	}
 	g.app = fiber.New(fiber.Config{
 		ServerHeader:                 "kvd-s3",

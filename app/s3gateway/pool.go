@@ -25,7 +25,7 @@ type pool struct {
 	ctx      context.Context // canceled by close
 	cancel   context.CancelFunc
 
-	timelines *timelineTable
+	timeline sharedTimeline
 
 	mu      sync.Mutex
 	entries map[poolKey]*entry
@@ -53,18 +53,16 @@ type entry struct {
 func newPool(cfg client.Config, registry prometheus.Registerer) *pool {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &pool{
-		cfg:       cfg,
-		registry:  registry,
-		ctx:       ctx,
-		cancel:    cancel,
-		timelines: newTimelineTable(),
-		entries:   map[poolKey]*entry{},
+		cfg:      cfg,
+		registry: registry,
+		ctx:      ctx,
+		cancel:   cancel,
+		entries:  map[poolKey]*entry{},
 	}
 }
 
-// learnTimelines starts to record the timelines of all namespaces that a token can see. It does not wait,
-// because that needs quorums, and reads of datasets do not.
-func (p *pool) learnTimelines(t token) { go p.timelines.learn(p.ctx, t, p.config(t)) }
+// learnTimeline asks for the gateway's timeline in the background.
+func (p *pool) learnTimeline(t token) { go p.timeline.learn(p.ctx, p.config(t)) }
 
 // acquire returns the entry for key, which may still be dialing. The caller must release it.
 func (p *pool) acquire(key poolKey) *entry {
@@ -88,15 +86,15 @@ func (p *pool) dial(e *entry, serial int) {
 	defer p.release(e)
 	defer close(e.dialed)
 	cfg := p.config(e.key.token)
-	cfg.Namespace = e.key.namespace
-	cfg.Timeline = p.timelines.of(e.key)
-	e.client, e.err = client.Dial(p.ctx, cfg)
+	cfg.Timeline, e.err = p.timeline.get(p.ctx, cfg)
+	if e.err == nil {
+		cfg.Namespace = e.key.namespace
+		e.client, e.err = client.Dial(p.ctx, cfg)
+	}
 	if e.err != nil {
 		p.evict(e)
 		return
 	}
-	p.timelines.keep(e.key.namespace, e.client)
-	p.learnTimelines(e.key.token)
 	labels := prometheus.Labels{"namespace": e.key.namespace, "client": strconv.Itoa(serial)}
 	registry := prometheus.WrapRegistererWith(labels, p.registry)
 	collector := clientprom.Collector(e.client)

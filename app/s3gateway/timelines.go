@@ -3,7 +3,7 @@ package s3gateway
 import (
 	"context"
 	"errors"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -11,81 +11,43 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// timelineRetryInterval is how often a gateway asks for the timelines while the cluster does not answer.
+// timelineRetryInterval is how often a new gateway asks for its timeline while the cluster does not answer.
 const timelineRetryInterval = time.Second
 
-// A timelineTable makes a gateway count as one client that was opened when it started, although its
-// clients come and go. An S3 request does not say when its job began, so after a loss of writes, only a
-// restart of the gateway shows that the jobs were restarted too. See [client.Timeline].
+// A sharedTimeline makes a gateway count as one client that was opened when it first reached the cluster,
+// although its clients come and go. An S3 request does not say when its job began, so after the loss of a
+// cluster, only a restart of the gateway shows that the jobs were restarted too. See
+// [admin.Client.GatewayTimeline].
 //
 // It is safe for concurrent use.
-type timelineTable struct {
-	mu sync.Mutex
-	// byNamespace has the timeline of each writable namespace that has been opened, with any token.
-	byNamespace map[string]client.Timeline
-	// byToken has the timelines from when each token was first seen. They are zero until the cluster has
-	// answered.
-	byToken map[token]admin.Timelines
+type sharedTimeline struct {
+	first atomic.Pointer[client.Timeline]
 }
 
-func newTimelineTable() *timelineTable {
-	return &timelineTable{byNamespace: map[string]client.Timeline{}, byToken: map[token]admin.Timelines{}}
-}
-
-// learn records the current timelines, unless it has been called for the token before. It returns once the
-// cluster has answered, or ctx is done. cfg must have the token.
-func (t *timelineTable) learn(ctx context.Context, key token, cfg client.Config) {
-	if !t.claim(key) {
-		return
+// get returns the timeline for a new client. It uses cfg to ask the cluster, if no call has succeeded yet.
+func (t *sharedTimeline) get(ctx context.Context, cfg client.Config) (client.Timeline, error) {
+	if first := t.first.Load(); first != nil {
+		return *first, nil
 	}
-	timelines, err := fetchTimelines(ctx, cfg)
-	for err != nil && !errors.Is(err, client.ErrDenied) && syncutil.Sleep(ctx, timelineRetryInterval) {
-		timelines, err = fetchTimelines(ctx, cfg)
-	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if err != nil {
-		delete(t.byToken, key)
-		return
-	}
-	t.byToken[key] = timelines
-}
-
-// claim adds a token, and reports whether it is new.
-func (t *timelineTable) claim(key token) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if _, known := t.byToken[key]; known {
-		return false
-	}
-	t.byToken[key] = admin.Timelines{}
-	return true
-}
-
-func fetchTimelines(ctx context.Context, cfg client.Config) (admin.Timelines, error) {
 	a, err := admin.Dial(cfg)
 	if err != nil {
-		return admin.Timelines{}, err
+		return "", err
 	}
 	defer func() { _ = a.Close() }()
-	return a.Timelines(ctx)
-}
-
-// of returns the timeline for a new client, or "" if the client is to get the current one.
-func (t *timelineTable) of(key poolKey) client.Timeline {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if timeline, ok := t.byNamespace[key.namespace]; ok {
-		return timeline
+	timeline, err := a.GatewayTimeline(ctx)
+	if err != nil {
+		return "", err
 	}
-	return t.byToken[key.token].Of(key.namespace)
+	t.first.CompareAndSwap(nil, &timeline)
+	return *t.first.Load(), nil
 }
 
-// keep records a client's timeline for all later clients of its namespace.
-func (t *timelineTable) keep(namespace string, c *client.Client) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if _, known := t.byNamespace[namespace]; !known && c.WritesBack() {
-		t.byNamespace[namespace] = c.Timeline()
+// learn calls get until the cluster has answered, or ctx is done.
+func (t *sharedTimeline) learn(ctx context.Context, cfg client.Config) {
+	for {
+		_, err := t.get(ctx, cfg)
+		if err == nil || errors.Is(err, client.ErrDenied) || !syncutil.Sleep(ctx, timelineRetryInterval) {
+			return
+		}
 	}
 }

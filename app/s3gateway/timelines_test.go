@@ -31,8 +31,8 @@ func TestGatewayStaysFenced(t *testing.T) {
 	}
 	e := old.serve(t, Config{})
 	clients := e.gateway.clients
-	testutil.Eventually(t, "the gateway has the timelines", func() bool {
-		return clients.timelines.of(poolKey{namespace: "unused"}) != ""
+	testutil.Eventually(t, "the gateway has its timeline", func() bool {
+		return clients.timeline.first.Load() != nil
 	})
 	create(old, "later")
 	require.NoError(t, e.put("used", "shard", nil))

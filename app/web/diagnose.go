@@ -96,7 +96,7 @@ func diagnoseWrites(ns *namespaceView) []finding {
 	case health.PossibleLoss:
 		f.Title = "Namespace " + ns.Name + " may have lost writes"
 	case health.ValueLost:
-		f.Title = "Namespace " + ns.Name + " has lost writes, and refuses new ones"
+		f.Title = "Namespace " + ns.Name + " has lost writes"
 	case health.LackingCopies:
 		f.Title = "Writes to namespace " + ns.Name + " have too few copies"
 	case health.UploadOverdue:

@@ -65,7 +65,7 @@ type Namespace struct {
 	Evict                      bool
 	RequireTLS, PlaintextReads bool
 	// PossibleLoss names the event that may have lost writes before they reached the origin. It is
-	// empty if there was none, or after [Client.AcknowledgeLoss].
+	// empty if there was none, or after [client.Client.AcknowledgeLoss].
 	PossibleLoss string
 	// OriginalName is set if the namespace was created for a URL, and named later. It is the name that
 	// was derived from the URL, which still works, and which the namespace's metrics have.
@@ -228,12 +228,6 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 		req.DefaultTtlMs = &ms
 	}
 	return a.updateNamespace(ctx, name, req)
-}
-
-// AcknowledgeLoss ends the reports of [client.ErrPossibleLoss] for a namespace. It recovers nothing.
-func (a *Client) AcknowledgeLoss(ctx context.Context, name string) error {
-	_, err := a.updateNamespace(ctx, name, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new("")})
-	return err
 }
 
 func (a *Client) updateNamespace(

@@ -3,62 +3,31 @@ package admin
 import (
 	"context"
 
-	"google.golang.org/protobuf/proto"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
-// Timelines holds the [client.Timeline] of each namespace at one time. It lets a program that serves
-// running jobs open a namespace only on demand, and yet be fenced as if it had opened it at that time.
-type Timelines struct {
-	existing map[string]client.Timeline // empty for a namespace that does not write to an origin
-	initial  client.Timeline
-}
-
-// Of returns the value for client.Config.Timeline. It takes a namespace that the token could not see for
-// one that was created later. For the zero Timelines, it returns "".
-func (t Timelines) Of(namespace string) client.Timeline {
-	if timeline, ok := t.existing[namespace]; ok {
-		return timeline
-	}
-	return t.initial
-}
-
-// Timelines returns the current timelines. It fails if a writable namespace has no quorum.
-func (a *Client) Timelines(ctx context.Context) (Timelines, error) {
+// GatewayTimeline returns a value of client.Config.Timeline for a program that serves running jobs without
+// knowing when they began. It is valid in all namespaces, and needs no quorum.
+//
+// A later replacement of the cluster fences the clients that have it, but a rollback does not. Instead, their
+// changes fail with [client.ErrPossibleLoss] under the URL of any writer whose loss is still reported.
+func (a *Client) GatewayTimeline(ctx context.Context) (client.Timeline, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
-	namespaces, err := a.Namespaces(ctx)
-	if err != nil {
-		return Timelines{}, err
-	}
-	var initial *kvdv1.Timeline
-	err = a.callMeta(ctx, "get the timeline", func(ctx context.Context, r *conn.Remote) error {
+	var timeline *kvdv1.Timeline
+	err := a.callMeta(ctx, "get the timeline", func(ctx context.Context, r *conn.Remote) error {
 		status, err := r.Cluster.Status(ctx, &kvdv1.StatusRequest{})
-		initial = status.GetTimeline()
-		if err == nil && initial == nil {
+		timeline = status.GetTimeline()
+		if err == nil && timeline == nil {
 			return conn.FromDetail(r.Addr, nil, "the node is starting")
 		}
 		return conn.FromRPC(r.Addr, err)
 	})
 	if err != nil {
-		return Timelines{}, err
+		return "", err
 	}
-	timelines := Timelines{existing: map[string]client.Timeline{}, initial: conn.FormatTimeline(initial)}
-	for _, ns := range namespaces {
-		if !ns.Writable {
-			timelines.existing[ns.Name] = ""
-			continue
-		}
-		b, err := a.backlog(ctx, ns)
-		if err != nil {
-			return Timelines{}, err
-		}
-		timeline := proto.CloneOf(initial)
-		timeline.LastRollback = b.GetLastRollback()
-		timelines.existing[ns.Name] = conn.FormatTimeline(timeline)
-	}
-	return timelines, nil
+	timeline.Gateway = true
+	return conn.FormatTimeline(timeline), nil
 }

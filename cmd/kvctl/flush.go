@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/shellword"
 )
 
 // answerInterval is the longest time between two reports of a healthy cluster during a flush.
@@ -29,8 +30,8 @@ configured cluster, or else the one at the default address, and fails if it reac
 
 The command waits through an outage of the bucket. It fails if the bucket has a conflicting change
 (exit code 4), denies access (6) or is full (8), and if --wait or --timeout expires (5). It also
-fails (1) if a write has lost its data (see kvctl resolve --rollback), and if a recovery or restore
-may have lost writes, until you run kvctl namespace acknowledge-loss.`,
+fails (1) if a write has lost its data, if a rollback has discarded changes under URL, and if a
+recovery or restore may have lost some. The error names the files and the kvctl resolve to run.`,
 		Example: `  kvctl flush s3://bucket/runs
   kvctl -n runs flush run-42/ --wait 10m`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
@@ -127,9 +128,9 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 }
 
 func newResolve(s *settings) *cobra.Command {
-	var overwrite, discard, rollback, yes bool
+	var overwrite, discard, rollback, acknowledge, yes bool
 	cmd := &cobra.Command{
-		Use:   "resolve [URL | KEY] (--overwrite | --discard | --rollback)",
+		Use:   "resolve [URL | KEY] (--overwrite | --discard | --rollback | --acknowledge)",
 		Short: "Decide a conflict with the bucket, or give up lost writes",
 		Long: `A write or delete normally replaces whatever the bucket has. It stops at another program's change only
 if it has a condition, appends to the object, or has waited for more than ten minutes. It also stops at an
@@ -144,33 +145,39 @@ drops only that, and later writes of the key are uploaded. --overwrite cannot se
 One of the two versions is lost. To keep both, first copy the one that you give up. The changes of other
 keys then go ahead, even a marker whose shard you have discarded, and the deletion of older checkpoints.
 
---rollback is for writes that were lost with their nodes before they were uploaded. It shows the oldest
-such write and ALL later changes of the namespace, asks, and discards them. The bucket still gets the
-earlier changes, and the namespace then has what the bucket has. Its open clients, mounts and kvd-s3
-gateways can then no longer write, so restart them and their jobs. If the nodes can come back, start
-them instead: the uploads then continue by themselves.
+--rollback is for writes that were lost with their nodes before they were uploaded. It shows those under
+URL and ALL changes that wait for them, asks, and discards them. Those keys then have what the bucket has.
+The open clients and mounts whose URLs contain one can no longer write, so restart them and their jobs.
+If the nodes can come back, start them instead: the uploads then continue by themselves.
 
 --rollback also discards the changes that kvd recover has brought back after another cluster used the
 bucket. Each of those waits for that, or for --overwrite.
 
-Requires admin permission on the namespace.`,
+--acknowledge ends the reports of lost writes under URL, and recovers nothing. Until then, or until the
+discarded files have been replaced, kvctl flush fails there and kvd-s3 refuses changes. First stop the jobs
+that were writing through kvd-s3 at the time of the loss.
+
+Requires permission to write.`,
 		Example: `  kvctl resolve s3://bucket/runs/run-42/latest --overwrite
 
   kvctl -n runs get run-42/latest --file latest.ours
   kvctl -n runs resolve run-42/latest --discard
 
-  kvctl resolve s3://bucket/runs --rollback`,
+  kvctl resolve s3://bucket/runs/run-42 --rollback
+  kvctl resolve s3://bucket/runs/run-42 --acknowledge`,
 		Args: func(cmd *cobra.Command, args []string) error {
-			if rollback && (overwrite || discard || len(args) > 1 || (len(args) == 1 && !client.IsURL(args[0]))) {
-				return usagef("--rollback applies to the whole namespace; omit the key, --overwrite and --discard")
+			switch {
+			case !rollback && !acknowledge:
+				return exactArgs("KEY")(cmd, args)
+			case overwrite, discard, rollback && acknowledge:
+				return usagef("choose one of --overwrite, --discard, --rollback and --acknowledge")
+			case len(args) > 1, len(args) == 1 && (!client.IsURL(args[0]) || s.selectsNamespace(cmd)):
+				return usagef("--rollback and --acknowledge apply to a directory; name it either by its URL or with -n")
 			}
-			if rollback {
-				return nil
-			}
-			return exactArgs("KEY")(cmd, args)
+			return nil
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if overwrite == discard && !rollback {
+			if overwrite == discard && !rollback && !acknowledge {
 				return usagef("choose --overwrite to keep the cluster's version, or --discard to keep the bucket's")
 			}
 			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
@@ -179,6 +186,9 @@ Requires admin permission on the namespace.`,
 				}
 				if rollback {
 					return s.rollBack(ctx, cmd, c, yes)
+				}
+				if acknowledge {
+					return s.acknowledgeLoss(ctx, cmd, c)
 				}
 				key := []byte(args[0])
 				resolve := overwriteKey
@@ -196,9 +206,18 @@ Requires admin permission on the namespace.`,
 	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "keep the cluster's version, and replace the bucket's")
 	cmd.Flags().BoolVar(&discard, "discard", false,
 		"drop the key's queued changes, or only those that have lost their data")
-	cmd.Flags().BoolVar(&rollback, "rollback", false, "discard the oldest lost write and all later changes")
+	cmd.Flags().BoolVar(&rollback, "rollback", false, "discard the lost writes and the changes that wait for them")
+	cmd.Flags().BoolVar(&acknowledge, "acknowledge", false, "stop reporting that writes were lost")
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt of --rollback")
 	return cmd
+}
+
+func (s *settings) acknowledgeLoss(ctx context.Context, cmd *cobra.Command, c *client.Client) error {
+	if err := c.AcknowledgeLoss(ctx); err != nil {
+		return err
+	}
+	url := c.Origin() + c.Prefix()
+	return s.printResult(cmd, map[string]any{"url": url}, "acknowledged the losses under %s", url)
 }
 
 // rollBack is kvctl resolve --rollback. ctx limits only the plan, because the operator and the bucket take
@@ -208,8 +227,9 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	if err != nil {
 		return err
 	}
+	url := c.Origin() + c.Prefix()
 	if plan.Changes == 0 {
-		return s.printResult(cmd, plan, "namespace %s has no lost write, so there is nothing to roll back", s.namespace)
+		return s.printResult(cmd, plan, "%s has no lost write, so there is nothing to roll back", url)
 	}
 	out := cmd.ErrOrStderr()
 	printRollback(out, plan)
@@ -218,15 +238,16 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 		return err
 	}
 	if plan.Earlier > 0 {
-		fmt.Fprintf(out, "waiting until %s has %s\n", c.Origin(), plural(uint64(plan.Earlier), "earlier change"))
+		fmt.Fprintf(out, "waiting until %s has %s\n", url, plural(uint64(plan.Earlier), "earlier change"))
 	}
 	waiting, cancel := s.waitContext(cmd)
 	defer cancel()
 	if err := c.RollBack(waiting, plan); err != nil {
 		return err
 	}
-	fmt.Fprintln(out, "note: the namespace's clients are now fenced; restart its jobs, mounts and kvd-s3 gateways")
-	return s.printResult(cmd, plan, "discarded %s; the cache now has what %s has", amount, c.Origin())
+	fmt.Fprintf(out, "note: restart the job and its mounts, which are now fenced, "+
+		"and then run kvctl resolve %s --acknowledge\n", shellword.Quote(url))
+	return s.printResult(cmd, plan, "discarded %s; those files are now as %s has them", amount, url)
 }
 
 func printRollback(out io.Writer, plan client.Rollback) {

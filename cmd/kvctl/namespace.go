@@ -23,11 +23,10 @@ func newNamespace(s *settings) *cobra.Command {
 namespace cannot be overwritten, so a get needs only one READ.`,
 		Args: exactArgs(),
 		RunE: func(*cobra.Command, []string) error {
-			return usagef("expected a command: create, set, drop, ls, acknowledge-loss or rotate-keys")
+			return usagef("expected a command: create, set, drop, ls or rotate-keys")
 		},
 	}
 	cmd.AddCommand(newNamespaceCreate(s), newNamespaceSet(s), newNamespaceDrop(s), newNamespaceLs(s), newRotateKeys(s))
-	cmd.AddCommand(newAcknowledgeLoss(s))
 	return cmd
 }
 
@@ -100,7 +99,7 @@ func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 	f.Var((*cliflags.Bytes)(&spec.DirtyLimit), "dirty-limit",
 		"how much written data the origin may lack before writes wait for it (0: follows the nodes' drives)")
 	f.DurationVar(&spec.RollbackAfter, "rollback-after", 0,
-		"roll back, discarding all later changes, once a write has been reported lost for this long (0: never)")
+		"roll back, discarding the changes that wait, once a write has been reported lost for this long (0: never)")
 	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota",
 		"maximum memory that the namespace may use on each node (0: no limit)")
 	f.Var((*cliflags.Bytes)(&spec.StorageQuota), "storage-quota",
@@ -149,28 +148,6 @@ the namespace was created with --evict.`,
 	}
 	addLimitFlags(cmd, &spec)
 	return cmd
-}
-
-func newAcknowledgeLoss(s *settings) *cobra.Command {
-	return &cobra.Command{
-		Use:   "acknowledge-loss NAME | URL",
-		Short: "Stop reporting that a namespace may have lost writes",
-		Long: `kvd recover and kvctl restore can lose writes that had not reached the origin of a writable
-namespace. Until you run this command, kvctl cluster health reports that, and every flush fails.
-
-The command recovers nothing. First check that the origin has the files that you need.`,
-		Example: `  kvctl namespace acknowledge-loss runs`,
-		Args:    exactArgs("NAME"),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				if err := a.AcknowledgeLoss(ctx, args[0]); err != nil {
-					return err
-				}
-				result := map[string]any{"name": args[0], "acknowledged": true}
-				return s.printResult(cmd, result, "namespace %s no longer reports a possible loss", args[0])
-			})
-		},
-	}
 }
 
 func newNamespaceDrop(s *settings) *cobra.Command {

@@ -128,9 +128,12 @@ func (s *settings) keyOrPrefixFlag(cmd *cobra.Command, args []string) ([]string,
 	return s.oneKey(cmd, args)
 }
 
-// keyOrDataset translates the argument of resolve, which with --rollback names a directory.
+// keyOrDataset translates the argument of resolve, which with --rollback or --acknowledge names a
+// directory.
 func (s *settings) keyOrDataset(cmd *cobra.Command, args []string) ([]string, error) {
-	if rollback, _ := cmd.Flags().GetBool("rollback"); rollback && len(args) > 0 {
+	rollback, _ := cmd.Flags().GetBool("rollback")
+	acknowledge, _ := cmd.Flags().GetBool("acknowledge")
+	if (rollback || acknowledge) && len(args) > 0 {
 		return nil, s.selectDataset(cmd, args)
 	}
 	return s.oneKey(cmd, args)

@@ -76,7 +76,7 @@ func printRecovery(w io.Writer, r *server.RecoveryReport, into string) {
 		fmt.Fprintf(w, "%s: %q awaited upload, and has lost a piece\n", objecturl.Describe(v.Namespace), v.Key)
 	}
 	if len(r.LostValues) > 0 {
-		fmt.Fprintln(w, "Recover again with the directories of the other nodes, or else run kvctl resolve --rollback "+
+		fmt.Fprintln(w, "Recover again with the directories of the other nodes, or else run kvctl resolve URL --rollback "+
 			"in these namespaces of the new cluster.")
 	}
 	if into == "" {

@@ -65,7 +65,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.namespace }} may have lost writes that its origin lacks."
-          description: Check the origin, and then run kvctl namespace acknowledge-loss.
+          description: Run kvctl cluster health, which names the loss and how to acknowledge it.
 
       - alert: KvdWritesLackCopies
         expr: max by (job, namespace) (kvd_writeback_pieces_lacking_copies) > 0

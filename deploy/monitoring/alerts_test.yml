@@ -264,7 +264,7 @@ tests:
           - exp_labels: {severity: critical, job: kvd, namespace: "s3://b/runs/"}
             exp_annotations:
               summary: s3://b/runs/ may have lost writes that its origin lacks.
-              description: Check the origin, and then run kvctl namespace acknowledge-loss.
+              description: Run kvctl cluster health, which names the loss and how to acknowledge it.
       - alertname: KvdWritersWaiting
         eval_time: 3m
         exp_alerts:

@@ -270,7 +270,7 @@ create_cluster() {
 	if [ -n "${CHECKPOINTS:-}" ]; then
 		ensure_namespace checkpoints "$CHECKPOINTS" --writable
 		# The earlier cluster has uploaded everything, or take_over has warned that it may not have.
-		kvctl --timeout 2m namespace acknowledge-loss checkpoints >/dev/null
+		kvctl --timeout 2m -n checkpoints resolve --acknowledge >/dev/null
 		# With a listing of the origin, the job can create and delete files while the origin is down.
 		list_checkpoints
 		printf '%s\n' "$cluster" "${#servers[@]}" "${members[@]}" >"$record.new"

@@ -66,6 +66,12 @@ var names = [variants]string{
 	BusySlotReused:      "busy-slot-reused",
 	PeerUnverified:      "peer-unverified",
 	LostChangeSkipped:   "lost-change-skipped",
+
+	RollbackUnbounded:     "rollback-unbounded",
+	RollbackIntransitive:  "rollback-intransitive",
+	FencedByKey:           "fenced-by-key",
+	ResolvedLossForgotten: "resolved-loss-forgotten",
+	AppendResolvesLoss:    "append-resolves-loss",
 }
 
 var active atomic.Uint64 // bit set of enabled variants

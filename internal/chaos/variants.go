@@ -102,5 +102,15 @@ const (
 	PeerUnverified
 	// LostChangeSkipped uploads the changes that follow one whose value is lost.
 	LostChangeSkipped
+	// RollbackUnbounded discards all later changes, even those that do not wait for the lost one.
+	RollbackUnbounded
+	// RollbackIntransitive keeps the changes that wait for a lost one only through others.
+	RollbackIntransitive
+	// FencedByKey refuses only the changes of discarded keys, instead of all in their directories.
+	FencedByKey
+	// ResolvedLossForgotten ends a fence once its loss is acknowledged or its key is replaced.
+	ResolvedLossForgotten
+	// AppendResolvesLoss takes an append to a key for a replacement of what it has lost.
+	AppendResolvesLoss
 	variants // number of variants
 )

@@ -156,7 +156,7 @@ func MayHaveApplied(err error) bool {
 func Permanent(err error) bool {
 	for _, class := range []error{
 		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
-		ErrQuotaExceeded, ErrDirty, ErrWriterLost, ErrNotSaved, ErrFenced,
+		ErrQuotaExceeded, ErrDirty, ErrWriterLost, ErrNotSaved, ErrFenced, ErrPossibleLoss,
 	} {
 		if errors.Is(err, class) {
 			return true

@@ -9,14 +9,15 @@ import (
 // Timeline is the text form of a kvdv1.Timeline. Package client re-exports and documents it.
 type Timeline string
 
-const timelineFormat = "%x-%d-%d-%s"
+const timelineFormat = "%x-%d-%d-%t:%s"
 
 // FormatTimeline returns the text form of t, which is empty if t is nil.
 func FormatTimeline(t *kvdv1.Timeline) Timeline {
 	if t == nil {
 		return ""
 	}
-	return Timeline(fmt.Sprintf(timelineFormat, t.GetHashSeed(), t.GetGeneration(), t.GetLastRollback(), t.GetClusterId()))
+	return Timeline(fmt.Sprintf(timelineFormat,
+		t.GetHashSeed(), t.GetGeneration(), t.GetLastRollback(), t.GetGateway(), t.GetClusterId()))
 }
 
 // ParseTimeline is the inverse of FormatTimeline.
@@ -25,7 +26,8 @@ func ParseTimeline(text Timeline) (*kvdv1.Timeline, error) {
 		return nil, nil
 	}
 	t := &kvdv1.Timeline{}
-	_, err := fmt.Sscanf(string(text), timelineFormat, &t.HashSeed, &t.Generation, &t.LastRollback, &t.ClusterId)
+	_, err := fmt.Sscanf(string(text), timelineFormat,
+		&t.HashSeed, &t.Generation, &t.LastRollback, &t.Gateway, &t.ClusterId)
 	if err != nil {
 		return nil, fmt.Errorf("%w: timeline %q is not one that a Client has returned", ErrInvalid, text)
 	}

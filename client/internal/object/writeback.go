@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -47,6 +48,7 @@ func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(con
 		NamespaceId: namespace.ID,
 		Prefix:      prefix,
 		Flush:       true,
+		Writer:      ns.layers.Cluster.Config().Writable,
 		Timeline:    namespace.Timeline,
 		Directory:   namespace.Directory,
 	}
@@ -129,7 +131,7 @@ type DiscardedChange struct {
 	Lost   bool   `json:"lost"`
 }
 
-// PlanRollback describes the oldest lost change and all later ones.
+// PlanRollback describes the lost changes under the client's URL, and those that wait for them.
 func (ns *Namespace) PlanRollback(ctx context.Context) (Rollback, error) {
 	plan, err := ns.rollback(ctx, Rollback{})
 	r := Rollback{
@@ -146,30 +148,47 @@ func (ns *Namespace) PlanRollback(ctx context.Context) (Rollback, error) {
 	return r, err
 }
 
-// RollBack flushes the changes before those of a plan, and discards the plan's.
+// rollbackInterval is how often RollBack asks whether the earlier changes of its keys have been uploaded.
+const rollbackInterval = 500 * time.Millisecond
+
+// RollBack discards the changes of a plan, once the origin has the earlier changes of their keys.
 func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
 	if r.from == 0 {
 		return nil
 	}
-	earlier := &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID, Through: r.from - 1}
-	var left conn.Backlog
-	err := ns.flush(ctx, earlier, func(b conn.Backlog) { left = b })
-	if err != nil && (left.Changes > 0 || !errors.Is(err, conn.ErrPossibleLoss)) {
-		return fmt.Errorf("roll back: the changes before the lost one must reach the bucket first: %w", err)
+	for {
+		plan, err := ns.rollback(ctx, r)
+		switch {
+		case err != nil, plan.GetDone():
+			return err
+		case plan.GetChanges() == 0:
+			return fmt.Errorf("roll back: %w: no change is lost any longer; kvctl flush shows what is left", write.ErrConflict)
+		case plan.GetFrom() != r.from, plan.GetThrough() != r.through:
+			return fmt.Errorf("roll back: %w: the changes to discard are no longer those of the plan; make a new one",
+				write.ErrConflict)
+		}
+		if !syncutil.Sleep(ctx, rollbackInterval) {
+			return fmt.Errorf("roll back: earlier changes of the same keys must reach the bucket first: %w", ctx.Err())
+		}
 	}
-	plan, err := ns.rollback(ctx, r)
-	switch {
-	case err != nil, plan.GetDone():
+}
+
+// AcknowledgeLoss ends the reports of the losses under the client's URL.
+func (ns *Namespace) AcknowledgeLoss(ctx context.Context) error {
+	req := &kvdv1.AcknowledgeLossRequest{NamespaceId: ns.Info().ID, Prefix: []byte(ns.Info().Prefix)}
+	return ns.callQueue(ctx, "acknowledge the loss", func(ctx context.Context, queue kvdv1.WriteBackClient) error {
+		_, err := queue.AcknowledgeLoss(ctx, req)
 		return err
-	case plan.GetChanges() == 0:
-		return fmt.Errorf("roll back: %w: no change is lost any longer; kvctl flush shows what is left", write.ErrConflict)
-	}
-	return fmt.Errorf("roll back: %w: the changes to discard are no longer those of the plan; make a new one",
-		write.ErrConflict)
+	})
 }
 
 func (ns *Namespace) rollback(ctx context.Context, r Rollback) (plan *kvdv1.RollbackPlan, err error) {
-	req := &kvdv1.RollbackRequest{NamespaceId: ns.Info().ID, From: r.from, Through: r.through}
+	req := &kvdv1.RollbackRequest{
+		NamespaceId: ns.Info().ID,
+		Prefix:      []byte(ns.Info().Prefix),
+		From:        r.from,
+		Through:     r.through,
+	}
 	err = ns.callQueue(ctx, "roll back", func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
 		plan, err = queue.Rollback(ctx, req)
 		return err

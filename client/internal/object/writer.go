@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -34,6 +35,10 @@ type Writer struct {
 	// These are set instead of put if the Writer writes a part.
 	multipart *upload.Multipart
 	part      int
+
+	// The value shares its first baseBytes with the one that it replaces, which has baseETag.
+	baseBytes int64
+	baseETag  string
 
 	inline []byte         // buffers the value until it is large enough to need chunks
 	upload *upload.Upload // nil until the value is large enough to need chunks
@@ -106,6 +111,10 @@ func (w *Writer) CopyRange(r *Reader, off, n int64) error {
 	if err := w.prepare(n); err != nil {
 		return w.abortOn(err)
 	}
+	if w.Size() == 0 && off == 0 && w.put.IfVersion != 0 && bytes.Equal(r.object.Key, w.put.key) {
+		w.baseBytes = n
+		w.baseETag = r.info.ETag
+	}
 	return w.abortOn(w.upload.Share(*m, off, n))
 }
 
@@ -138,6 +147,7 @@ func (w *Writer) Rewind() (*Reader, error) {
 		r.contents = held
 		return r, nil
 	}
+	w.baseBytes = 0
 	o.Data = w.inline
 	w.inline = nil
 	if w.upload != nil && w.upload.Size() > 0 {
@@ -237,7 +247,37 @@ func (w *Writer) commit() (info Info, err error) {
 		return info, w.multipart.CommitPart(w.ctx, w.part, m)
 	}
 	info.Version, err = w.ns.commit(w.ctx, &w.put, nil, &m)
+	if w.baseBytes > 0 && errors.Is(err, conn.ErrValueLost) && !errors.Is(err, conn.ErrOutcomeUnknown) {
+		return w.commitUnshared(m)
+	}
 	return info, err
+}
+
+// commitUnshared writes the value m again in full, because the cluster lacks chunks that it shares with
+// the key's current value. Those bytes can still be read if the origin has them.
+func (w *Writer) commitUnshared(m layout.Manifest) (Info, error) {
+	full := &Writer{ns: w.ns, ctx: w.ctx, put: w.put}
+	defer full.Abort()
+	if err := full.prepare(m.Size); err != nil {
+		return Info{}, err
+	}
+	base, err := w.ns.Open(w.ctx, w.put.key, read.Linearizable)
+	if err != nil {
+		return Info{}, err
+	}
+	defer base.Close()
+	if base.info.ETag != w.baseETag {
+		return Info{}, &write.ConflictError{Current: base.info.Version}
+	}
+	uncommitted := Object{Key: w.put.key}
+	uncommitted.Manifest = &m
+	written := w.ns.newReader(w.ctx, uncommitted, Info{Size: m.Size})
+	defer written.Close()
+	// Close returns the errors of both calls.
+	_ = full.moveRange(base, 0, w.baseBytes)
+	_ = full.moveRange(written, w.baseBytes, m.Size-w.baseBytes)
+	err = full.Close()
+	return full.info, err
 }
 
 // Info returns the size, version, ETag and digest of the value after a successful Close. A part has

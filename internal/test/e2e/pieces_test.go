@@ -240,7 +240,7 @@ func TestRollbackAfterHoldersAreLost(t *testing.T) {
 	c.origin.SetFaults(s3test.Faults{})
 	c.awaitReport(health.ValueLost, true)
 
-	const remedy = "kvctl -n runs resolve --rollback"
+	const remedy = "step-2/ --rollback"
 	c.inRuns("flush").failed(t, 1, `"step-2/rank-`, remedy)
 	c.inRuns("put", "new", "value").failed(t, 1, remedy)
 	require.False(t, c.uploaded("step-2/done"))
@@ -270,6 +270,8 @@ func TestRollbackAfterHoldersAreLost(t *testing.T) {
 
 	c.joinCache(1)
 	c.save("step-3")
+	c.inRuns("flush").failed(t, 1, lost, "--acknowledge")
+	c.run("-n", "runs", "resolve", "--acknowledge")
 	c.run("-n", "runs", "flush")
 	c.requireSaved("step-3")
 	c.awaitHealth(t, health.Healthy, 4)

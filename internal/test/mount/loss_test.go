@@ -210,7 +210,7 @@ func (s *lossScenario) loseEverything() {
 	require.Equal(s.t, lists, s.samplesServer.Counts().Lists)
 
 	s.awaitHealth(s.cluster, health.Degraded, health.PossibleLoss)
-	require.NoError(s.t, s.cluster.admin(s.t).AcknowledgeLoss(s.t.Context(), s.runs.name))
+	require.NoError(s.t, s.runs.AcknowledgeLoss(s.t.Context()))
 	require.Equal(s.t, absent, s.runs.stored("lost"))
 	requireSame(s.t, checkpointOf("with-the-servers-back"), s.runs.stored("with-the-servers-back"))
 	require.ErrorIs(s.t, s.runs.Flush(s.t.Context(), nil, nil), client.ErrFenced)
@@ -241,7 +241,7 @@ func (s *lossScenario) replaceWhilePaused() {
 	require.NoError(s.t, err)
 	defer func() { _ = runs.Close() }()
 	s.awaitHealth(successor, health.Degraded, health.PossibleLoss)
-	require.NoError(s.t, successor.admin(s.t).AcknowledgeLoss(s.t.Context(), s.runs.name))
+	require.NoError(s.t, runs.AcknowledgeLoss(s.t.Context()))
 	s.save(runs, "in-the-second-successor")
 
 	before := s.runsServer.Counts()

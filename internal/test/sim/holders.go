@@ -383,7 +383,7 @@ func (s *sim) holdersLost(*node) {
 	})
 	s.await("writes are still accepted", func() bool {
 		op := s.try(s.clients[0], &history.Op{Kind: history.Put, Key: marker.Key, Size: 64})
-		return strings.Contains(op.Err, "resolve --rollback")
+		return strings.Contains(op.Err, "--rollback")
 	})
 	if op := s.try(s.clients[0], &history.Op{Kind: history.Flush}); !strings.Contains(op.Err, lost.Key) {
 		s.violation("a flush does not name the lost key %s: %s", lost.Key, op.Err)
@@ -402,6 +402,7 @@ func (s *sim) holdersLost(*node) {
 		return // After a violation, nothing would wait for the new clients to connect.
 	}
 	s.reopenClients()
+	s.await("the loss cannot be acknowledged", s.acknowledgeLoss)
 	s.flush()
 	checkBucket()
 	s.requireValue(previous)
@@ -432,4 +433,13 @@ func (s *sim) rollBack(req *kvdv1.RollbackRequest) (plan *kvdv1.RollbackPlan) {
 		})
 	}
 	return plan
+}
+
+// acknowledgeLoss reports whether the leader of the namespace's shard has accepted the acknowledgment.
+func (s *sim) acknowledgeLoss() bool {
+	leader := s.leader(s.queueShard(), nil)
+	return leader != nil && s.administer(leader, func(ctx context.Context, conn grpc.ClientConnInterface) error {
+		_, err := kvdv1.NewWriteBackClient(conn).AcknowledgeLoss(ctx, &kvdv1.AcknowledgeLossRequest{NamespaceId: writableID})
+		return err
+	}) == nil
 }

@@ -584,7 +584,8 @@ class Client:
         Raises:
             OriginConflictError, OriginDeniedError, OriginFullError: An operator has to act.
             ValueLostError: No node that answers has the data of a write.
-            PossibleLossError: A recovery or restore may have lost writes.
+            PossibleLossError: Writes may have been lost, and nobody has acknowledged that. A
+                client with `writable=True` ignores the rollbacks from before it was opened.
             FencedError: Writes may have been lost since this client was opened.
         """
         args = {} if timeout is None else {"wait": encode_duration("timeout", timeout)}

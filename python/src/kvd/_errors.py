@@ -73,7 +73,7 @@ class DirtyLimitError(ExhaustedError):
 
 
 class PossibleLossError(Error):
-    """Writes may have been lost before their upload. See `kvctl namespace acknowledge-loss`."""
+    """Writes were rolled back, or may have been lost. See `kvctl resolve --acknowledge`."""
 
 
 class FencedError(Error):

@@ -136,6 +136,9 @@ func (t *leaderTerm) markClean(ctx context.Context, namespace uint32) error {
 		if err := t.cfg.Queues.CheckClean(ctx, namespace); err != nil {
 			return err
 		}
+		if err := t.awaitLossesSaved(ctx, namespace); err != nil {
+			return err
+		}
 		if t.latestSerial(namespace) != requests.serial {
 			continue
 		}

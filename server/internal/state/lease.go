@@ -486,7 +486,7 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	// mark for one more renewal interval. Otherwise a renewal by the remaining nodes would clear
 	// it.
 	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
-	mayRelease := len(next.Dirty) == 0 && next.PermitWaitMs == 0 && t.rollbacksSavedLocked(next)
+	mayRelease := len(next.Dirty) == 0 && next.PermitWaitMs == 0
 	next.Released = mayRelease && (losingQuorum || stillReleased)
 	return next
 }

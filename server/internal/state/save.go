@@ -175,6 +175,9 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 	if err != nil {
 		return err
 	}
+	for _, unread := range t.addLosses(ctx, snapshot, demanded, result) {
+		delete(clean, unread)
+	}
 	// Postpone the first snapshot until it can include the revisions of every namespace, because a
 	// successor would take it for complete. A catalog that cannot be saved at all holds it back
 	// only if it was copied from another state (--state-from). A successor skips that copying if it

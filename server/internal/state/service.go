@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
 
 const (
@@ -55,8 +56,12 @@ type Queues interface {
 	// CheckClean returns nil if the origin has every write to a namespace that was committed before
 	// the call.
 	CheckClean(ctx context.Context, namespace uint32) error
-	// LastRollback returns the log index of a namespace's latest rollback, or zero.
+	// LastRollback returns the number of a namespace's latest rollback, or zero.
 	LastRollback(ctx context.Context, namespace uint32) (uint64, error)
+	// Losses returns a namespace's record of discarded keys.
+	Losses(ctx context.Context, namespace uint32) (fsm.Losses, error)
+	// RestoreLosses adds to that record.
+	RestoreLosses(context.Context, *kvdv1.RestoreLossesRequest) error
 }
 
 // Config configures a Service. All fields are required.

@@ -237,7 +237,7 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 			return err
 		}
 	}
-	return nil
+	return t.restoreLosses(ctx, r, snapshot)
 }
 
 // mergeNamespaces adds to op the changes that replace the cluster's cache namespaces with the saved
@@ -259,6 +259,7 @@ func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.Namesp
 		ns = proto.CloneOf(ns)
 		if t.recovered() && have != nil {
 			ns.PossibleLoss = have.GetPossibleLoss()
+			ns.RolledBack = ns.RolledBack || have.GetRolledBack()
 		}
 		queueSurvives := have != nil && r.GetClusterId() == t.cfg.Spec.GetRecoveredFrom()
 		if slices.Contains(r.GetDirty(), ns.GetId()) && !queueSurvives {

@@ -2,6 +2,7 @@ package state
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -9,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
 
 // # Timelines and fenced clients
@@ -16,23 +18,27 @@ import (
 // A job that goes on after acknowledged writes were lost marks a checkpoint as complete that lacks
 // files, and then deletes the previous one. A client cannot judge by its own writes, because one
 // rank writes the completion marker for the files of others. Nor does the dirty list tell, because
-// it is incomplete if the state was unreachable. Every client of a namespace that was open when
-// writes may have been lost is therefore fenced: its changes and flushes fail for good, and its
+// it is incomplete if the state was unreachable. Every client that was open when writes under its
+// directory may have been lost is therefore fenced: its changes and flushes fail for good, and its
 // reads go on.
 //
 // As in PostgreSQL, a history that has been cut short continues on a new timeline. A
-// kvdv1.Timeline names a cluster, that cluster's generation, and the namespace's latest rollback
-// there.
+// kvdv1.Timeline names a cluster, that cluster's generation, and the number of the namespace's latest
+// rollback.
 //
 //  1. A client gets the current timeline with its first session (Service.NewTimeline), before it
 //     has written anything. It never gets another, and a front end that outlives its client, such
 //     as a mount, passes the timeline to the next one.
-//  2. The client sends the timeline with each change and flush. Service.ResolveTimeline refuses it
+//  2. The client sends the timeline with each change and flush. Service.CheckTimeline refuses it
 //     if it comes from another cluster, unless that is a predecessor since which nothing was lost.
 //     The answer never changes once this cluster holds the lease, and there is none before.
-//  3. Otherwise the result is the latest rollback in this cluster that the client knows of. It
-//     becomes part of the change's log entry, which has no effect if the shard has applied another
-//     rollback (see package fsm). A flush compares the two after it has read the queue.
+//  3. The rollback's number becomes part of the change's log entry, which has no effect if a later
+//     rollback has discarded a key under the client's directory (see package fsm). A flush looks for
+//     such keys under its prefix, after it has read the queue.
+//
+// A gateway such as kvd-s3 does not know when its jobs began, so its timeline says nothing about them.
+// Step 3 instead refuses its changes in the directories that have lost some, until those losses are
+// resolved, and everywhere while there is a possible loss.
 //
 // For example, a job saves step-2/shard, and all servers are wiped before its upload. The successor
 // takes over from a record that is not released, and raises min_generation to its own generation.
@@ -46,10 +52,10 @@ import (
 //     (leaderTerm.setReleased). It could otherwise restart while the state is unreachable, accept
 //     writes and be lost, and its successor would see a clean stop. Nor does it answer a flush
 //     without reading the state (Service.CheckNoSuccessor).
-//  3. A cluster raises a namespace's own min_generation before it rolls that back
-//     (Service.RecordRollback), and releases the lease only with a snapshot that has the new value
-//     (leaderTerm.rollbacksSavedLocked). A successor does not have the shard that recorded the
-//     rollback, and would otherwise accept the clients that it fenced.
+//  3. A namespace is rolled back only while it is on the dirty list (Service.PrepareRollback), and
+//     leaves that only once a snapshot has its record of losses. A successor thus either restores
+//     the record and goes on numbering the rollbacks, or fences all clients and reports a possible
+//     loss.
 
 // lastRollbackTimeout is how long a node looks for the leader that knows a namespace's latest
 // rollback. It is below the time that a client gives a node to open a session.
@@ -65,7 +71,7 @@ func (s *Service) Generation() uint64 {
 	return max(s.cfg.Spec.GetGeneration(), s.cfg.StateLease.Get().GetGeneration())
 }
 
-// InitialTimeline returns the timeline of a namespace that this cluster has not rolled back.
+// InitialTimeline returns the timeline of a namespace that has never been rolled back.
 func (s *Service) InitialTimeline() *kvdv1.Timeline {
 	return &kvdv1.Timeline{
 		ClusterId:  s.cfg.Spec.GetClusterId(),
@@ -81,7 +87,7 @@ func (s *Service) NewTimeline(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kv
 	lastRollback, err := s.cfg.Queues.LastRollback(ctx, ns.GetId())
 	// A namespace that is not known to have been rolled back can be opened without a leader. If this
 	// node's record of it is outdated, the client is fenced needlessly, which is safe.
-	if err != nil && ns.GetMinGeneration() > 0 {
+	if err != nil && ns.GetRolledBack() {
 		return nil, err
 	}
 	timeline := s.InitialTimeline()
@@ -89,32 +95,27 @@ func (s *Service) NewTimeline(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kv
 	return timeline, nil
 }
 
-// ResolveTimeline returns the log index of the latest rollback of a namespace in this cluster that
-// a client with the given timeline knows of, or zero. The caller must refuse the client if there
-// has been another. ResolveTimeline fails if a change of clusters has fenced the client, if that is
-// not decided yet, or if this cluster was replaced. A nil timeline stands for the initial one.
-func (s *Service) ResolveTimeline(ns *kvdv1.NamespaceInfo, t *kvdv1.Timeline) (lastRollback uint64, err error) {
+// CheckTimeline returns a status error if a change of clusters has fenced a timeline's clients, if that
+// is not decided yet, or if this cluster was replaced. A nil timeline stands for the initial one.
+func (s *Service) CheckTimeline(t *kvdv1.Timeline) error {
 	if s.cfg.leaseStatus() == replaced {
-		return 0, s.cfg.checkLeaseHeld()
+		return s.cfg.checkLeaseHeld()
 	}
 	if t == nil || t.GetClusterId() == s.cfg.Spec.GetClusterId() {
-		return t.GetLastRollback(), nil
+		return nil
 	}
-	const event = "its cluster was replaced"
+	const event = "its cluster was replaced, which may have lost writes"
 	if !s.cfg.hasState() || t.GetHashSeed() != s.cfg.Spec.GetHashSeed() {
-		return 0, rpcerr.Fenced(ns.GetName(), event)
+		return rpcerr.Fenced(event)
 	}
 	if err := s.cfg.checkLeaseHeld(); err != nil {
-		return 0, err
+		return err
 	}
 	lease := s.cfg.StateLease.Get()
-	// The caller may have read ns before the takeover loaded the last snapshot.
-	loaded := s.cfg.Meta.Namespaces.ByID(ns.GetId())
-	minGeneration := max(lease.GetMinGeneration(), loaded.GetMinGeneration())
-	if t.GetGeneration() < minGeneration || t.GetGeneration() >= lease.GetGeneration() {
-		return 0, rpcerr.Fenced(ns.GetName(), event)
+	if t.GetGeneration() < lease.GetMinGeneration() || t.GetGeneration() >= lease.GetGeneration() {
+		return rpcerr.Fenced(event)
 	}
-	return 0, nil
+	return nil
 }
 
 // CheckNoSuccessor returns a status error if a successor may have accepted writes from this
@@ -137,41 +138,100 @@ func (s *Service) CheckNoSuccessor(ctx context.Context) error {
 }
 
 // FencedTimelines returns a function that reports whether the clients of a writable namespace with
-// a timeline are known to be fenced. It is meant for health checks.
-func (s *Service) FencedTimelines(ctx context.Context, ns *kvdv1.NamespaceInfo) func(*kvdv1.Timeline) bool {
-	var current *kvdv1.Timeline
-	if ns.GetMinGeneration() > 0 {
-		current, _ = s.NewTimeline(ctx, ns) // health checks report a shard without a leader anyway
+// a timeline and a directory are known to be fenced. It is meant for health checks.
+func (s *Service) FencedTimelines(
+	ctx context.Context, ns *kvdv1.NamespaceInfo,
+) func(t *kvdv1.Timeline, directory string) bool {
+	var losses fsm.Losses
+	if ns.GetRolledBack() {
+		ctx, cancel := context.WithTimeout(ctx, lastRollbackTimeout)
+		defer cancel()
+		losses, _ = s.cfg.Queues.Losses(ctx, ns.GetId()) // health checks report a shard without a leader anyway
 	}
-	return func(t *kvdv1.Timeline) bool {
-		known, err := s.ResolveTimeline(ns, t)
-		if err != nil {
+	return func(t *kvdv1.Timeline, directory string) bool {
+		if err := s.CheckTimeline(t); err != nil {
 			return rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_CLIENT_FENCED
 		}
-		return current != nil && known != current.GetLastRollback()
+		return !t.GetGateway() && len(losses.Since(t.GetLastRollback(), []byte(directory))) > 0
 	}
 }
 
-// RecordRollback must succeed before a namespace is rolled back. It makes the cluster's successors
-// fence the namespace's clients that were opened in this cluster or an earlier one.
-func (s *Service) RecordRollback(ctx context.Context, namespace uint32) error {
-	req := &kvdv1.UpdateNamespaceRequest{NamespaceId: namespace, MinGeneration: s.Generation() + 1}
-	_, err := s.cfg.Meta.UpdateNamespace(ctx, req)
-	return err
+// PrepareRollback must succeed before a namespace is rolled back, so that a successor learns of the
+// loss. The permit puts the namespace on the dirty list, where its queued changes keep it.
+func (s *Service) PrepareRollback(ctx context.Context, namespace uint32) error {
+	req := &kvdv1.UpdateNamespaceRequest{NamespaceId: namespace, RolledBack: true}
+	if _, err := s.cfg.Meta.UpdateNamespace(ctx, req); err != nil {
+		return err
+	}
+	return s.AwaitUploadable(ctx, namespace)
 }
 
-// rollbacksSavedLocked reports whether the snapshot that r names is known to show all rollbacks
-// that this cluster has begun.
-func (t *leaderTerm) rollbacksSavedLocked(r *kvdv1.StateRecord) bool {
-	saved := map[uint32]uint64{}
-	if r.GetSnapshot().GetName() == t.mu.snapshotName {
-		for _, ns := range t.mu.snapshot.GetCluster().GetNamespaces() {
-			saved[ns.GetId()] = ns.GetMinGeneration()
+// addLosses adds the namespaces' records of losses to a snapshot. If it cannot read one, it keeps the
+// saved record, notes the error in result, and returns the namespace's ID.
+//
+// A read would wake an idle shard. Off the dirty list, a record changes only by an acknowledgment, which
+// demands a save.
+func (t *leaderTerm) addLosses(
+	ctx context.Context, snapshot *kvdv1.StateSnapshot, demanded bool, result saveResult,
+) (unread []uint32) {
+	snapshot.Losses = map[uint32]*kvdv1.Losses{}
+	dirty := t.appended().GetDirty()
+	for _, ns := range snapshot.GetCluster().GetNamespaces() {
+		id := ns.GetId()
+		saved := t.saver.saved.GetLosses()[id]
+		if saved != nil {
+			snapshot.Losses[id] = saved
+		}
+		mayDiffer := saved == nil || demanded || slices.Contains(dirty, id)
+		if !ns.GetRolledBack() || !mayDiffer {
+			continue
+		}
+		current, err := t.readLosses(ctx, id)
+		if err != nil {
+			result.failed[id] = fmt.Errorf("save the losses of %s: %s", ns.GetName(), rpcerr.Item(err).GetMessage())
+			unread = append(unread, id)
+			continue
+		}
+		snapshot.Losses[id] = current
+	}
+	return unread
+}
+
+func (t *leaderTerm) readLosses(ctx context.Context, namespace uint32) (*kvdv1.Losses, error) {
+	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
+	defer cancel()
+	losses, err := t.cfg.Queues.Losses(ctx, namespace)
+	return losses.Losses, err
+}
+
+// awaitLossesSaved returns nil once the state has a namespace's current record of losses.
+func (t *leaderTerm) awaitLossesSaved(ctx context.Context, namespace uint32) error {
+	if !t.cfg.Meta.Namespaces.ByID(namespace).GetRolledBack() {
+		return nil
+	}
+	current, err := t.readLosses(ctx, namespace)
+	if err != nil {
+		return err
+	}
+	t.mu.Lock()
+	isNewest := t.mu.record.GetSnapshot().GetName() == t.mu.snapshotName
+	saved := t.mu.snapshot.GetLosses()[namespace]
+	t.mu.Unlock()
+	if isNewest && proto.Equal(current, saved) {
+		return nil
+	}
+	return t.awaitSaved(ctx, namespace)
+}
+
+// restoreLosses adds the records of losses in the snapshot that r names to those of this cluster.
+func (t *leaderTerm) restoreLosses(ctx context.Context, r *kvdv1.StateRecord, snapshot *kvdv1.StateSnapshot) error {
+	for id, losses := range snapshot.GetLosses() {
+		req := &kvdv1.RestoreLossesRequest{NamespaceId: id, Losses: losses, Snapshot: r.GetSnapshotNumber()}
+		if err := t.cfg.Queues.RestoreLosses(ctx, req); err != nil {
+			return fmt.Errorf("load the losses of namespace %d: %w", id, err)
 		}
 	}
-	return !slices.ContainsFunc(t.cfg.Meta.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
-		return ns.GetMinGeneration() > max(r.GetGeneration(), saved[ns.GetId()])
-	})
+	return nil
 }
 
 // setReleased records in the meta group whether the newest record may be released. It must be set

@@ -263,7 +263,12 @@ func (s *Store) openShards() {
 // Queues returns a reader of the writes, on all nodes, that have yet to reach their origins. It
 // must be called after cluster.Cluster.Attach.
 func (s *Store) Queues() kv.Queues {
-	return kv.Queues{Shards: s.Shards, Router: s.cluster.Router, Namespaces: s.cluster.Meta}
+	return kv.Queues{
+		Shards:     s.Shards,
+		Router:     s.cluster.Router,
+		Namespaces: s.cluster.Meta,
+		Clock:      s.cluster.Members.Clock(),
+	}
 }
 
 // KVConfig describes how the node treats the requests of clients. All fields are required.

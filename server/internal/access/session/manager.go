@@ -1,6 +1,7 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -41,8 +42,8 @@ type NamespaceWatcher interface {
 type Timelines interface {
 	// NewTimeline returns the timeline for a client that opens a namespace now, or a status error.
 	NewTimeline(context.Context, *kvdv1.NamespaceInfo) (*kvdv1.Timeline, error)
-	// FencedTimelines returns a function that reports whether a timeline's clients are fenced.
-	FencedTimelines(context.Context, *kvdv1.NamespaceInfo) func(*kvdv1.Timeline) bool
+	// FencedTimelines returns a function that reports whether a client is fenced.
+	FencedTimelines(context.Context, *kvdv1.NamespaceInfo) func(t *kvdv1.Timeline, directory string) bool
 }
 
 // Config configures a Manager.
@@ -185,6 +186,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	}
 	defer m.sessions.close(s)
 	s.writer.Store(ns.GetWritable() && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns))
+	s.directory = cmp.Or(location.Prefix, req.GetPrefix())
 	s.timeline.Store(timeline)
 	// If another process is running with this node's identity, no session may stay open. Detecting
 	// such a process ends the sessions in m.sessions (see EvictAll), so this check must come after

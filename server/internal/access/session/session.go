@@ -30,6 +30,8 @@ type session struct {
 	writer atomic.Bool
 	// timeline is that of the client, if the namespace is writable and has an origin.
 	timeline atomic.Pointer[kvdv1.Timeline]
+	// directory is that of the client's URL. It is set before timeline.
+	directory string
 
 	// evicted is closed when the node ends the session, after evictReason has been set.
 	evicted     chan struct{}

@@ -169,7 +169,7 @@ func (m *Manager) FencedClients(ctx context.Context, ns *kvdv1.NamespaceInfo) []
 	isFenced := m.cfg.Timelines.FencedTimelines(ctx, ns)
 	var names []string
 	for _, s := range writers {
-		if isFenced(s.timeline.Load()) {
+		if isFenced(s.timeline.Load(), s.directory) {
 			names = append(names, s.client)
 		}
 	}

@@ -194,12 +194,9 @@ func Backoff(ctx context.Context, err error) {
 }
 
 // Fenced returns the error for a change or flush by a client that was opened before an event in
-// which a namespace may have lost writes.
-func Fenced(namespace, event string) error {
+// which writes may have been lost.
+func Fenced(event string) error {
 	return New(kvdv1.ErrorDetail_REASON_CLIENT_FENCED,
-		"this client is fenced, because it was opened before %[2]s and namespace %[1]s may have lost writes; "+
-			"restart the job from its last complete checkpoint, with a new client, mount or kvd-s3", namespace, event)
+		"this client is fenced, because it was opened before %s; "+
+			"restart the job from its last complete checkpoint, with a new client, mount or kvd-s3", event)
 }
-
-// RolledBack is Fenced for a rollback.
-func RolledBack(namespace string) error { return Fenced(namespace, "a rollback") }

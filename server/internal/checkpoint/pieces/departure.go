@@ -159,3 +159,9 @@ func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 	}
 	return nil
 }
+
+// AnyUnavailable reports whether one of the given pieces is on no node that answers.
+func (d *Directory) AnyUnavailable(needed []*kvdv1.Piece) bool {
+	v := d.view()
+	return slices.ContainsFunc(needed, func(p *kvdv1.Piece) bool { return v.condition(p) >= Unreachable })
+}

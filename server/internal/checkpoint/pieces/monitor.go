@@ -101,8 +101,8 @@ type UnavailableValue struct {
 	// Lost means that no member has the piece, or that its holders have been unreachable for
 	// health.DeadAfter. If Lost is false, the holders may only be restarting, or their drives hang.
 	Lost bool
-	// Copyable means that the origin already has the value's bytes under another key, so a
-	// server-side copy can upload the value without reading any piece.
+	// Copyable means that the value can be uploaded anyway, because the origin has the unavailable
+	// bytes: under the key that it was copied from, or in an earlier version of a log.
 	Copyable bool
 }
 
@@ -329,17 +329,35 @@ func (m *Monitor) classify(r *Report, index uint64, needed []*kvdv1.Piece) (v Un
 // data no reachable node has.
 func (m *Monitor) scanQueued(r *Report) error {
 	var failure error
+	uploaded := map[uint64]int64{}
 	err := m.queue.Scan(0, func(c *kvdv1.Change) bool {
 		var needed []*kvdv1.Piece
 		needed, failure = m.queue.PiecesToSend(c)
 		v, unavailable := m.classify(r, c.Index, needed)
 		if unavailable {
-			v.Copyable, failure = m.queue.OriginCanCopy(c)
+			v.Copyable, failure = m.isCopyable(r, c, uploaded)
 			r.Queued = append(r.Queued, v)
 		}
 		return failure == nil
 	})
 	return errors.Join(err, failure)
+}
+
+// isCopyable reports whether the origin has all unavailable bytes of c. uploaded has, by version, the
+// length of the prefix that the origin has of each earlier change of a log. isCopyable adds that of c.
+func (m *Monitor) isCopyable(r *Report, c *kvdv1.Change, uploaded map[uint64]int64) (bool, error) {
+	if c.BaseBytes == 0 {
+		return m.queue.OriginCanCopy(c)
+	}
+	prefix, err := m.queue.UploadedPrefix(c)
+	if err != nil {
+		return false, err
+	}
+	inherited := min(uploaded[c.BaseVersion], c.BaseBytes)
+	uploaded[c.Version] = max(prefix.GetBytes(), inherited)
+	needed, err := m.queue.PiecesFrom(c, uploaded[c.Version])
+	_, unavailable := m.classify(r, c.Index, needed)
+	return !unavailable, err
 }
 
 // scanClean adds to r.clean each value that the origin already has and whose data no reachable node

@@ -41,22 +41,23 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 		// succeed right after an operator has acknowledged a possible loss of writes.
 		ns = s.cfg.Meta.Latest(ctx, ns)
 	}
-	if !req.GetFlush() {
-		return s.backlog(ctx, ns, req)
-	}
-	known, err := s.cfg.Permits.ResolveTimeline(ns, req.GetTimeline())
-	if err != nil {
-		return nil, err
-	}
-	if err := s.cfg.Permits.CheckNoSuccessor(ctx); err != nil {
-		return nil, err
+	if req.GetFlush() {
+		if err := s.cfg.Permits.CheckTimeline(req.GetTimeline()); err != nil {
+			return nil, err
+		}
+		if err := s.cfg.Permits.CheckNoSuccessor(ctx); err != nil {
+			return nil, err
+		}
 	}
 	b, err := s.backlog(ctx, ns, req)
 	if err != nil {
 		return nil, err
 	}
-	if b.GetLastRollback() != known {
-		return nil, rpcerr.RolledBack(ns.GetName())
+	if err := s.addLosses(ns, req, b); err != nil {
+		return nil, err
+	}
+	if !req.GetFlush() {
+		return b, nil
 	}
 	b.Pieces = nil // It lists most nodes of the cluster, and a flush has no use for it.
 	if b.GetChanges() == 0 && s.queueIsEmpty(ns) {
@@ -163,17 +164,12 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 }
 
 // addUploadStatus completes b, a description of the upload queue in replica r. It adds the bytes
-// reserved for writes that clients have not finished, any warning that writes may have been lost,
-// and the progress and first error of the uploads to the origin.
+// reserved for writes that clients have not finished, and the progress and first error of
+// the uploads to the origin.
 func (s *Service) addUploadStatus(
 	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog, prefix string,
 ) (*kvdv1.Backlog, error) {
 	var err error
-	// A rollback empties the queue too, so it must be looked for after the queue has been read.
-	b.LastRollback, err = r.Queue(ns.GetId()).LastRollback()
-	if err != nil {
-		return nil, rpcerr.FromEngine(err)
-	}
 	b.Replacements, err = r.Queue(ns.GetId()).Replacements()
 	switch {
 	case err != nil:
@@ -188,7 +184,6 @@ func (s *Service) addUploadStatus(
 	}
 	b.OpenBytes = r.Usage(ns.GetId()).OpenBytes
 	b.WritersWaiting = s.claims.writersWaiting(ns.GetId())
-	b.Loss = lossOf(ns)
 	b.DepartingNodes = s.cfg.Pieces.Departing()
 	if b.Changes == 0 {
 		if l := s.leaderOf(ns.GetId()); l != nil && b.OpenBytes > 0 {
@@ -205,54 +200,21 @@ func (s *Service) addUploadStatus(
 	return b, nil
 }
 
-// lossOf returns an error if a namespace is marked as having possibly lost writes before they
-// reached the origin, and nil otherwise. The mark stays until an operator acknowledges it.
-func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
-	if ns.GetPossibleLoss() == "" {
-		return nil
-	}
-	return rpcerr.Item(rpcerr.New(kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS,
-		"namespace %s may have lost writes that %s did not have yet, in %s; check that the origin has the "+
-			"files that you need, and then run kvctl namespace acknowledge-loss %[1]s",
-		ns.GetName(), ns.GetOrigin(), ns.GetPossibleLoss()))
-}
-
 // BlockedReason returns why the uploads of the writers that have declared a directory were blocked
 // when this node, as the leader of their queue, last checked. It returns "" if they were not. It is
 // cheap enough to call for every write.
 func (s *Service) BlockedReason(namespace uint32, directory string) string {
 	if queueErrors := s.queueErrors.Load(); queueErrors != nil {
-		return (*queueErrors)[namespace].messages[directory]
+		return (*queueErrors)[namespace][directory]
 	}
 	return ""
 }
 
-// A queueError says why some of a namespace's queued changes cannot be uploaded.
-type queueError struct {
-	messages map[string]string // by blocked directory
-	lost     bool              // whether a queued change has lost its data
-}
-
-// CheckLoss returns a status error if this node leads a namespace's upload queue, and the data of a
-// write in that queue has been lost. The caller must then refuse new writes. They would be held in
-// the queue behind the lost one, and be discarded with it if an operator calls Rollback. CheckLoss
-// is cheap enough to call for every write.
-func (s *Service) CheckLoss(namespace uint32) error {
-	queueErrors := s.queueErrors.Load()
-	if queueErrors == nil || !(*queueErrors)[namespace].lost {
-		return nil
-	}
-	l := s.leaderOf(namespace)
-	if l == nil {
-		return nil
-	}
-	// queueErrors is updated only periodically. Ask the uploader which writes are lost now, because
-	// a node with the data may have returned, or an operator may have discarded the writes.
-	return l.uploader.lossError(l.uploader.lostChanges())
-}
+// A queueError says, by directory, why some of a namespace's queued changes cannot be uploaded.
+type queueError map[string]string
 
 // recordQueueErrors stores why each upload queue that this node leads is blocked, so that
-// BlockedReason and CheckLoss need not read the queues.
+// BlockedReason need not read the queues.
 func (s *Service) recordQueueErrors() {
 	queueErrors := map[uint32]queueError{}
 	for _, ns := range s.cfg.Namespaces.List() {
@@ -270,7 +232,7 @@ func (s *Service) recordQueueErrors() {
 				messages[name] = d.Error.GetMessage()
 			}
 		}
-		queueErrors[ns.GetId()] = queueError{messages: messages, lost: b.GetLostChanges() > 0}
+		queueErrors[ns.GetId()] = messages
 	}
 	s.queueErrors.Store(&queueErrors)
 }
@@ -339,7 +301,10 @@ func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 		return nil
 	}
 	// An error is ignored, because a replica that cannot be read reports its own failure.
-	b, _ := s.wholeBacklog(ns, r)
+	b, err := s.wholeBacklog(ns, r)
+	if err != nil || s.addLosses(ns, nil, b) != nil {
+		return nil
+	}
 	if b.GetChanges() > 0 {
 		directories := slices.SortedFunc(maps.Values(s.directoryBacklogs(ns, r, b)), compareUrgency)
 		b.Directories = directories[:min(len(directories), listedDirectories)]

@@ -26,6 +26,7 @@
 //   - resume.go: continuing a multipart upload after a change of leader.
 //   - room.go: the limits on dirty data.
 //   - loss.go: changes that have lost their data, and rollback.
+//   - rebuild.go: logs that have lost only what the origin already has.
 //   - stop.go: stopping a node without losing writes.
 //   - space.go: evicting clean values and pruning their records.
 //   - marks.go: making sure that all nodes write to the same origin.

@@ -287,7 +287,7 @@ func (w *world) elect() {
 	counter := prometheus.NewCounter(prometheus.CounterOpts{Name: "test"})
 	u := newUploader(uploaderConfig{
 		scope:         layout.CacheScope{Seed: 1, Namespace: 1},
-		name:          "runs",
+		url:           "s3://b/runs/",
 		shard:         w.shard,
 		origin:        n,
 		cluster:       n,
@@ -430,7 +430,7 @@ func (n *node) request(op, key string, apply func() error) error {
 	return err
 }
 
-func (n *node) RecordRollback(context.Context) error { return nil }
+func (n *node) PrepareRollback(context.Context) error { return nil }
 
 func (n *node) Commit(_ context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
 	if dead, _ := n.point(); dead {
@@ -459,7 +459,9 @@ func (n *node) Describe(_ context.Context, key string) (d layout.Description, er
 	return d, err
 }
 
-func (*node) Read(context.Context, layout.Manifest) ([]byte, error) { panic("no value has one part") }
+func (*node) Read(context.Context, *kvdv1.Change, layout.Manifest) ([]byte, error) {
+	panic("no value has one part")
+}
 
 func (*node) Reserve(context.Context, int) (func(), error) { return func() {}, nil }
 

@@ -33,7 +33,7 @@ type leader struct {
 	ns       *kvdv1.NamespaceInfo // as of the start of the term, so its limits may be outdated
 	replica  *replica.Replica
 	term     uint64
-	stat     statFunc
+	origin   *origin.Origin
 	senders  *senders
 	uploader *uploader
 
@@ -60,9 +60,14 @@ func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) e
 	return l.replica.CommitWriteBack(ctx, l.cfg.Life, l.cfg.Clock.Now(), op)
 }
 
-// RecordRollback implements Cluster.
-func (l *leader) RecordRollback(ctx context.Context) error {
-	return l.cfg.Permits.RecordRollback(ctx, l.ns.GetId())
+// PrepareRollback implements Cluster.
+func (l *leader) PrepareRollback(ctx context.Context) error {
+	return l.cfg.Permits.PrepareRollback(ctx, l.ns.GetId())
+}
+
+// rollbackAfter returns the namespace's current setting for unattended rollbacks.
+func (l *leader) rollbackAfter() time.Duration {
+	return time.Duration(l.cfg.Namespaces.ByID(l.ns.GetId()).GetRollbackAfterMs()) * time.Millisecond
 }
 
 // Describe implements Cluster. It returns the origin's object, ignoring writes of the key.
@@ -103,11 +108,23 @@ func (l *leader) viewOf(c catalog.Catalog) index.View {
 	return l.view
 }
 
-// Read implements Cluster. It returns the bytes of a large value from the nodes that store it.
-func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
-	segments, free, err := l.cfg.Reader.Load(ctx, l.ns.GetId(), m)
+// Read implements Cluster.
+func (l *leader) Read(ctx context.Context, c *kvdv1.Change, m layout.Manifest) ([]byte, error) {
+	uploaded, err := l.uploader.prefixToDownload(c.Index)
 	if err != nil {
 		return nil, err
+	}
+	source := valueRange{
+		reader:    l.cfg.Reader,
+		origin:    l.origin,
+		namespace: l.ns.GetId(),
+		key:       string(layout.WriteBackName(c.Key)),
+		manifest:  m,
+		uploaded:  uploaded,
+	}
+	segments, free, err := source.load(ctx, 0, m.Size)
+	if err != nil {
+		return nil, checkDownload(uploaded, err)
 	}
 	defer free()
 	return slices.Concat(segments...), nil
@@ -121,6 +138,10 @@ func (l *leader) SendPart(
 	if err != nil {
 		return p, err
 	}
+	uploaded, err := l.uploader.prefixToDownload(c.Index)
+	if err != nil {
+		return p, err
+	}
 	req := &kvdv1.SendPartRequest{
 		NamespaceId: l.ns.GetId(),
 		Key:         u.Key,
@@ -128,13 +149,14 @@ func (l *leader) SendPart(
 		Number:      int32(p.Number),
 		Offset:      p.Offset,
 		Manifest:    m.Encode(),
+		Uploaded:    uploaded,
 	}
 	job := partJob{change: c.Index, directory: string(c.Directory), size: m.Size, holders: holders}
 	err = l.senders.do(ctx, job, func(ctx context.Context, node uint64) (err error) {
 		p.Tag, err = l.node.sendPartFrom(ctx, node, req, m.Size)
 		return err
 	})
-	return p, err
+	return p, checkDownload(uploaded, err)
 }
 
 // DeleteWait implements Cluster.

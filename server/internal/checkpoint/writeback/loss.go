@@ -1,19 +1,23 @@
 package writeback
 
 import (
+	"bytes"
+	"cmp"
 	"context"
-	"fmt"
 	"slices"
-	"strconv"
-	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -23,36 +27,33 @@ import (
 // then stay usable: uploading the later changes would mark a checkpoint as complete that lacks a
 // file, and delete the previous, intact one.
 //
-//  1. pieces.Monitor reports the queued changes that need a piece which no reachable node has. From
-//     then on, checkEarlier stops every later change before its visible request. Earlier changes
-//     continue.
+//  1. pieces.Monitor reports the queued changes that need a piece which no reachable node has. Their
+//     dependents, the changes that wait for them, stay queued. All others continue.
 //  2. After health.DeadAfter, which outlasts a restart, the change counts as lost (lostIndexes).
-//     Service.CheckLoss then refuses new writes, and flushes fail with the names of the files.
+//     Service.CheckLoss then refuses new dependents, and flushes fail with the names of the files.
 //  3. If a holder returns, uploads resume by themselves, because the loss is derived and not
 //     stored.
-//  4. Otherwise an operator calls Service.Rollback, first to see the plan and then to confirm it.
-//     Once the earlier changes have been uploaded, uploader.rollBack stops all tasks, aborts their
-//     multipart uploads, and discards the lost change and all later ones. That also fences the
-//     namespace's clients (see state/timeline.go). If the namespace has opted in,
-//     Service.rollBackUnattended takes the operator's place.
+//  4. Otherwise someone who may write there calls Service.Rollback, first to see the plan and then to
+//     confirm it. uploader.discardLost stops the tasks of the lost changes and their dependents,
+//     aborts their multipart uploads, and discards them. If the namespace has opted in, watchLosses
+//     does that unattended.
+//  5. The same log entry records the discarded keys (see package fsm). That fences the clients whose
+//     directories contain one (see state/timeline.go). Those that are opened later can write and
+//     flush, so that the job can restart. The flush of a client that is not opened for writing speaks
+//     for unknown jobs, and fails until the keys are replaced or their loss is acknowledged.
 //
-// For example, the queue has step-2/a, step-2/b, the marker of step 2, and the deletes of step 1,
+// For example, a job has queued step-2/a, step-2/b, the marker of step 2, and the deletes of step 1,
 // and both holders of step-2/b fail. The origin gets step-2/a and nothing else. After the rollback,
-// the namespace shows what the origin has, and the job resumes from step 1 with new clients.
-//
-// The rollback is one log entry, because a crash between several could leave a marker queued
-// without its files. A change that was concurrent with the lost one, or that follows a lost log,
-// may have reached the origin before the loss was known.
+// the job's directory shows what the origin has, and the job resumes from step 1 with new clients. A
+// job in another directory notices nothing.
 //
 // A possible loss is a different case: the queue itself may have been lost, as in a recovery from
-// quorum loss, so nobody knows which writes are missing. It is recorded in the namespace's record
-// (lossOf), and fails flushes until an operator acknowledges it. It does not fail the writes of new
-// clients, so that jobs can restart.
+// quorum loss, so nobody knows which writes are missing. It is recorded in the namespace's record, and
+// fails all flushes until it is acknowledged. It does not fail the writes of new clients, so that
+// jobs can restart.
 
 const (
-	// namedKeys is the number of lost keys that an error names, and listedChanges the number of
-	// changes that the plan of a rollback lists.
-	namedKeys     = 5
+	// listedChanges is the number of changes that the plan of a rollback lists.
 	listedChanges = 1000
 
 	// A rollback aborts multipart uploads and inspects objects for cleanUpConcurrency keys at a
@@ -116,166 +117,290 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 	if len(lost) == 0 {
 		return nil
 	}
-	var names []string
-	for _, c := range lost[:min(len(lost), namedKeys)] {
-		names = append(names, strconv.Quote(string(layout.WriteBackName(c.Key))))
-	}
-	keys := strings.Join(names, ", ")
-	if len(lost) > namedKeys {
-		keys += fmt.Sprintf(" and %d more", len(lost)-namedKeys)
-	}
+	losses := lossesOf(lost...)
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
-		"namespace %s has lost %s: the origin does not have the data yet, and no node that answers has all of it; "+
-			"later changes are held back and new ones refused; start any nodes that are down, or stop the jobs and run "+
-			"kvctl -n %[1]s resolve --rollback to return to what the origin has", u.name, keys)
+		"%s was lost before its upload: no node that answers has all of the data; "+
+			"the changes that must follow it are held back or refused; start any nodes that are down, or stop the job "+
+			"and run %s --rollback to return to what the origin has",
+		kv.NameLosses(u.url, losses), kv.ResolveLossesCommand(u.url, losses))
 }
 
-// rollBack returns a plan to drop from the upload queue the first lost or outdated change, and all
-// later writes and deletes. It carries out the plan only if req names the same range of Raft log
-// indexes, which shows that the operator has seen the plan, and if everything before that range has
-// been uploaded. Each affected key then reverts to the object that the origin has.
+// lossesOf describes changes for a message.
+func lossesOf(changes ...*kvdv1.Change) (losses []*kvdv1.Loss) {
+	for _, c := range changes {
+		losses = append(losses, &kvdv1.Loss{Key: layout.WriteBackName(c.Key), Directory: c.Directory})
+	}
+	return losses
+}
+
+// byDirectory groups changes by the directories of their writers, and otherwise keeps their order.
+func byDirectory(changes []*kvdv1.Change) (groups [][]*kvdv1.Change) {
+	positions := map[string]int{}
+	for _, c := range changes {
+		i, found := positions[string(c.Directory)]
+		if !found {
+			i = len(groups)
+			positions[string(c.Directory)] = i
+			groups = append(groups, nil)
+		}
+		groups[i] = append(groups[i], c)
+	}
+	return groups
+}
+
+func indexesOf(changes []*kvdv1.Change) (indexes []uint64) {
+	for _, c := range changes {
+		indexes = append(indexes, c.Index)
+	}
+	return indexes
+}
+
+// A dependentsCache saves the writes of healthy jobs a scan of the queue while another job has a loss.
+// It stays valid while the same changes are lost, because new dependents are refused.
+type dependentsCache struct {
+	// anyLost is what watchLosses has found last.
+	anyLost atomic.Bool
+
+	mu     sync.Mutex
+	lost   []uint64
+	groups []lostGroup
+}
+
+// A lostGroup has the lost changes of one directory, and a set of them and their dependents.
+type lostGroup struct {
+	lost []*kvdv1.Change
+	set  *fsm.ChangeSet
+}
+
+func (d *dependentsCache) forget() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.lost = nil
+	d.groups = nil
+}
+
+// mayHaveLoss cheaply reports whether lostIndexes may return any. It notices a failed task only after
+// lossCheckInterval.
+func (u *uploader) mayHaveLoss() bool {
+	report := u.monitor.Report()
+	return (report != nil && len(report.Queued) > 0) || u.dependents.anyLost.Load()
+}
+
+// lostPredecessors returns the lost changes of the directories for whose losses c would wait.
+func (u *uploader) lostPredecessors(c *kvdv1.Change) (lost []*kvdv1.Change) {
+	d := &u.dependents
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if indexes := u.lostIndexes(); !slices.Equal(indexes, d.lost) {
+		d.lost = indexes
+		d.groups = nil
+		for _, changes := range byDirectory(u.lostChanges()) {
+			group := lostGroup{lost: changes, set: &fsm.ChangeSet{}}
+			plan, _ := u.queue.PlanRollback(indexesOf(changes)) // the replica reports its own storage errors
+			for _, discarded := range plan.Discarded {
+				group.set.Add(discarded)
+			}
+			d.groups = append(d.groups, group)
+		}
+	}
+	for _, group := range d.groups {
+		if group.set.Blocks(c) {
+			lost = append(lost, group.lost...)
+		}
+	}
+	return lost
+}
+
+// rollBack returns a plan to discard the lost or outdated changes under req's prefix, and their
+// dependents. It carries out the plan only if req names the same range of Raft log indexes, which
+// shows that the caller has seen it.
 func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
-	isDue := func(plan *kvdv1.RollbackPlan) bool {
-		agreed := plan.From == req.GetFrom() && plan.Through == req.GetThrough()
-		return agreed && plan.Changes > 0 && plan.EarlierChanges == 0
+	lost := u.lostIndexes()
+	roots, err := u.lostOrOutdated(lost, req.GetPrefix())
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
 	}
-	plan, _, err := u.planRollback()
-	if err != nil || !isDue(plan) {
-		return plan, err
+	rollback, err := u.queue.PlanRollback(roots)
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
 	}
-	var indexes []uint64
-	for _, t := range u.currentTasks() {
-		indexes = append(indexes, t.index)
+	plan := describeRollback(rollback, lost)
+	if plan.Changes > 0 && plan.From == req.GetFrom() && plan.Through == req.GetThrough() {
+		plan.Done, err = u.discardLost(ctx, roots, rollback)
 	}
-	err = u.whilePaused(ctx, indexes, func() error {
-		var uncertain []*kvdv1.Change
-		plan, uncertain, err = u.planRollback()
-		if err != nil || !isDue(plan) {
-			return err
-		}
-		if err := u.cluster.RecordRollback(ctx); err != nil {
-			return err
-		}
-		steps := append(u.cleanUp(ctx, uncertain),
-			&kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ROLLBACK, Index: plan.From})
-		if err := u.cluster.Commit(ctx, steps...); err != nil {
-			return err
-		}
-		plan.Done = true
-		u.log.Warn("rolled back a lost or outdated change and all later ones", "changes", plan.Changes, "bytes", plan.Bytes)
-		return nil
-	})
 	return plan, err
 }
 
-// rollBackUnattended rolls l's namespace back whenever the same change has counted as lost for as
-// long as the namespace allows, until l's term ends. A new leader counts that time again, since it
-// cannot know whether the holders were back in between.
-func (s *Service) rollBackUnattended(l *leader) {
-	var oldest uint64 // the index of the oldest lost change, or zero
-	var since time.Time
-	for syncutil.Sleep(l.ctx, lossCheckInterval) {
-		lost := l.uploader.lostChanges()
-		if len(lost) == 0 {
-			oldest = 0
-			continue
-		}
-		if lost[0].Index != oldest {
-			oldest = lost[0].Index
-			since = time.Now()
-		}
-		ns := s.cfg.Namespaces.ByID(l.ns.GetId())
-		after := time.Duration(ns.GetRollbackAfterMs()) * time.Millisecond
-		if after == 0 || time.Since(since) < after {
-			continue
-		}
-		plan, _, err := l.uploader.planRollback()
-		if err == nil && plan.From == oldest {
-			plan, err = s.rollBack(l.ctx, ns, &kvdv1.RollbackRequest{From: plan.From, Through: plan.Through})
-		}
-		switch {
-		case plan.GetDone():
-			l.uploader.log.Warn("rolled back because of --rollback-after; restart the namespace's jobs",
-				"lost", string(layout.WriteBackName(lost[0].Key)), "after", after)
-		case err != nil && l.ctx.Err() == nil:
-			l.uploader.log.Warn("failed to roll back; will retry", "err", err)
-		}
+// lostOrOutdated returns the indexes of the changes under a prefix that are among lost, or outdated.
+func (u *uploader) lostOrOutdated(lost []uint64, prefix []byte) (indexes []uint64, err error) {
+	minGeneration, _ := u.cluster.MinUploadGeneration() // without the lease, no change counts as outdated
+	if len(lost) == 0 && minGeneration == 0 {
+		return nil, nil
 	}
+	err = u.queue.Scan(0, func(c *kvdv1.Change) bool {
+		_, isLost := slices.BinarySearch(lost, c.Index)
+		if (isLost || isOutdated(c, minGeneration)) && bytes.HasPrefix(layout.WriteBackName(c.Key), prefix) {
+			indexes = append(indexes, c.Index)
+		}
+		return true
+	})
+	return indexes, err
 }
 
-// planRollback returns a plan for discarding the first queued change that is lost or outdated, and
-// all that are queued after it. uncertain lists those of them whose keys may have something else in
-// the origin than the cluster has recorded, because of its own requests or another cluster's.
-func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, uncertain []*kvdv1.Change, err error) {
-	plan = &kvdv1.RollbackPlan{}
-	lostIndexes := u.lostIndexes()
-	minGeneration, _ := u.cluster.MinUploadGeneration() // without the lease, no change counts as outdated
-	if len(lostIndexes) == 0 && minGeneration == 0 {
-		return plan, nil, nil
-	}
-	var earlier int64
-	listedKeys := map[string]bool{}
-	err = u.queue.Scan(0, func(c *kvdv1.Change) bool {
-		_, lost := slices.BinarySearch(lostIndexes, c.Index)
-		outdated := isOutdated(c, minGeneration)
-		if plan.From == 0 && !lost && !outdated {
-			earlier++
-			return true
-		}
-		if plan.From == 0 {
-			plan.From = c.Index
-			plan.EarlierChanges = earlier
-		}
-		plan.Through = max(plan.Through, c.Version)
+func describeRollback(r fsm.Rollback, lost []uint64) *kvdv1.RollbackPlan {
+	plan := &kvdv1.RollbackPlan{Through: r.Through, EarlierChanges: int64(len(r.Earlier))}
+	for _, c := range r.Discarded {
+		plan.From = r.Discarded[0].Index
 		plan.Changes++
 		plan.Bytes += c.Size
-		// Only listed keys are looked up for being outdated, which bounds the rollback's log entry.
-		listed := len(plan.Listed) < listedChanges
-		if hasBegun(c) || (outdated && listed && !listedKeys[string(c.Key)]) {
-			uncertain = append(uncertain, c)
-		}
-		if listed {
-			listedKeys[string(c.Key)] = true
+		if len(plan.Listed) < listedChanges {
+			_, isLost := slices.BinarySearch(lost, c.Index)
 			plan.Listed = append(plan.Listed, &kvdv1.RollbackPlan_Change{
 				Key:    layout.WriteBackName(c.Key),
 				Delete: c.Delete,
 				Size:   c.Size,
-				Lost:   lost,
+				Lost:   isLost,
 			})
 		}
-		return true
-	})
-	if err != nil {
-		return nil, nil, rpcerr.FromEngine(err)
 	}
-	return plan, uncertain, nil
+	return plan
 }
 
-// hasBegun reports whether the origin may already have received a request for a queued write or
-// delete: the start of a multipart upload, a put or a delete.
-func hasBegun(c *kvdv1.Change) bool { return c.UploadId != "" || c.Attempts > 0 }
+// discardLost carries out the rollback that was planned for the changes with the indexes in roots. Each
+// of its keys then reverts to the object that the origin has. It does nothing and returns false while
+// the keys' earlier changes are being uploaded, or if the plan is out of date.
+func (u *uploader) discardLost(ctx context.Context, roots []uint64, plan fsm.Rollback) (done bool, err error) {
+	if len(plan.Earlier) > 0 {
+		return false, u.expediteEarlier(plan.Earlier)
+	}
+	if err := u.cluster.PrepareRollback(ctx); err != nil {
+		return false, err
+	}
+	defer u.dependents.forget()
+	err = u.whilePaused(ctx, indexesOf(plan.Discarded), func() error {
+		// The tasks may have begun uploads, or finished them because a holder has returned.
+		current, err := u.queue.PlanRollback(roots)
+		if err != nil || !slices.Equal(indexesOf(current.Discarded), indexesOf(plan.Discarded)) {
+			return err
+		}
+		err = u.cluster.Commit(ctx, &kvdv1.WriteBackOp_Step{
+			Action:  kvdv1.WriteBackOp_ACTION_ROLLBACK,
+			Index:   plan.Through,
+			Lost:    roots,
+			Origins: u.cleanUp(ctx, current.Discarded),
+		})
+		if err != nil {
+			return err
+		}
+		remaining, err := u.queue.Change(plan.Discarded[0].Index)
+		done = err == nil && remaining == nil
+		return err
+	})
+	if done {
+		u.log.Warn("rolled back lost or outdated changes, and those that waited for them",
+			"first", string(layout.WriteBackName(plan.Discarded[0].Key)), "changes", len(plan.Discarded))
+	}
+	return done, err
+}
 
-// cleanUp aborts the multipart uploads of the given queued changes, and returns the Raft operations
-// that drop the changes from the queue. If a request may have taken effect without an answer, or
-// another cluster may have changed the key, the operation also records the object that the origin
-// has now. cleanUp ignores failures, so that changes can be dropped while the origin is down.
-func (u *uploader) cleanUp(ctx context.Context, changes []*kvdv1.Change) []*kvdv1.WriteBackOp_Step {
+// expediteChanges ends the deferral of the logs among the changes with the given indexes.
+func (u *uploader) expediteChanges(indexes []uint64) {
+	for _, index := range indexes {
+		if c, _ := u.queue.Change(index); c != nil { // as in lostChanges
+			u.expedite(string(c.Directory), index)
+		}
+	}
+}
+
+// expediteEarlier starts the uploads of the changes with the given sorted indexes, if they are deferred.
+// It returns a status error if one of them is held up by a failure that retrying will not end.
+func (u *uploader) expediteEarlier(earlier []uint64) error {
+	u.expediteChanges(earlier)
+	blocked := u.lostIndexes()
+	for _, t := range u.currentTasks() {
+		if f := t.failure.Load(); f != nil && needsOperator(f.err) {
+			blocked = append(blocked, t.index)
+		}
+	}
+	slices.Sort(blocked)
+	heldUp, err := u.queue.PlanRollback(blocked)
+	if err != nil {
+		return rpcerr.FromEngine(err)
+	}
+	for _, c := range heldUp.Discarded {
+		if _, found := slices.BinarySearch(earlier, c.Index); found {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
+				"an earlier change of %q must reach the origin first, but is blocked; run kvctl flush %s to see why",
+				layout.WriteBackName(c.Key), shellword.Quote(u.url+string(c.Directory)))
+		}
+	}
+	return nil
+}
+
+// watchLosses rolls back a directory's lost changes once the oldest has counted as lost for the time
+// that after returns, unless that is zero. A new leader counts that time again, since it cannot know
+// whether the holders were back in between. watchLosses returns when ctx is done.
+func (u *uploader) watchLosses(ctx context.Context, after func() time.Duration) {
+	var since map[uint64]time.Time // by the index of each directory's oldest lost change
+	for syncutil.Sleep(ctx, lossCheckInterval) {
+		u.expediteChanges(u.copyableChanges()) // such a log cannot be read until it is uploaded
+		groups := byDirectory(u.lostChanges())
+		u.dependents.anyLost.Store(len(groups) > 0)
+		previous := since
+		since = map[uint64]time.Time{}
+		for _, lost := range groups {
+			oldest := lost[0].Index
+			since[oldest] = cmp.Or(previous[oldest], time.Now())
+			if limit := after(); limit > 0 && time.Since(since[oldest]) >= limit {
+				u.rollBackUnattended(ctx, lost)
+			}
+		}
+	}
+}
+
+func (u *uploader) rollBackUnattended(ctx context.Context, lost []*kvdv1.Change) {
+	roots := indexesOf(lost)
+	plan, err := u.queue.PlanRollback(roots)
+	done := false
+	if err == nil && len(plan.Discarded) > 0 {
+		done, err = u.discardLost(ctx, roots, plan)
+	}
+	switch {
+	case done:
+		u.log.Warn("rolled back because of --rollback-after; restart the job", "url", u.url+string(lost[0].Directory))
+	case err != nil && ctx.Err() == nil:
+		u.log.Warn("failed to roll back; will retry", "err", err)
+	}
+}
+
+// cleanUp aborts the multipart uploads of changes that are about to be discarded. If a request may have
+// taken effect without an answer, or another cluster may have changed the key, it looks up what the
+// origin has now, and returns that by the change's index. It ignores failures, so that changes can be
+// discarded while the origin is down.
+func (u *uploader) cleanUp(ctx context.Context, changes []*kvdv1.Change) map[uint64]*kvdv1.OriginState {
 	ctx, cancel := context.WithTimeout(ctx, cleanUpTimeout)
 	defer cancel()
-	steps := make([]*kvdv1.WriteBackOp_Step, len(changes))
-	minGeneration, _ := u.cluster.MinUploadGeneration() // as in planRollback
+	minGeneration, _ := u.cluster.MinUploadGeneration() // as in lostOrOutdated
+	states := make([]*kvdv1.OriginState, len(changes))
 	var g errgroup.Group
 	g.SetLimit(cleanUpConcurrency)
 	for i, c := range changes {
+		// Only listed changes are looked up for being outdated, which bounds the rollback's log entry.
+		uncertain := c.Attempts > 0 || (isOutdated(c, minGeneration) && i < listedChanges)
 		g.Go(func() error {
 			u.abortDiscarded(ctx, c)
-			steps[i] = &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index}
-			if c.Attempts > 0 || isOutdated(c, minGeneration) {
-				steps[i].Origin = u.inspectDiscarded(ctx, c.Key)
+			if uncertain {
+				states[i] = u.inspectDiscarded(ctx, c.Key)
 			}
 			return nil
 		})
 	}
 	_ = g.Wait() // the goroutines log their failures and return nil
-	return steps
+	origins := map[uint64]*kvdv1.OriginState{}
+	for i, state := range states {
+		if state != nil {
+			origins[changes[i].Index] = state
+		}
+	}
+	return origins
 }

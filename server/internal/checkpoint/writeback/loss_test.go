@@ -151,9 +151,7 @@ func TestRollback(t *testing.T) {
 			}
 			require.Zero(w.t, w.backlog().Changes)
 
-			lastRollback, err := w.uploader.queue.LastRollback()
-			require.NoError(w.t, err)
-			w.put("latest", "newer", func(op *kvdv1.PutOp) { op.LastRollback = lastRollback })
+			w.put("latest", "newer", func(op *kvdv1.PutOp) { op.LastRollback = 1 })
 			w.settle()
 			require.Equal(w.t, "newer", w.contents()["latest"])
 		})
@@ -196,5 +194,50 @@ func TestCleanValueWithoutCopiesIsReadFromTheOrigin(t *testing.T) {
 		require.Equal(w.t, "wanted", w.originVersion("wanted"))
 		require.EqualValues(w.t, largeSize, w.shard.Usage(1).CleanBytes)
 		require.Zero(w.t, w.backlog().Pieces.LackingCopies)
+	})
+}
+
+func TestRollbackScope(t *testing.T) {
+	inWorld(t, func(w *world) {
+		under := func(directory string) edit { return func(op *kvdv1.PutOp) { op.Directory = []byte(directory) } }
+		reopened := func(op *kvdv1.PutOp) { op.LastRollback = 1 }
+		isFenced := func(directory string) bool {
+			op := &kvdv1.PutOp{NamespaceId: 1, Key: written(directory + "probe"), Directory: []byte(directory)}
+			return w.apply(&kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}}).Outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
+		}
+		unresolved := func() (keys []string) {
+			losses, err := w.uploader.queue.Losses()
+			require.NoError(w.t, err)
+			for _, loss := range losses.UnresolvedUnder(nil) {
+				keys = append(keys, string(loss.Key))
+			}
+			return keys
+		}
+		w.setFault(func(string, string) error { return origin.ErrUnavailable })
+		w.putLarge("team/a/data", "lost", "", under("team/a/"))
+		w.put("team/b/early", "kept", under("team/b/"))
+		w.put("team/index", "ties a to c", under("team/"))
+		w.put("team/c/late", "discarded", under("team/c/"))
+		w.put("other/data", "kept", under("other/"))
+		w.setDown("lost", true)
+		w.elect()
+		w.settle()
+		require.Zero(w.t, w.rollBack(&kvdv1.RollbackRequest{Prefix: []byte("other/")}).Changes)
+		require.True(w.t, w.rollBack(w.planRollback()).Done)
+		w.setFault(nil)
+		w.settle()
+		require.Equal(w.t, map[string]string{"team/b/early": "kept", "other/data": "kept"}, w.contents())
+		require.ElementsMatch(w.t, []string{"team/a/data", "team/index", "team/c/late"}, unresolved())
+
+		w.put("team/a/data", "replaced", under("team/a/"), reopened)
+		w.put("team/index", "appended", under("team/"), reopened, w.appending)
+		w.settle()
+		require.ElementsMatch(w.t, []string{"team/index", "team/c/late"}, unresolved())
+		for _, directory := range []string{"", "team/", "team/a/", "team/c/"} {
+			require.True(w.t, isFenced(directory), directory)
+		}
+		for _, directory := range []string{"team/b/", "other/"} {
+			require.False(w.t, isFenced(directory), directory)
+		}
 	})
 }

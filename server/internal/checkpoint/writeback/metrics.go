@@ -20,7 +20,7 @@ var (
 
 	openBytes      = newDesc("kvd_writeback_open_bytes", "Room reserved by unfinished writes and multipart uploads.")
 	writersWaiting = newDesc("kvd_writeback_writers_waiting", "1 while writes wait at the dirty limit.")
-	possibleLoss   = newDesc("kvd_writeback_possible_loss", "1 until an operator acknowledges a possible loss.")
+	possibleLoss   = newDesc("kvd_writeback_possible_loss", "1 while a loss of writes awaits acknowledgment.")
 	lackingCopies  = newDesc("kvd_writeback_pieces_lacking_copies",
 		"Pieces that the origin does not have yet, and that have too few copies on nodes that answer.")
 )

@@ -94,12 +94,18 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 		return "", err
 	}
 	s.yieldToWriters(ctx)
-	load := func(ctx context.Context, off, n int64) ([][]byte, func(), error) {
-		return s.cfg.Reader.Load(ctx, ns.GetId(), layout.Compose(layout.ValueID{}, m.Slice(off, n)))
+	source := valueRange{
+		reader:    s.cfg.Reader,
+		origin:    o,
+		namespace: ns.GetId(),
+		key:       req.GetKey(),
+		offset:    req.GetOffset(),
+		manifest:  m,
+		uploaded:  req.GetUploaded(),
 	}
 	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
 	part := origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}
-	part, err = o.PutPartFrom(ctx, upload, part, m.Size, load)
+	part, err = o.PutPartFrom(ctx, upload, part, m.Size, source.load)
 	return part.Tag, err
 }
 

@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -93,8 +94,9 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 		return nil
 	}
 	return rpcerr.Invalid("discarding %q would also lose %q, a copy of it that the origin has yet to make; "+
-		"download that if you need it, and first run kvctl -n %s resolve %[2]q --discard",
-		layout.WriteBackName(c.Key), layout.WriteBackName(dependent.Key), u.name)
+		"download that if you need it, and first run %s",
+		layout.WriteBackName(c.Key), layout.WriteBackName(dependent.Key),
+		kv.ResolveKeyCommand(u.url, string(layout.WriteBackName(dependent.Key)), "--discard"))
 }
 
 // dependentCopy returns a queued write whose value was copied from c's and refers to the same

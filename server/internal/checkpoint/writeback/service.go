@@ -51,6 +51,8 @@ type Shards interface {
 	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged
 	// write.
 	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+	GetLosses(context.Context, *kvdv1.GetLossesRequest) (*kvdv1.Losses, error)
+	RestoreLosses(context.Context, *kvdv1.RestoreLossesRequest, time.Time) (*kvdv1.RestoreLossesResponse, error)
 }
 
 // Cache gives access to origins. readthrough.Service implements it.
@@ -75,6 +77,7 @@ type Meta interface {
 	// Latest returns the current record of a namespace, or the given one if the meta group is
 	// unavailable.
 	Latest(context.Context, *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo
+	UpdateNamespace(context.Context, *kvdv1.UpdateNamespaceRequest) (*kvdv1.UpdateNamespaceResponse, error)
 }
 
 // Members describes the other nodes. membership.Manager implements it.
@@ -132,14 +135,17 @@ type Permits interface {
 	// ReportClean says that a namespace's upload queue is empty, so that a successor of this
 	// cluster need not suspect a loss. It returns within a few seconds, and before ctx's deadline.
 	ReportClean(ctx context.Context, namespace uint32)
-	// ResolveTimeline returns the log index of the latest rollback of a namespace that a client with
-	// the given timeline knows of, or a status error if the client may flush nothing.
-	ResolveTimeline(*kvdv1.NamespaceInfo, *kvdv1.Timeline) (lastRollback uint64, err error)
+	// CheckTimeline returns a status error if a change of clusters has fenced a timeline's clients.
+	CheckTimeline(*kvdv1.Timeline) error
 	// CheckNoSuccessor returns a status error if another cluster may have accepted writes from this
 	// one's clients.
 	CheckNoSuccessor(context.Context) error
-	// RecordRollback must succeed before a namespace is rolled back.
-	RecordRollback(ctx context.Context, namespace uint32) error
+	// PrepareRollback must succeed before a namespace is rolled back.
+	PrepareRollback(ctx context.Context, namespace uint32) error
+	// CheckChange returns a status error unless this cluster may change what its state saves.
+	CheckChange() error
+	// AwaitSaved waits until the state has the current records of namespaces and of their losses.
+	AwaitSaved(ctx context.Context, namespace uint32) error
 }
 
 // Config configures a Service. All fields except MemoryBytes and Metrics are required.
@@ -325,13 +331,13 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		ns:      ns,
 		replica: r,
 		term:    term,
-		stat:    o.Stat,
+		origin:  o,
 		senders: newSenders(ns.GetId(), s.cfg.NodeID, s.liveNodes, s.cfg.Members.Capacity, s.cfg.Health),
 	}
 	l.ctx, l.stop = context.WithCancel(ctx)
 	l.uploader = newUploader(uploaderConfig{
 		scope:         layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()},
-		name:          ns.GetName(),
+		url:           ns.GetOrigin(),
 		shard:         r.Shard,
 		origin:        o,
 		cluster:       l,
@@ -344,7 +350,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	defer s.mu.Unlock()
 	s.mu.leaders[ns.GetId()] = l
 	s.running.Go(func() { l.reclaimSpace(l.ctx) })
-	s.running.Go(func() { s.rollBackUnattended(l) })
+	s.running.Go(func() { l.uploader.watchLosses(l.ctx, l.rollbackAfter) })
 	s.running.Go(func() {
 		l.uploader.run(l.ctx)
 		s.cfg.Health.ForgetUploaders(ns.GetId())
@@ -470,57 +476,6 @@ func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(
 		return rpcerr.NotLeader(r.Number, r.Raft)
 	}
 	return readthrough.ToStatus(err)
-}
-
-// Resolve implements kvdv1.WriteBackServer. It ends a key's conflict with another program's change
-// in the origin, by either overwriting the origin's object or discarding the key's queued changes.
-func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
-	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
-	if err != nil {
-		return nil, err
-	}
-	key := layout.WriteBackKey(ns.GetId(), req.GetKey())
-	resp := &kvdv1.ResolveResponse{}
-	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
-		changes, err := l.uploader.queue.ChangesOf(key)
-		resp.Found = len(changes) > 0
-		switch {
-		case err != nil:
-			return rpcerr.FromEngine(err)
-		case !resp.Found:
-			return nil
-		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_OVERWRITE:
-			return l.uploader.overwrite(ctx, changes[0].Index)
-		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_DISCARD:
-			return l.uploader.discard(ctx, key)
-		}
-		return rpcerr.Invalid("unknown resolution %d; overwrite or discard", req.GetResolution())
-	})
-}
-
-// Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of a queued
-// write whose data was lost before its upload, and of all writes and deletes queued after it.
-func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
-	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
-	if err != nil {
-		return nil, err
-	}
-	return s.rollBack(ctx, ns, req)
-}
-
-// rollBack does the work of Rollback, both for an operator and for rollBackUnattended.
-func (s *Service) rollBack(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.RollbackRequest,
-) (*kvdv1.RollbackPlan, error) {
-	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns)); err != nil {
-		return nil, err
-	}
-	var plan *kvdv1.RollbackPlan
-	err := s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
-		plan, err = l.uploader.rollBack(ctx, req)
-		return err
-	})
-	return plan, err
 }
 
 // Prune implements kvdv1.WriteBackServer. It removes the cluster's records of the uploaded keys

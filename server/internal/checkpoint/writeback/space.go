@@ -345,7 +345,7 @@ func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []r
 // forget removes obsolete records. It keeps a record whose object the origin still has and
 // merely omits from listings.
 func (l *leader) forget(ctx context.Context, records []obsoleteRecord) error {
-	hidden, err := findHidden(ctx, l.stat, l.uploader.log, records)
+	hidden, err := findHidden(ctx, l.origin.Stat, l.uploader.log, records)
 	if err != nil {
 		return err
 	}

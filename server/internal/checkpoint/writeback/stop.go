@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
 )
 
 // # Stopping a node
@@ -127,9 +128,14 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 		if s.cfg.IsServer && d.dependence.GetQuorumDeparts() && len(s.liveNodes()) > 1 {
 			syncutil.Sleep(ctx, signalSkew)
 		}
-		switch loss := lossOf(ns); {
+		var loss *kvdv1.ItemError
+		if err := kv.PossibleLossError(ns); err != nil {
+			loss = rpcerr.Item(err)
+		}
+		switch {
 		case s.cfg.Namespaces.Dropped(ns.GetId()):
 		case d.leavesWrites():
+			d.backlog.Loss = loss
 			return d.backlog
 		case loss != nil:
 			return &kvdv1.Backlog{Namespace: ns.GetName(), Loss: loss}

@@ -3,7 +3,6 @@ package writeback
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync/atomic"
 	"time"
 
@@ -17,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -208,28 +208,29 @@ func isInvalidKey(err error) bool {
 // remedy to errors that retrying will not end. Every other error gets the reason ORIGIN_UNAVAILABLE
 // or NOT_READY, which tell clients and health checks to wait.
 func (t *task) explain(err error) *kvdv1.ItemError {
-	resolve := fmt.Sprintf("kvctl -n %s resolve %q", t.name, t.key())
+	overwrite := kv.ResolveKeyCommand(t.url, t.key(), "--overwrite")
+	discard := kv.ResolveKeyCommand(t.url, t.key(), "--discard")
 	refuse := func(reason kvdv1.ErrorDetail_Reason, cause, remedy string) error {
 		return rpcerr.New(reason, "%s; %s", cause, remedy)
 	}
 	switch {
 	case errors.Is(err, origin.ErrConflict):
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
-			"run "+resolve+" with --overwrite to replace the origin's version, "+
-				"or with --discard to keep it and drop all queued changes of the key")
+			"run "+overwrite+" to replace the origin's version, "+
+				"or "+discard+" to keep it and drop all queued changes of the key")
 	case errors.Is(err, errOutdated):
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
-			"run kvctl -n "+t.name+" resolve --rollback to return to what the origin has, "+
-				"or "+resolve+" --overwrite to upload the change anyway")
+			"run "+kv.ResolveLossesCommand(t.url, lossesOf(t.change))+" --rollback to return to what the origin has, "+
+				"or "+overwrite+" to upload the change anyway")
 	case isInvalidKey(err):
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, readthrough.ItemError(err).GetMessage(),
-			"make room for the name in the origin, or run "+resolve+" --discard")
+			"make room for the name in the origin, or run "+discard)
 	case errors.Is(err, errSourceLost):
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
-			"restore that object, or run "+resolve+" --discard, which gives up the copy and keeps later writes of the key")
+			"restore that object, or run "+discard+", which gives up the copy and keeps later writes of the key")
 	case errors.Is(err, origin.ErrArchived):
 		// The source of a server-side copy is in an archive storage class.
-		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED, err.Error(), "or run "+resolve+" --discard")
+		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED, err.Error(), "or run "+discard)
 	case errors.Is(err, origin.ErrFull):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
 	case errors.Is(err, fsm.ErrValueLost):
@@ -650,7 +651,7 @@ func (t *task) readValue(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return t.cluster.Read(ctx, m)
+	return t.cluster.Read(ctx, t.change, m)
 }
 
 // attempt calls send to make a put, a delete or the completion of a multipart upload visible in the

@@ -102,13 +102,13 @@ type Cluster interface {
 	// Commit returns nil once the steps, which update the upload queue, have been applied in the
 	// uploader's Raft term.
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
-	// RecordRollback makes the cluster's successors fence its present clients.
-	RecordRollback(ctx context.Context) error
+	// PrepareRollback ensures that the cluster's successors will learn of a rollback.
+	PrepareRollback(ctx context.Context) error
 	// Describe returns the origin's object for a key, as a read would see it if the key had never
 	// been written. The version is empty if there is no object.
 	Describe(ctx context.Context, key string) (layout.Description, error)
-	// Read returns the bytes of a large value.
-	Read(ctx context.Context, m layout.Manifest) ([]byte, error)
+	// Read returns the bytes of m, the large value of the change c.
+	Read(ctx context.Context, c *kvdv1.Change, m layout.Manifest) ([]byte, error)
 	// SendPart has some node upload the bytes of m as part p of the multipart upload u. c is the
 	// change that u belongs to. SendPart limits the number of parts in flight.
 	SendPart(ctx context.Context, c *kvdv1.Change, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
@@ -124,7 +124,7 @@ type Cluster interface {
 // uploaderConfig configures an uploader. All fields are required.
 type uploaderConfig struct {
 	scope   layout.CacheScope
-	name    string // the namespace's name
+	url     string // of the origin
 	shard   *fsm.Shard
 	origin  Origin
 	cluster Cluster
@@ -146,6 +146,7 @@ type uploader struct {
 	sharedParts      chan struct{} // a semaphore; see maxSharedParts
 	pauses           chan pause
 	dispatcher       *dispatcher
+	dependents       dependentsCache
 }
 
 // A pause is a request to stop the tasks of some changes, call work, and start them again.

@@ -233,7 +233,7 @@ func TestOutsideChanges(t *testing.T) {
 							conditional := name == "append" || name == "edit" || name == "condition" || wait > staleAfter
 							if (theirs == "theirs" && conditional) || (theirs == "" && name == "condition") {
 								require.Equal(w.t, theirs, w.contents()["k"])
-								require.Contains(w.t, w.backlog().Error.GetMessage(), `kvctl -n runs resolve "k"`)
+								require.Contains(w.t, w.backlog().Error.GetMessage(), "kvctl resolve s3://b/runs/k ")
 								require.NoError(w.t, w.overwrite("k"))
 								w.settle()
 							}
@@ -349,7 +349,7 @@ func TestDiscardLosesNoOtherKey(t *testing.T) {
 					require.NoError(w.t, err, name)
 					continue
 				}
-				require.ErrorContains(w.t, err, `resolve "c" --discard`, name)
+				require.ErrorContains(w.t, err, "resolve s3://b/runs/c --discard", name)
 				w.settle()
 				require.Equal(w.t, map[string]string{"a": "data"}, w.contents(), name)
 			}

@@ -90,7 +90,7 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns.DirtyLimitBytes = 0
 	ns.RollbackAfterMs = 0
 	ns.PossibleLoss = ""
-	ns.MinGeneration = 0
+	ns.RolledBack = false
 	return ns
 }
 
@@ -151,7 +151,7 @@ func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) e
 		// A backup omits the writes that were still waiting to be uploaded to the origin, so mark the
 		// namespace as having possibly lost some.
 		ns = withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new("a restore from a backup")})
-		ns.MinGeneration = 0 // it counts the generations of unrelated clusters
+		ns.RolledBack = false // a backup has no record of losses
 	}
 	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	if err == nil && !sameNamespace(r.Info, ns) {

@@ -245,7 +245,7 @@ func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvd
 	ns.DirtyLimitBytes = *cmp.Or(req.DirtyLimitBytes, &ns.DirtyLimitBytes)
 	ns.StorageQuotaBytes = *cmp.Or(req.StorageQuotaBytes, &ns.StorageQuotaBytes)
 	ns.PossibleLoss = *cmp.Or(req.PossibleLoss, &ns.PossibleLoss)
-	ns.MinGeneration = max(ns.MinGeneration, req.GetMinGeneration())
+	ns.RolledBack = ns.RolledBack || req.GetRolledBack()
 	return ns
 }
 

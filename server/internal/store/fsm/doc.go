@@ -36,7 +36,9 @@
 //   - uploads.go: large values, which are uploaded in chunks, shared by reference and collected by
 //     package sweeper. references.go and multipart.go add details.
 //   - writeback.go: the upload queue, which holds the changes that a bucket has yet to get.
-//   - rollback.go: discarding that queue, and refusing the clients that wrote to it.
+//   - rollback.go: discarding lost changes, and refusing the clients that wrote beside them.
+//   - logs.go: the part of a queued log that the origin already has.
+//   - losses.go: the record of the discarded keys.
 //   - merge.go: logs (files that are appended to), and the merging of queued changes.
 //   - servercopy.go: copying and renaming a value that only the bucket has.
 //   - pieces.go: the records of the files that hold the chunks of queued values.

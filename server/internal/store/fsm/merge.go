@@ -161,6 +161,7 @@ func (s *Shard) merge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) 
 	c.Attributes = next.Attributes
 	c.ValueId = next.ValueId
 	c.Chunks = next.Chunks
+	c.BaseBytes = min(c.BaseBytes, next.BaseBytes)
 	c.IsPrefix = next.IsPrefix
 	c.SourceKey = nil
 	c.SourceIndex = 0

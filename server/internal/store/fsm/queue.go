@@ -197,7 +197,10 @@ func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 // PiecesToSend returns the pieces (files of chunks) that must be read to upload the queued write c
 // to the origin. It returns none for a value that is not stored in chunks, a delete, or a write
 // that is no longer in the upload queue.
-func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
+func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) { return q.PiecesFrom(c, 0) }
+
+// PiecesFrom is like PiecesToSend, but only for the bytes from the given offset on.
+func (q Queue) PiecesFrom(c *kvdv1.Change, offset int64) ([]*kvdv1.Piece, error) {
 	if len(c.ValueId) == 0 {
 		return nil, nil
 	}
@@ -206,10 +209,11 @@ func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 		return ignoreValueLost(nil, err)
 	}
 	m, err := decodeManifest(data)
-	if err != nil {
+	if err != nil || offset >= m.Size {
 		return nil, err
 	}
-	return ignoreValueLost(q.shard.PiecesOf(m))
+	rest := layout.Compose(layout.ValueID{}, m.Slice(offset, m.Size-offset))
+	return ignoreValueLost(q.shard.PiecesOf(rest))
 }
 
 // OriginCanCopy reports whether the queued write c is a copy of another key whose value is already

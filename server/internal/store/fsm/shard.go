@@ -57,6 +57,7 @@ type Shard struct {
 	retired atomic.Bool
 	usage   usageTable
 	outline queueOutline
+	losses  lossCache
 
 	// lastWrite is indexed by key hash. Each element holds the log index of the latest write to any
 	// key that hashes to it, which lets Readmit detect a stale value without reading the engine.
@@ -211,7 +212,7 @@ func (s *Shard) Validate(it engine.Item) error {
 		return checkQueueItem(it)
 	case auxLease, auxLock, auxLockState, auxReservation:
 		return checkLockItem(it)
-	case auxExpiry, auxSuperseded, auxKeyChanges, auxOrigin, auxReplacements, auxRollback:
+	case auxExpiry, auxSuperseded, auxKeyChanges, auxOrigin, auxReplacements, auxLosses:
 		// Every kind is listed, so that the compiler rejects two with the same value.
 	}
 	return nil
@@ -272,7 +273,8 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 
 // sequencedWrite is a write that may carry a writer ID and sequence number.
 type sequencedWrite interface {
-	timelineWrite
+	lockedWrite
+	TimelineWrite
 	GetWriter() *kvdv1.WriterStamp
 	GetOwner() string
 }
@@ -285,12 +287,12 @@ func (s *Shard) deduplicate(
 ) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
-		return unlessRefused(b, op, write)
+		return s.unlessRefused(b, op, write)
 	}
 	if r, done := s.writers.lookup(w, op.GetOwner()); done {
 		return r, nil
 	}
-	r, err := unlessRefused(b, op, write)
+	r, err := s.unlessRefused(b, op, write)
 	if err != nil {
 		return nil, err
 	}

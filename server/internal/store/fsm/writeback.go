@@ -84,6 +84,11 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 		c.Chunks = chunksOf(m)
 		c.Opened = op.GetOpened()
 	}
+	if isManifest && c.Log {
+		if err := setBase(b, op.GetNamespaceId(), c, m); err != nil {
+			return err
+		}
+	}
 	if layout.IsWriteBackKey(op.GetSourceKey()) {
 		source, _, _, err := statWithManifest(b, op.GetNamespaceId(), op.GetSourceKey())
 		if err != nil {
@@ -289,7 +294,7 @@ func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error
 		}
 	}
 	return errors.Join(s.dropClean(b, namespace, v.Version), b.DeleteAux(auxOrigin, key),
-		b.DeleteAux(auxReplacements, key), b.DeleteAux(auxRollback, key))
+		b.DeleteAux(auxReplacements, key), b.DeleteAux(auxLosses, key))
 }
 
 // applyWriteBack records the progress of uploads to the origin that the leader reports in op. If
@@ -326,7 +331,11 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 	case kvdv1.WriteBackOp_ACTION_FORGET:
 		return s.forget(b, index, namespace, step.GetKey(), step.GetIndex())
 	case kvdv1.WriteBackOp_ACTION_ROLLBACK:
-		return s.rollBack(b, index, op, step.GetIndex())
+		return s.rollBack(b, index, op, step)
+	case kvdv1.WriteBackOp_ACTION_ACKNOWLEDGE_LOSS:
+		return s.acknowledgeLosses(b, namespace, step.GetKey())
+	case kvdv1.WriteBackOp_ACTION_RESTORE_LOSSES:
+		return s.restoreLosses(b, index, namespace, step)
 	}
 	c, err := loadChange(b, auxChange, namespace, step.GetIndex())
 	if c == nil {
@@ -426,6 +435,9 @@ func (s *Shard) finish(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
 	if err := errors.Join(s.dequeue(b, namespace, c), putRecord(b, auxOrigin, c.Key, state)); err != nil {
+		return err
+	}
+	if err := s.resolveReplaced(b, namespace, c); err != nil {
 		return err
 	}
 	if c.ReplacesOutside {
@@ -533,7 +545,7 @@ func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []by
 	if !stored || v.Version != version || !layout.IsWriteBackKey(key) {
 		return err
 	}
-	// The namespace's latest rollback would be forgotten with its watermark.
+	// The namespace's record of losses would be forgotten with its watermark.
 	if bytes.Equal(key, layout.WatermarkKey(namespace)) {
 		return nil
 	}

@@ -119,7 +119,8 @@ func TestQueueKeepsReplacedValues(t *testing.T) {
 
 func TestSnapshotKeepsTheLatestRollback(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	r.step(kvdv1.WriteBackOp_ACTION_ROLLBACK, r.putWriteBack("k", "lost").Version, "")
+	lost := r.putWriteBack("k", "lost").Version
+	r.steps(1, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ROLLBACK, Index: lost, Lost: []uint64{lost}})
 
 	restored := newFixture(t, defaultWriterLimits, 8<<20)
 	r.send(restored)

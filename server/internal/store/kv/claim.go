@@ -1,7 +1,6 @@
 package kv
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -31,7 +30,7 @@ type Claim struct {
 func (s *Service) proposeReservation(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.UploadOp, size int64, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
-	if err := cmp.Or(checkWriteBackSize(ns, size), s.cfg.WriteBack.CheckLoss(ns.GetId())); err != nil {
+	if err := checkWriteBackSize(ns, size); err != nil {
 		return nil, err
 	}
 	shard := s.ShardOf(op.GetKey())
@@ -58,6 +57,10 @@ func (s *Service) proposeReservation(
 		rec, err := r.Upload(op.GetId())
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
+		}
+		change := &kvdv1.Change{Key: op.GetKey(), Directory: rec.GetDirectory()}
+		if err := s.cfg.WriteBack.CheckLoss(ns.GetId(), change); err != nil {
+			return nil, err
 		}
 		held = min(rec.GetReservedBytes(), size)
 		c.Bytes = size - held

@@ -41,7 +41,7 @@ func (s *Service) CommitPart(
 	if err := s.cfg.Quotas.Check(ns, m.OwnBytes()+int64(len(req.GetPart().GetManifest())), 0); err != nil {
 		return nil, err
 	}
-	if err := s.checkCopies(req.GetKey(), m, false); err != nil {
+	if err := s.checkCopies(&kvdv1.PutOp{Key: req.GetKey()}, m); err != nil {
 		return nil, err
 	}
 	op := &kvdv1.UploadOp{

@@ -1,15 +1,18 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"time"
 
 	"github.com/dustin/go-humanize"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -23,6 +26,7 @@ type Queues struct {
 	Shards     *Shards
 	Router     *router.Router
 	Namespaces auth.Namespaces
+	Clock      clock.Clock
 }
 
 // CheckClean returns a status error unless the origin has all writes to a namespace that were
@@ -44,7 +48,7 @@ func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
 		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
 }
 
-// LastRollback returns the log index of a writable namespace's latest rollback, or zero. The read is
+// LastRollback returns the number of a writable namespace's latest rollback, or zero. The read is
 // linearizable.
 func (q Queues) LastRollback(ctx context.Context, namespace uint32) (uint64, error) {
 	b, err := q.backlog(ctx, namespace)
@@ -69,13 +73,72 @@ func (q Queues) backlog(ctx context.Context, namespace uint32) (*kvdv1.Backlog, 
 		if err != nil {
 			return nil, err
 		}
-		lastRollback, err := r.Queue(namespace).LastRollback()
+		losses, err := r.Queue(namespace).Losses()
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}
-		return &kvdv1.Backlog{Changes: size.Changes, Bytes: size.Bytes, LastRollback: lastRollback}, nil
+		return &kvdv1.Backlog{Changes: size.Changes, Bytes: size.Bytes, LastRollback: losses.GetLastRollback()}, nil
 	}
-	route := router.Route{Shard: shard, Timeout: queueLeaderTimeout}
 	req := &kvdv1.BacklogRequest{NamespaceId: namespace}
-	return router.Call(ctx, q.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
+	return router.Call(ctx, q.Router, q.route(namespace), kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
+}
+
+func (q Queues) route(namespace uint32) router.Route {
+	return router.Route{Shard: q.Shards.ShardOf(layout.WatermarkKey(namespace)), Timeout: queueLeaderTimeout}
+}
+
+// Losses returns a namespace's record of discarded keys. The read is linearizable.
+func (q Queues) Losses(ctx context.Context, namespace uint32) (fsm.Losses, error) {
+	const method = kvdv1.WriteBack_GetLosses_FullMethodName
+	req := &kvdv1.GetLossesRequest{NamespaceId: namespace}
+	losses, err := router.Call(ctx, q.Router, q.route(namespace), method, req, q.Shards.GetLosses)
+	return fsm.Losses{Losses: losses}, err
+}
+
+// RestoreLosses adds the record that an earlier cluster has saved to that of a namespace, which need
+// not exist yet.
+func (q Queues) RestoreLosses(ctx context.Context, req *kvdv1.RestoreLossesRequest) error {
+	const method = kvdv1.WriteBack_RestoreLosses_FullMethodName
+	local := func(ctx context.Context, req *kvdv1.RestoreLossesRequest) (*kvdv1.RestoreLossesResponse, error) {
+		return q.Shards.RestoreLosses(ctx, req, q.Clock.Now())
+	}
+	_, err := router.Call(ctx, q.Router, q.route(req.GetNamespaceId()), method, req, local)
+	return err
+}
+
+// GetLosses serves Queues.Losses on the leader of the namespace's queue.
+func (s *Shards) GetLosses(ctx context.Context, req *kvdv1.GetLossesRequest) (*kvdv1.Losses, error) {
+	r, err := s.Barrier(ctx, s.ShardOf(layout.WatermarkKey(req.GetNamespaceId())))
+	if err != nil {
+		return nil, err
+	}
+	losses, err := r.Queue(req.GetNamespaceId()).Losses()
+	switch {
+	case err != nil:
+		return nil, rpcerr.FromEngine(err)
+	case r.Retired():
+		return nil, rpcerr.NoReplica(r.Number)
+	}
+	return cmp.Or(losses.Losses, &kvdv1.Losses{}), nil
+}
+
+// RestoreLosses serves Queues.RestoreLosses on the leader of the namespace's queue.
+func (s *Shards) RestoreLosses(
+	ctx context.Context, req *kvdv1.RestoreLossesRequest, now time.Time,
+) (*kvdv1.RestoreLossesResponse, error) {
+	r, err := s.Barrier(ctx, s.ShardOf(layout.WatermarkKey(req.GetNamespaceId())))
+	if err != nil {
+		return nil, err
+	}
+	step := &kvdv1.WriteBackOp_Step{
+		Action: kvdv1.WriteBackOp_ACTION_RESTORE_LOSSES,
+		Index:  req.GetSnapshot(),
+		Losses: req.GetLosses(),
+	}
+	op := &kvdv1.WriteBackOp{
+		NamespaceId: req.GetNamespaceId(),
+		Term:        r.ServedTerm(),
+		Steps:       []*kvdv1.WriteBackOp_Step{step},
+	}
+	return &kvdv1.RestoreLossesResponse{}, r.CommitWriteBack(ctx, s.life, now, op)
 }

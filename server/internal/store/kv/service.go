@@ -64,9 +64,8 @@ type Quotas interface {
 type Permits interface {
 	// AwaitWritable returns a status error unless a write to the namespace may be acknowledged.
 	AwaitWritable(ctx context.Context, namespace uint32) error
-	// ResolveTimeline returns the log index of the latest rollback of a namespace that a client with
-	// the given timeline knows of, or a status error if the client may change nothing.
-	ResolveTimeline(*kvdv1.NamespaceInfo, *kvdv1.Timeline) (lastRollback uint64, err error)
+	// CheckTimeline returns a status error if a change of clusters has fenced a timeline's clients.
+	CheckTimeline(*kvdv1.Timeline) error
 	// Generation returns the cluster's position among those that descend from one another.
 	Generation() uint64
 }
@@ -74,9 +73,10 @@ type Permits interface {
 // WriteBack decides whether a write may join a namespace's queue of uploads to its origin, for the
 // queues that this node leads. writeback.Service implements it.
 type WriteBack interface {
-	// CheckLoss returns a status error while an acknowledged write to the namespace has lost its
-	// data before reaching the origin.
-	CheckLoss(namespace uint32) error
+	// CheckLoss returns a status error if a new change would wait for one that has lost its data, and
+	// so be discarded by its rollback. It takes ownership of c, which needs only its keys, its
+	// directory and whether it is a delete.
+	CheckLoss(namespace uint32, c *kvdv1.Change) error
 	// CheckLinks returns an error if a symbolic link in the namespace's origin is known to forbid a
 	// change of the object with the given name.
 	CheckLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, name string, kind origin.ChangeKind) error
@@ -95,6 +95,8 @@ type Pieces interface {
 	// CheckCopies returns a status error unless a write that needs the given pieces, the files with
 	// the parts of a large value, may be committed to a shard that this node leads.
 	CheckCopies(shard uint32, needed []*kvdv1.Piece) error
+	// AnyUnavailable reports whether one of the given pieces is on no node that answers.
+	AnyUnavailable([]*kvdv1.Piece) bool
 	// CheckQuorum returns a status error if a shard's writes depend on servers that are stopping.
 	CheckQuorum(shard uint32) error
 }

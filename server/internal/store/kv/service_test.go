@@ -60,7 +60,7 @@ func (stub) Critical() bool         { return false }
 
 func (stub) AwaitWritable(context.Context, uint32) error { return nil }
 
-func (stub) ResolveTimeline(*kvdv1.NamespaceInfo, *kvdv1.Timeline) (uint64, error) { return 0, nil }
+func (stub) CheckTimeline(*kvdv1.Timeline) error { return nil }
 
 func (stub) Generation() uint64 { return 0 }
 

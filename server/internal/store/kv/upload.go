@@ -44,7 +44,8 @@ func (s *Service) BeginUpload(
 		return nil, err
 	}
 	if layout.IsWriteBackKey(req.GetKey()) {
-		if _, err := s.checkTimeline(ns, req.GetTimeline()); err != nil {
+		change := &kvdv1.Change{Key: req.GetKey(), Directory: req.GetDirectory()}
+		if err := s.checkLosses(ns, req.GetTimeline(), change); err != nil {
 			return nil, err
 		}
 		if err := s.checkNewObject(ns, req.GetKey(), req.GetMultipart().GetAttributes()); err != nil {

@@ -120,7 +120,10 @@ func (s *Service) checkPut(
 		}
 	}
 	if layout.IsWriteBackKey(op.GetKey()) {
-		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
+		op.LastRollback = req.GetTimeline().GetLastRollback()
+		op.Gateway = req.GetTimeline().GetGateway()
+		change := &kvdv1.Change{Key: req.GetKey(), Directory: req.GetDirectory(), SourceKey: req.GetSourceKey()}
+		if err := s.checkLosses(ns, req.GetTimeline(), change); err != nil {
 			return nil, nil, err
 		}
 		if err := checkDirectory(req.GetDirectory(), req.GetKey()); err != nil {
@@ -160,7 +163,7 @@ func (s *Service) put(
 	size := len(op.GetValue())
 	resp, err := s.write(ctx, op.GetKey(), putCommand(op, nowMs))
 	s.countPut(ns, size, resp)
-	return s.acknowledge(ctx, ns, op.GetDirectory(), resp, err)
+	return s.acknowledge(ctx, ns, op, resp, err)
 }
 
 func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteResponse) {
@@ -200,10 +203,10 @@ func (s *Service) Delete(
 	op.LockedAt = req.GetLockedAt()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
 	if layout.IsWriteBackKey(op.GetKey()) {
-		if op.LastRollback, err = s.checkTimeline(ns, req.GetTimeline()); err != nil {
-			return nil, err
-		}
-		if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
+		op.LastRollback = req.GetTimeline().GetLastRollback()
+		op.Gateway = req.GetTimeline().GetGateway()
+		change := &kvdv1.Change{Key: req.GetKey(), Directory: req.GetDirectory(), Delete: true}
+		if err := s.checkLosses(ns, req.GetTimeline(), change); err != nil {
 			return nil, err
 		}
 		if err := checkDirectory(req.GetDirectory(), req.GetKey()); err != nil {
@@ -218,7 +221,7 @@ func (s *Service) Delete(
 		cmd.Format = fsm.WriteBackFormat
 	}
 	resp, err := s.write(ctx, req.GetKey(), cmd)
-	return s.acknowledge(ctx, ns, op.GetDirectory(), resp, err)
+	return s.acknowledge(ctx, ns, op, resp, err)
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"time"
 
@@ -36,20 +37,20 @@ const (
 // write, which might then never be uploaded. If the check fails, acknowledge reports the write's
 // outcome as unknown.
 func (s *Service) acknowledge(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, directory []byte, resp *kvdv1.WriteResponse, err error,
+	ctx context.Context, ns *kvdv1.NamespaceInfo, op fsm.TimelineWrite, resp *kvdv1.WriteResponse, err error,
 ) (*kvdv1.WriteResponse, error) {
 	if err != nil || !ns.GetWritable() {
 		return resp, err
 	}
 	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_ROLLED_BACK {
-		return nil, rpcerr.RolledBack(ns.GetName())
+		return nil, cmp.Or(s.checkDiscarded(ns, op), rpcerr.Fenced("a rollback"))
 	}
 	if err := s.awaitWritable(ctx, ns); err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
 			"the write may never reach %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
 	}
 	if resp != nil {
-		resp.UploadsBlocked = s.cfg.WriteBack.BlockedReason(ns.GetId(), string(directory))
+		resp.UploadsBlocked = s.cfg.WriteBack.BlockedReason(ns.GetId(), string(op.GetDirectory()))
 	}
 	return resp, nil
 }
@@ -72,23 +73,6 @@ func (s *Service) awaitWritable(ctx context.Context, ns *kvdv1.NamespaceInfo) er
 		return err
 	}
 	return s.cfg.Permits.AwaitWritable(ctx, ns.GetId())
-}
-
-// checkTimeline returns the log index of the latest rollback of a writable namespace that a client
-// knows of, or a status error if the client is known to be fenced. The state machine makes the final
-// comparison. This one keeps a fenced client from sending a large value or waiting for room first.
-func (s *Service) checkTimeline(ns *kvdv1.NamespaceInfo, timeline *kvdv1.Timeline) (uint64, error) {
-	known, err := s.cfg.Permits.ResolveTimeline(ns, timeline)
-	if err != nil {
-		return 0, err
-	}
-	if r := s.replicas.Get(s.ShardOf(layout.WatermarkKey(ns.GetId()))); r != nil {
-		// A failure to read is left to the state machine.
-		if applied, _ := r.Queue(ns.GetId()).LastRollback(); applied > known {
-			return 0, rpcerr.RolledBack(ns.GetName())
-		}
-	}
-	return known, nil
 }
 
 // checkWriteBackKey validates a key that a client wants to put or delete, and that has the prefix
@@ -164,9 +148,6 @@ func checkWriteBackSize(ns *kvdv1.NamespaceInfo, size int64) error {
 // checkWriteBackPut makes the additional checks for an otherwise valid put that will be uploaded to
 // an origin, such as whether the namespace has space for it.
 func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
-	if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
-		return err
-	}
 	if err := s.checkNewObject(ns, op.GetKey(), op.GetAttributes()); err != nil {
 		return err
 	}
@@ -195,8 +176,7 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 		// the namespace's limit on bytes that await upload to the origin. The limit therefore need
 		// not be checked again.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
-		isCopy := len(op.GetSourceKey()) > 0
-		return cmp.Or(checkWriteBackSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
+		return cmp.Or(checkWriteBackSize(ns, m.Size), checkInPieces(m), s.checkCopies(op, m))
 	}
 	r := s.replicas.Get(s.ShardOf(op.GetKey()))
 	if r == nil || r.ServedTerm() == 0 {
@@ -233,10 +213,12 @@ func checkInPieces(m layout.Manifest) error {
 // shares, or of which nodes answer, and it would reject for good a value whose missing copies are
 // about to be replaced.
 //
-// If isCopy says that the value is copied from another key, its pieces need not be available.
+// If the value is copied from another key, its pieces need not be available.
 // Either the origin has that key's value and can copy it itself, or the upload queue is already
 // waiting for the same pieces.
-func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error {
+func (s *Service) checkCopies(op *kvdv1.PutOp, m layout.Manifest) error {
+	key := op.GetKey()
+	isCopy := len(op.GetSourceKey()) > 0
 	if !m.ID.InPieces() || chaos.Broken(chaos.CommitUncovered) {
 		return nil
 	}
@@ -267,6 +249,11 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 	case err != nil:
 		return readError(r, err)
 	}
+	// An append need not wait for the holders of the log's beginning, which the origin may have.
+	isOwn := func(p *kvdv1.Piece) bool { return bytes.Equal(p.GetUploadId(), m.ID[:]) }
+	if op.GetLog() && !isCopy && s.cfg.Pieces.AnyUnavailable(slices.DeleteFunc(slices.Clone(pieces), isOwn)) {
+		return errSharedChunksLost
+	}
 	// The check also starts the repair of pieces that were only cache, so a copy needs it too.
 	err = s.cfg.Pieces.CheckCopies(r.Number, pieces)
 	if isCopy && coverage == fsm.Covered {
@@ -288,9 +275,11 @@ func checkRejected(r *replica.Replica, m layout.Manifest) error {
 			return nil
 		}
 	}
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
-		"the value reuses chunks that the cluster does not have; write it again in full")
+	return errSharedChunksLost
 }
+
+var errSharedChunksLost = rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
+	"the value reuses chunks that the cluster does not have; write it again in full")
 
 // checkSource authorizes and validates a put that takes its value from another key or an origin
 // object, its source.

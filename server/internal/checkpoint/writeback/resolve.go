@@ -1,0 +1,172 @@
+package writeback
+
+import (
+	"context"
+	"math"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// This file has the requests that report and end conflicts and losses. Whoever may write to an origin
+// may end them, since they could as well overwrite or delete its objects.
+
+// Resolve implements kvdv1.WriteBackServer. It ends a key's conflict with another program's change
+// in the origin, by either overwriting the origin's object or discarding the key's queued changes.
+func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
+	ns, err := s.authorizeWriter(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	key := layout.WriteBackKey(ns.GetId(), req.GetKey())
+	resp := &kvdv1.ResolveResponse{}
+	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		changes, err := l.uploader.queue.ChangesOf(key)
+		resp.Found = len(changes) > 0
+		switch {
+		case err != nil:
+			return rpcerr.FromEngine(err)
+		case !resp.Found:
+			return nil
+		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_OVERWRITE:
+			return l.uploader.overwrite(ctx, changes[0].Index)
+		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_DISCARD:
+			defer l.uploader.dependents.forget()
+			return l.uploader.discard(ctx, key)
+		}
+		return rpcerr.Invalid("unknown resolution %d; overwrite or discard", req.GetResolution())
+	})
+}
+
+func (s *Service) authorizeWriter(ctx context.Context, namespace uint32) (*kvdv1.NamespaceInfo, error) {
+	return s.authorize(ctx, meta.RightWrite, namespace)
+}
+
+// Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of the lost
+// changes under a prefix, and of their dependents.
+func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
+	ns, err := s.authorizeWriter(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns)); err != nil {
+		return nil, err
+	}
+	var plan *kvdv1.RollbackPlan
+	err = s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
+		plan, err = l.uploader.rollBack(ctx, req)
+		return err
+	})
+	return plan, err
+}
+
+// AcknowledgeLoss implements kvdv1.WriteBackServer. It fails if a flush of the prefix would still
+// report a loss, because that may also concern keys elsewhere.
+func (s *Service) AcknowledgeLoss(
+	ctx context.Context, req *kvdv1.AcknowledgeLossRequest,
+) (*kvdv1.AcknowledgeLossResponse, error) {
+	ns, err := s.authorizeWriter(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if err := s.cfg.Permits.CheckChange(); err != nil {
+		return nil, err
+	}
+	var wider []*kvdv1.Loss
+	err = s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ACKNOWLEDGE_LOSS, Key: req.GetPrefix()}
+		if err := l.Commit(ctx, step); err != nil {
+			return err
+		}
+		losses, err := l.uploader.queue.Losses()
+		wider = losses.UnresolvedUnder(req.GetPrefix())
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if len(req.GetPrefix()) == 0 {
+		update := &kvdv1.UpdateNamespaceRequest{NamespaceId: ns.GetId(), PossibleLoss: new("")}
+		if _, err := s.cfg.Meta.UpdateNamespace(ctx, update); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.cfg.Permits.AwaitSaved(ctx, 0); err != nil {
+		return nil, err
+	}
+	return &kvdv1.AcknowledgeLossResponse{}, unacknowledgedError(s.cfg.Meta.Latest(ctx, ns), wider)
+}
+
+// unacknowledgedError returns a status error if a namespace has a possible loss or any of the given
+// unresolved losses. Acknowledging the former also resolves the latter, so it then names both.
+func unacknowledgedError(ns *kvdv1.NamespaceInfo, unresolved []*kvdv1.Loss) error {
+	possible := kv.PossibleLossError(ns)
+	switch {
+	case possible == nil:
+		return kv.DiscardedError(ns, unresolved)
+	case len(unresolved) == 0:
+		return possible
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS, "a rollback has discarded the changes of %s, and other %s",
+		kv.NameLosses(ns.GetOrigin(), unresolved), rpcerr.Item(possible).GetMessage())
+}
+
+// addLosses adds to b what the sender of req must know about a namespace's losses. It returns a status
+// error if req is the flush of a fenced client. req may be nil.
+//
+// A rollback empties the queue as uploads do, so b must have been read before.
+func (s *Service) addLosses(ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest, b *kvdv1.Backlog) error {
+	r := s.localReplica(ns)
+	if r == nil || r.ServedTerm() == 0 {
+		return rpcerr.NoReplica(s.shardOf(ns))
+	}
+	losses, err := r.Queue(ns.GetId()).Losses()
+	switch {
+	case err != nil:
+		return rpcerr.FromEngine(err)
+	case r.Retired():
+		return rpcerr.NoReplica(r.Number)
+	}
+	b.LastRollback = losses.GetLastRollback()
+	var unresolved []*kvdv1.Loss
+	if !req.GetWriter() {
+		unresolved = losses.UnresolvedUnder(req.GetPrefix())
+	}
+	if err := unacknowledgedError(ns, unresolved); err != nil {
+		b.Loss = rpcerr.Item(err)
+	}
+	known := req.GetTimeline().GetLastRollback()
+	switch {
+	case !req.GetFlush():
+		return nil
+	case known > losses.GetLastRollback():
+		return rpcerr.Fenced("its namespace was dropped")
+	}
+	return kv.FencedError(ns, losses.Since(known, req.GetPrefix()))
+}
+
+// CheckLoss implements kv.WriteBack. It is cheap enough to call for every write.
+func (s *Service) CheckLoss(namespace uint32, c *kvdv1.Change) error {
+	l := s.leaderOf(namespace)
+	if l == nil || !l.uploader.mayHaveLoss() {
+		return nil
+	}
+	c.Index = math.MaxInt64
+	c.After = c.Index - 1
+	return l.uploader.lossError(l.uploader.lostPredecessors(c))
+}
+
+// GetLosses implements kvdv1.WriteBackServer.
+func (s *Service) GetLosses(ctx context.Context, req *kvdv1.GetLossesRequest) (*kvdv1.Losses, error) {
+	return s.cfg.Shards.GetLosses(ctx, req)
+}
+
+// RestoreLosses implements kvdv1.WriteBackServer.
+func (s *Service) RestoreLosses(
+	ctx context.Context, req *kvdv1.RestoreLossesRequest,
+) (*kvdv1.RestoreLossesResponse, error) {
+	return s.cfg.Shards.RestoreLosses(ctx, req, s.cfg.Clock.Now())
+}

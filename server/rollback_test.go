@@ -1,0 +1,207 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// A directoryClient is a client of one directory in the namespace "runs".
+type directoryClient struct {
+	*client.Client
+	t testing.TB
+}
+
+// openDirectory returns a client on the host of the node at index i.
+func (w placedFixture) openDirectory(i int, directory string, writable bool) directoryClient {
+	defer func(cfg client.Config) { w.cfg = cfg }(w.cfg)
+	w.cfg.HostID = w.cfgs[i].HostID
+	w.cfg.Endpoints = []string{w.cfgs[0].ListenAddr}
+	w.cfg.Writable = writable
+	return directoryClient{w.dial(w.runs.Origin() + directory), w.t}
+}
+
+// openGateway returns a client like that of a kvd-s3 that has just started.
+func (w placedFixture) openGateway() directoryClient {
+	timeline, err := w.admin.GatewayTimeline(w.ctx)
+	require.NoError(w.t, err)
+	defer func() { w.cfg.Timeline = "" }()
+	w.cfg.Timeline = timeline
+	return w.openDirectory(0, "", true)
+}
+
+func (c directoryClient) put(key string, value []byte) error {
+	_, err := c.Put(c.t.Context(), []byte(key), value)
+	return err
+}
+
+func (c directoryClient) append(key string, value []byte) error {
+	_, err := c.Append(c.t.Context(), []byte(key), value)
+	return err
+}
+
+func (c directoryClient) delete(key string) error {
+	_, err := c.Delete(c.t.Context(), []byte(key))
+	return err
+}
+
+func (c directoryClient) flush() error {
+	ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Minute)
+	defer cancel()
+	return c.Flush(ctx, nil, nil)
+}
+
+// loseHolders stops the nodes at the indexes 1 and 3, and then ends an outage of the origin.
+func (w placedFixture) loseHolders() {
+	w.stopNode(1)
+	w.stopNode(3)
+	time.Sleep(10 * time.Second) // as in loseCheckpoint
+	w.refusal.Store(nil)
+}
+
+func TestLossConcernsOnlyItsDirectory(t *testing.T) {
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		value := randomValue(smallPiece)
+		a := w.openDirectory(0, "a/", true)
+		b := w.openDirectory(1, "b/", true)
+		gateway := w.openGateway()
+		require.NoError(t, b.put("final.pt", value))
+		require.NoError(t, b.put("done", nil))
+		require.NoError(t, a.put("before", nil))
+		w.loseHolders()
+		w.awaitReason(health.ValueLost)
+		require.ErrorIs(t, b.put("refused", nil), client.ErrValueLost)
+		require.NoError(t, a.put("during", value))
+		plan, err := a.PlanRollback(w.ctx)
+		require.NoError(t, err)
+		require.Zero(t, plan.Changes)
+
+		_, err = w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{RollbackAfter: new(time.Second)})
+		require.NoError(t, err)
+		w.awaitReason(health.PossibleLoss)
+		require.NoError(t, a.put("after", nil))
+		require.NoError(t, a.flush())
+		require.NoError(t, w.openDirectory(0, "a/", false).flush())
+		require.ErrorIs(t, b.flush(), client.ErrFenced)
+		require.ErrorContains(t, b.flush(), `"b/final.pt"`)
+		for _, directory := range []string{"", "b/"} {
+			err := w.openDirectory(0, directory, false).flush()
+			require.ErrorIs(t, err, client.ErrPossibleLoss)
+			require.ErrorContains(t, err, `"b/final.pt"`)
+		}
+		for _, gateway := range []directoryClient{gateway, w.openGateway()} {
+			require.ErrorIs(t, gateway.put("b/marker", nil), client.ErrPossibleLoss)
+			require.NoError(t, gateway.put("c/marker", nil))
+		}
+
+		restarted := w.openDirectory(0, "b/", true)
+		require.NoError(t, restarted.put("final.pt", value))
+		require.NoError(t, restarted.flush())
+		require.NoError(t, a.AcknowledgeLoss(w.ctx))
+		script := w.openDirectory(0, "b/", false)
+		require.ErrorContains(t, script.flush(), `changes of "b/done" in`)
+
+		require.NoError(t, script.AcknowledgeLoss(w.ctx))
+		require.NoError(t, gateway.put("b/marker", nil))
+		require.NoError(t, script.flush())
+		require.ErrorIs(t, b.put("done", nil), client.ErrFenced)
+		require.NotContains(t, w.healthCodes(), health.PossibleLoss)
+		w.requireOrigin(map[string][]byte{
+			"a/before":   nil,
+			"a/during":   value,
+			"a/after":    nil,
+			"b/final.pt": value,
+			"b/marker":   nil,
+			"c/marker":   nil,
+		})
+	})
+}
+
+// uploadLog uploads a log whose holders are the nodes at the indexes 1 and 3, and blocks further uploads.
+func (w placedFixture) uploadLog() []byte {
+	log := randomValue(3 * smallPiece)
+	w.refusal.Store(nil)
+	job := w.openDirectory(1, "a/", true)
+	require.NoError(w.t, job.append("log", log))
+	require.NoError(w.t, job.flush())
+	w.refusal.Store(&origin.ErrUnavailable)
+	return log
+}
+
+func TestLogIsRebuiltFromTheOrigin(t *testing.T) {
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		log := w.uploadLog()
+		job := w.openDirectory(2, "a/", true)
+		require.NoError(t, job.append("log", []byte("1")))
+		require.NoError(t, job.put("checkpoint", nil)) // keeps the appends from being merged
+		require.NoError(t, job.append("log", []byte("2")))
+		w.loseHolders()
+		require.NoError(t, job.append("log", []byte("3")))
+		require.NoError(t, job.flush())
+		w.requireOrigin(map[string][]byte{"a/log": slices.Concat(log, []byte("123")), "a/checkpoint": nil})
+	})
+}
+
+func TestOpenAppendOutlivesTheHoldersOfItsLog(t *testing.T) {
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		log := w.uploadLog()
+		job := w.openDirectory(2, "a/", true)
+		writer, err := job.OpenAppend(w.ctx, []byte("log"))
+		require.NoError(t, err)
+		w.loseHolders()
+		_, err = writer.Write([]byte("end"))
+		require.NoError(t, errors.Join(err, writer.Close()))
+		require.NoError(t, job.flush())
+		w.requireOrigin(map[string][]byte{"a/log": slices.Concat(log, []byte("end"))})
+	})
+}
+
+func TestLogIsNotRebuiltFromAnotherObject(t *testing.T) {
+	testutil.Slow(t)
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		other := make([]byte, len(w.uploadLog())+1)
+		job := w.openDirectory(2, "a/", true)
+		require.NoError(t, job.append("log", []byte("1")))
+		require.NoError(t, os.WriteFile(filepath.Join(w.dir, "a/log"), other, 0o600))
+		w.loseHolders()
+		within(t, time.Minute, "the loss", func() bool { return errors.Is(job.flush(), client.ErrValueLost) })
+		stored, err := os.ReadFile(filepath.Join(w.dir, "a/log"))
+		require.NoError(t, err)
+		require.True(t, slices.Equal(other, stored))
+	})
+}
+
+func TestOnlyDeletesWaitForALostLog(t *testing.T) {
+	testutil.Slow(t)
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		log := w.uploadLog()
+		require.NoError(t, w.openDirectory(1, "a/", true).append("log", []byte("end")))
+		w.loseHolders()
+		w.awaitReason(health.ValueLost)
+		job := w.openDirectory(2, "a/", true)
+		require.NoError(t, job.put("checkpoint", nil))
+		require.ErrorIs(t, job.delete("checkpoint"), client.ErrValueLost)
+
+		plan, err := job.PlanRollback(w.ctx)
+		require.NoError(t, err)
+		require.EqualValues(t, 1, plan.Changes)
+		require.NoError(t, job.RollBack(w.ctx, plan))
+		job = w.openDirectory(2, "a/", true)
+		require.NoError(t, job.append("log", []byte("more")))
+		require.NoError(t, job.flush())
+		w.requireOrigin(map[string][]byte{"a/log": slices.Concat(log, []byte("more")), "a/checkpoint": nil})
+		require.ErrorIs(t, w.openDirectory(0, "a/", false).flush(), client.ErrPossibleLoss)
+	})
+}
