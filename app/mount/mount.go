@@ -176,7 +176,8 @@ func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) erro
 
 // Stop waits until programs no longer use the mount or ctx is done, and then fails all further
 // calls. It commits the files that are open for appending, or as a standard output or error. Other
-// files with uncommitted changes keep their previous contents, and the returned error names them.
+// files with uncommitted changes keep their previous contents, and the returned error names them. It
+// also reports the writes that the cluster has lost.
 //
 // Stop does not unmount, because a job that is still running would then write to the local
 // directory beneath the mount.
@@ -196,6 +197,12 @@ func (m *Mount) Stop(ctx context.Context) error {
 	}
 	m.conn.Disconnect()
 	err = errors.Join(err, m.fs.CommitLogs())
+	// A host that shuts down may stop its node first, whose own exit status then speaks for the writes.
+	if loss := m.fs.CheckLoss(); errors.Is(loss, filesystem.ErrLossUnknown) {
+		m.log.Warn("stopping without an answer from the cluster", "err", loss)
+	} else {
+		err = errors.Join(err, loss)
+	}
 	if keys := m.fs.DirtyKeys(); len(keys) > 0 {
 		return errors.Join(err, fmt.Errorf("stop: discarded the changes to files that were still open: %q", keys))
 	}

@@ -9,9 +9,11 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/app/mount/filesystem"
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
@@ -235,12 +237,37 @@ func fusermount() (string, error) {
 	return exec.LookPath("fusermount")
 }
 
-// Unmount removes the mount on p. It fails while programs use the mount.
+// Unmount removes the mount on p. It fails while programs use the mount. If writes under the mount's URL
+// were lost, it removes the mount and returns an error that names them.
 func (p Point) Unmount() error {
+	loss := p.lossReport()
 	if err := p.unmount(0); err != nil {
 		return fmt.Errorf("%w; fuser -vm %s shows the programs that use it", err, p)
 	}
+	if loss != "" {
+		return fmt.Errorf("unmounted %s, but: %s", p, loss)
+	}
 	return nil
+}
+
+// lossReport asks the process that serves the mount whether writes were lost. It returns "" if none were,
+// or if the mount is another user's or has stopped. Its process reports a loss when it exits, too.
+func (p Point) lossReport() string {
+	if slices.ContainsFunc(List(), func(e Entry) bool { return e.Path == p.path && e.readOnly }) {
+		return ""
+	}
+	// The poller of package os would send the mount a request of its own.
+	fd, err := unix.Open(p.path, unix.O_RDONLY|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return ""
+	}
+	defer func() { _ = unix.Close(fd) }()
+	var report [filesystem.LossReportSize]byte
+	_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), filesystem.LossIoctl, uintptr(unsafe.Pointer(&report)))
+	if errno != 0 && errno != unix.ENOTCONN {
+		return fmt.Sprintf("%v: %v", filesystem.ErrLossUnknown, errno)
+	}
+	return unix.ByteSliceToString(report[:])
 }
 
 // Find returns the point of the kvd mount on the directory path, which may have stopped.
@@ -260,6 +287,8 @@ type Entry struct {
 	Path, Source string
 	// User is the ID of the user who has mounted it.
 	User int
+
+	readOnly bool
 }
 
 // List returns the kvd mounts that this process can see, except those that another mount on the same
@@ -278,7 +307,7 @@ func List() []Entry {
 		if _, rest, isKvd := strings.Cut(line, " - "+fsType+" "); isKvd {
 			source, options, _ := strings.Cut(rest, " ")
 			_, user, _ := strings.Cut(options, "user_id=")
-			e := Entry{Path: path, Source: unescape(source)}
+			e := Entry{Path: path, Source: unescape(source), readOnly: strings.HasPrefix(options, "ro,")}
 			_, _ = fmt.Sscanf(user, "%d", &e.User) // every FUSE mount has this option
 			entries = append(entries, e)
 		}

@@ -203,7 +203,8 @@ func newUnmount() *cobra.Command {
 		Long: `Unmount DIRECTORY. Without a cluster, the bucket already has every file that was closed. A cluster goes on
 uploading by itself; to wait for that, run kvctl flush.
 
-The command fails, and leaves the directory mounted, if a program is using the mount.`,
+The command fails, and leaves the directory mounted, if a program is using the mount. It unmounts and then
+fails if the cluster has lost writes under a writable mount's URL, or does not answer that question.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 1 {
 				return usageError{fmt.Errorf("wrong number of arguments (%d): expected DIRECTORY", len(args))}

@@ -393,11 +393,6 @@ func (fs *FS) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) f
 	return fuse.OK
 }
 
-// Ioctl rejects all commands, with the error that programs expect of a file that is not a terminal.
-func (fs *FS) Ioctl(<-chan struct{}, *fuse.IoctlIn, []byte, *fuse.IoctlOut, []byte) fuse.Status {
-	return fuse.Status(syscall.ENOTTY)
-}
-
 // Mknod and Link fail with EPERM, which is Linux's error for a kind of file or link that a file
 // system does not support.
 
