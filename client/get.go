@@ -39,9 +39,9 @@ func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOptio
 //
 // If dst is nil, each value is allocated. Otherwise all values are stored in dst, which may be a
 // pinned tensor or a shared mapping, and each Value.Data aliases dst at Result.Offset. Values are
-// packed without padding in the order of their arrival, so the sum of their sizes is enough space. A
-// value that does not fit in the remaining space fails with a [*TooSmallError]. Bytes of dst that
-// belong to no result are undefined.
+// packed without padding in the order of the items, so the sum of their sizes is enough space. An
+// item that fails takes none. If dst is too small, some items fail with a [*TooSmallError]. Bytes of
+// dst that belong to no result are undefined.
 //
 // Large values are read straight into dst; see [Client.RegisterMemory]. Nothing is written to dst
 // after the call returns. To guarantee this, each node that hangs may delay the call by up to 250 ms

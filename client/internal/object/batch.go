@@ -59,7 +59,7 @@ func (b *Batch) Add(key, handle []byte, version uint64) {
 }
 
 // GetMany reads the values of a batch and returns their results in order. It packs the values into
-// dst, or allocates each if dst is nil. Nothing is written to dst after it returns.
+// dst in that order, or allocates each if dst is nil. Nothing is written to dst after it returns.
 func (ns *Namespace) GetMany(ctx context.Context, b *Batch, dst []byte, opts read.Options) []read.Result {
 	pack := read.NewPacker(dst)
 	if len(b.keys) == 1 && !b.listed[0] { // a single get takes fewer round trips
@@ -73,6 +73,7 @@ func (ns *Namespace) GetMany(ctx context.Context, b *Batch, dst []byte, opts rea
 	ns.rereadChanged(ctx, b, pack, opts)
 	if pack != nil {
 		ns.fillGaps(ctx, b, pack, len(dst), opts)
+		pack.Compact(b.results)
 	}
 	return b.results
 }

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
 )
 
 // maxAllocation is the size of the largest value for which a read allocates memory.
@@ -125,19 +126,42 @@ func (p *Packer) Cancel(r *Result) {
 	}
 }
 
-// Compact moves the values of all results to the start of the memory, closing the gaps that Cancel
-// left. No read may be in flight.
+// Compact moves the values to the start of the memory, in the order of their results and without the
+// gaps that Cancel left. No read may be in flight.
+//
+// Large values are usually in order already, and are shifted within the memory. The other misplaced
+// values are copied out and back.
 func (p *Packer) Compact(results []Result) {
-	var stored []*Result
+	var shiftLeft, shiftRight, copied []*Result
+	next := 0        // the new offset of the next value
+	lastShifted := 0 // the old offset of the latest value to be shifted
 	for i := range results {
-		if len(results[i].Data) > 0 {
-			stored = append(stored, &results[i])
+		r := &results[i]
+		if r.Data == nil {
+			continue
+		}
+		old := r.Offset
+		r.Offset = next
+		next += len(r.Data)
+		switch {
+		case old == r.Offset:
+		case len(r.Data) < session.MinDirectRead || old < lastShifted:
+			r.Data = slices.Clone(r.Data)
+			copied = append(copied, r)
+		case old > r.Offset:
+			lastShifted = old
+			shiftLeft = append(shiftLeft, r)
+		default:
+			lastShifted = old
+			shiftRight = append(shiftRight, r)
 		}
 	}
-	slices.SortFunc(stored, func(a, b *Result) int { return a.Offset - b.Offset })
-	p.used = 0
-	p.canceled = nil
-	for _, r := range stored {
-		p.Store(r)
+	// The shifted values keep their order, so in this sequence none overwrites one that has yet to move.
+	slices.Reverse(shiftRight)
+	for _, r := range slices.Concat(shiftLeft, shiftRight, copied) {
+		n := copy(p.dst[r.Offset:], r.Data)
+		r.Data = p.dst[r.Offset:][:n:n]
 	}
+	p.used = next
+	p.canceled = nil
 }
