@@ -30,7 +30,7 @@ type Client struct {
 	mayNameObject bool
 }
 
-// Close closes all sessions and connections. In-flight calls fail with [ErrClosed],
+// Close releases all locks and closes all connections. In-flight calls fail with [ErrClosed],
 // [ErrUnavailable] or, for writes already sent, [ErrOutcomeUnknown].
 func (c *Client) Close() error {
 	if c.revision != "" {
@@ -39,6 +39,7 @@ func (c *Client) Close() error {
 	if c.direct != nil {
 		return c.direct.close()
 	}
+	c.locks.Close()
 	defer c.uploads.Close()
 	return c.cluster.Close()
 }

@@ -41,10 +41,14 @@ var (
 	// ErrChanged means that the version being read was replaced or deleted and is no longer
 	// available. Open the key again to read its current value.
 	ErrChanged = conn.ErrChanged
-	// ErrLocked means that another Client holds a conflicting lock. See [Client.Lock].
+	// ErrNotInteger means that [Client.Add] found a value that is no int64 in decimal. It wraps ErrInvalid.
+	ErrNotInteger = object.ErrNotInteger
+	// ErrOverflow means that the sum of [Client.Add] does not fit in an int64. It wraps ErrInvalid.
+	ErrOverflow = object.ErrOverflow
+	// ErrLocked means that someone else holds a conflicting lock. See [NoWait].
 	ErrLocked = lock.ErrLocked
-	// ErrLockLost means that another Client has taken over a lock of this one. A write that fails with
-	// it had no effect.
+	// ErrLockLost means that another Client may have taken over a lock of this one. A write that fails
+	// with it had no effect.
 	ErrLockLost = lock.ErrLost
 	// ErrReservationLost means that a put had no effect because its reservation of the key has ended.
 	ErrReservationLost = lock.ErrReservationLost

@@ -115,8 +115,6 @@ func TestReasons(t *testing.T) {
 			require.NotZero(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY).GetRetryAfterMs())
 			_, err = at.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY)
-			_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_READ_ONLY)
 			g, err := at.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key})
 			require.NoError(t, err, "reads must still succeed")
 			require.Equal(t, "value", string(g.GetValue()))
@@ -237,6 +235,10 @@ func TestExpiryAndPages(t *testing.T) {
 	// The deduplication state of an idle writer expires too.
 	o, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
 	require.NoError(t, err)
+	stamp := &kvdv1.WriterStamp{WriterId: o.GetWriterId(), OpenedAt: o.GetOpenedAt(), Sequence: 1}
+	stamped := &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("key"), Writer: stamp}
+	_, err = kv.Put(ctx, stamped)
+	require.NoError(t, err)
 	s := n.shard(1)
 	manual.Advance(time.Hour - time.Millisecond)
 	n.store.KV.Expire(ctx)
@@ -244,9 +246,7 @@ func TestExpiryAndPages(t *testing.T) {
 	manual.Advance(time.Millisecond)
 	n.store.KV.Expire(ctx)
 	require.Zero(t, s.NumWriters())
-	w, err = kv.Put(ctx, &kvdv1.PutRequest{
-		NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: o.GetWriterId(), Sequence: 1},
-	})
+	w, err = kv.Put(ctx, stamped)
 	require.NoError(t, err)
 	require.Equal(t, gone, w.GetOutcome())
 }

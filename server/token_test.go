@@ -231,7 +231,7 @@ func TestWriterOwnership(t *testing.T) {
 	require.NoError(t, err)
 	put := func(token string, seq uint64, value string) kvdv1.WriteOutcome {
 		r, err := g.kv(0).Put(as(ctx, token), &kvdv1.PutRequest{NamespaceId: 1, Key: []byte("k"), Value: []byte(value),
-			Writer: &kvdv1.WriterStamp{WriterId: w.GetWriterId(), Sequence: seq}})
+			Writer: &kvdv1.WriterStamp{WriterId: w.GetWriterId(), OpenedAt: w.GetOpenedAt(), Sequence: seq}})
 		require.NoError(t, err)
 		return r.GetOutcome()
 	}

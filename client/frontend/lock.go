@@ -26,9 +26,9 @@ const (
 // Lock sets the mode in which the Client holds the advisory lock of a key, which need not exist. It
 // does not wait for other Clients, but returns [client.ErrLocked]. If raising the mode fails, the Client keeps
 // the previous one. Lowering it always takes effect, although after an error others may see that late.
-// Calls for one key must not be concurrent.
+// Calls for one key must not be concurrent, or mixed with [client.Client.Lock].
 //
-// The Client renews its locks in the background. If it is closed or unreachable for the cluster's
+// The Client renews its locks in the background. If it is unreachable for the cluster's
 // --lock-ttl, another Client can take one of them, and this one then loses all. From that moment the
 // cluster rejects all of its writes and deletes, of any key, with [client.ErrLockLost]. That lasts until it has
 // unlocked every key, and for good for the Writers that are open by then. Time in which the cluster is

@@ -4,6 +4,9 @@
 // Requests state the mode that a key should have, and are numbered, so they can be repeated freely. A
 // key whose request had no certain outcome is unsettled: later requests restate its mode until one is
 // answered.
+//
+// The lease's deadline is its TTL after the latest confirmed renewal was sent. The cluster counts from
+// applying that renewal, so it grants none of the lease's locks to another client before the deadline.
 package lock
 
 import (
@@ -26,9 +29,9 @@ import (
 
 // Package client re-exports and documents these errors.
 var (
-	ErrLocked = errors.New("another client holds the lock")
+	ErrLocked = errors.New("the lock is held")
 	ErrLost   = errors.New("lock lost: this client was unreachable for longer than the cluster's --lock-ttl, " +
-		"and another took over, or the cluster was replaced")
+		"so another may have taken over, or the cluster was replaced")
 )
 
 const (
@@ -38,6 +41,8 @@ const (
 	renewalsPerTTL = 6
 	// parallelFences is the number of shards whose fences are raised at a time.
 	parallelFences = 16
+	// closeTimeout bounds how long an unreachable cluster delays Close.
+	closeTimeout = 3 * time.Second
 )
 
 // State counts the events that a holder of locks must react to. Package client documents the fields.
@@ -50,11 +55,10 @@ type Table struct {
 	cluster *session.Cluster
 	secret  uint64 // proves that a lease is this client's
 
-	// turn is full during an update. It guards sequence and renewing. Renewals need it, so its
+	// turn is full during an update. It guards sequence. Renewals need it, so its
 	// holder must wait for no shard but the lock shard.
 	turn     chan struct{}
 	sequence uint64
-	renewing bool
 
 	commonFence atomic.Uint64 // a fence that all shards have
 
@@ -62,6 +66,10 @@ type Table struct {
 	lease      uint64 // zero if there is none
 	succession uint32 // of the lease; see session.Cluster.Succession
 	confirmed  uint64 // a log index at which the lease existed
+	ttl        time.Duration
+	deadline   time.Time
+	closed     bool
+	handles    map[string]*Handle // of the keys that are locked through one, or about to be
 	held       map[string]kvdv1.LockMode
 	unsettled  map[string]bool // keys that the lease may hold in a higher mode than held has
 	lost       bool            // the lease under which the keys in held were locked has ended
@@ -74,6 +82,7 @@ type Table struct {
 // one lock, or makes or confirms one reservation, or is empty.
 type change struct {
 	lock        *kvdv1.LockRequest_Lock
+	handle      *Handle // receives the lock, if set
 	reservation *Reservation
 	confirm     bool // the reservation has been made before
 }
@@ -84,6 +93,7 @@ func NewTable(cluster *session.Cluster) *Table {
 		cluster:    cluster,
 		turn:       make(chan struct{}, 1),
 		held:       map[string]kvdv1.LockMode{},
+		handles:    map[string]*Handle{},
 		unsettled:  map[string]bool{},
 		secret:     rand.Uint64(),
 		reserved:   map[string]*Reservation{},
@@ -122,6 +132,7 @@ func (t *Table) Set(ctx context.Context, key []byte, mode kvdv1.LockMode) error 
 	t.mu.Lock()
 	held := t.held[string(key)]
 	lost := t.lost
+	certain := t.remainingLocked() > 0
 	t.mu.Unlock()
 	want := &kvdv1.LockRequest_Lock{Key: key, Mode: mode}
 	switch {
@@ -129,18 +140,32 @@ func (t *Table) Set(ctx context.Context, key []byte, mode kvdv1.LockMode) error 
 		return t.lower(ctx, want)
 	case lost:
 		return ErrLost
-	case mode == held:
+	case mode > held:
+		return t.raise(ctx, change{lock: want})
+	case mode == unlocked || certain:
 		return nil
 	}
+	return t.update(ctx, change{})
+}
+
+// remainingLocked returns for how much longer the lease is certain to last, if that is positive.
+func (t *Table) remainingLocked() time.Duration {
+	if t.lease == 0 || t.closed || t.succession != t.cluster.Succession() {
+		return 0
+	}
+	return time.Until(t.deadline)
+}
+
+func (t *Table) raise(ctx context.Context, c change) error {
 	// Clients that wait for a lock ask repeatedly, which should not fill the log.
-	blocker, err := t.Blocker(ctx, key, mode)
+	blocker, err := t.Blocker(ctx, c.lock.Key, c.lock.Mode)
 	if err != nil {
 		return err
 	}
 	if blocker != unlocked {
 		return ErrLocked
 	}
-	return t.update(ctx, change{lock: want})
+	return t.update(ctx, c)
 }
 
 func (t *Table) lower(ctx context.Context, want *kvdv1.LockRequest_Lock) error {
@@ -260,6 +285,7 @@ func (t *Table) tryUpdate(ctx context.Context, c change) (*kvdv1.LockResponse, e
 	t.mu.Lock()
 	lease := t.lease
 	lost := t.lost
+	closed := t.closed
 	var inForce *Reservation
 	if c.reservation != nil {
 		inForce = t.reserved[string(c.reservation.key)]
@@ -267,6 +293,8 @@ func (t *Table) tryUpdate(ctx context.Context, c change) (*kvdv1.LockResponse, e
 	t.mu.Unlock()
 	var err error
 	switch {
+	case closed:
+		return nil, conn.ErrClosed
 	case lost:
 		return nil, ErrLost
 	case c.confirm && inForce != c.reservation:
@@ -293,17 +321,19 @@ func (t *Table) open(ctx context.Context) (lease uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	if !t.renewing {
-		t.renewing = true
-		t.cluster.Go(func() { t.renew(time.Duration(resp.GetTtlMs()) * time.Millisecond / renewalsPerTTL) })
-	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if t.closed {
+		return 0, conn.ErrClosed
+	}
 	if t.succession != succession {
 		t.commonFence.Store(0)
 	}
 	t.succession = succession
 	t.lease = resp.GetApplied()
+	t.ttl = time.Duration(resp.GetTtlMs()) * time.Millisecond
+	interval := t.ttl / renewalsPerTTL
+	t.cluster.Go(func() { t.renew(resp.GetApplied(), interval) })
 	return t.lease, nil
 }
 
@@ -328,7 +358,9 @@ func (t *Table) send(ctx context.Context, lease uint64, c change) (*kvdv1.LockRe
 	if c.reservation != nil {
 		reserve = &kvdv1.LockRequest_Reservation{Key: c.reservation.key, Confirm: c.confirm}
 	}
+	var sent time.Time
 	resp, err := t.call(ctx, t.shard(), func() *kvdv1.LockRequest {
+		sent = time.Now()
 		t.sequence++
 		return &kvdv1.LockRequest{
 			Action:    kvdv1.LockRequest_ACTION_UPDATE,
@@ -361,20 +393,25 @@ func (t *Table) send(ctx context.Context, lease uint64, c change) (*kvdv1.LockRe
 		clear(t.unsettled)
 		clear(t.reserved)
 		clear(t.unreserved)
-	default:
+		t.checkHandlesLocked()
+	case resp.GetOutcome() != kvdv1.LockResponse_OUTCOME_SUPERSEDED:
+		t.deadline = sent.Add(t.ttl)
 		t.confirmed = resp.GetApplied()
 		t.state.Handovers = resp.GetHandovers()
 		if resp.GetOutcome() == kvdv1.LockResponse_OUTCOME_GRANTED {
-			t.recordLocked(c)
+			t.recordLocked(c, resp.GetFencingToken())
 		}
 	}
 	return resp, err
 }
 
 // recordLocked records that the latest update has made a change.
-func (t *Table) recordLocked(c change) {
+func (t *Table) recordLocked(c change, token uint64) {
 	if c.lock != nil {
 		t.setLocked(c.lock)
+	}
+	if c.handle != nil {
+		c.handle.grantLocked(token)
 	}
 	r := c.reservation
 	if r == nil {
@@ -408,22 +445,53 @@ func (t *Table) raiseFences(ctx context.Context, fence uint64) error {
 	return nil
 }
 
-// renew keeps the lease alive whenever it may hold locks or reservations, until the client is closed.
-func (t *Table) renew(interval time.Duration) {
+// renew keeps a lease alive whenever it is needed, until it has ended or the client is closed.
+func (t *Table) renew(lease uint64, interval time.Duration) {
 	ctx := t.cluster.Context()
 	for syncutil.Sleep(ctx, interval) {
 		t.mu.Lock()
-		needed := len(t.held)+len(t.unsettled)+len(t.reserved)+len(t.unreserved) > 0
+		needed := t.neededLocked()
+		ended := t.lease != lease
 		t.mu.Unlock()
+		if ended {
+			return
+		}
 		if needed {
 			_ = t.update(ctx, change{}) // the next round tries again, and writes report a loss
 		}
 	}
 }
 
+// neededLocked reports whether the lease may hold locks or reservations.
+func (t *Table) neededLocked() bool {
+	return len(t.held)+len(t.unsettled)+len(t.reserved)+len(t.unreserved) > 0
+}
+
+// Close releases all locks and reservations. If the cluster does not answer, they expire.
+func (t *Table) Close() {
+	t.mu.Lock()
+	lease := t.lease
+	updating := len(t.turn) > 0
+	needed := lease != 0 && !t.closed && (updating || t.neededLocked())
+	t.closed = true
+	t.checkHandlesLocked()
+	t.mu.Unlock()
+	if !needed {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+	defer cancel()
+	_, _ = t.call(ctx, t.shard(), func() *kvdv1.LockRequest {
+		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_CLOSE, Lease: lease, Secret: t.secret}
+	})
+}
+
+// shardKey returns a key of the namespace's lock shard.
+func (t *Table) shardKey() []byte { return layout.WatermarkKey(t.cluster.Namespace().ID) }
+
 // shard returns the namespace's lock shard.
 func (t *Table) shard() *session.Shard {
-	_, shard := t.cluster.Namespace().HashKey(layout.WatermarkKey(t.cluster.Namespace().ID))
+	_, shard := t.cluster.Namespace().HashKey(t.shardKey())
 	return shard
 }
 

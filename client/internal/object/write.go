@@ -288,6 +288,10 @@ func (ns *Namespace) outcome(op string, resp *kvdv1.WriteResponse, o *WriteOptio
 		err = &write.ConflictError{Current: resp.GetVersion(), Immutable: ns.immutable() && !o.conditional()}
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
 		err = conn.ErrNotFound
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_INTEGER:
+		err = ErrNotInteger
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_OVERFLOW:
+		err = ErrOverflow
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE:
 		err = upload.ErrIncomplete
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:

@@ -221,17 +221,25 @@ func (r *readCall) checkDone() error {
 	return r.cluster.AbortError(r.ctx, "get", r.why.String(), nil)
 }
 
+// whyUnusable returns the reason why a route allows no one-sided read, or reasonNone.
+func whyUnusable(rt *session.Route) reason {
+	switch {
+	case rt.Leader.Conn == nil:
+		return reasonNoTransport
+	case len(rt.Voters) == 0:
+		return reasonQuorumSize
+	case rt.Leader.Health.State() == nodehealth.Failed:
+		return reasonSlow
+	}
+	return reasonNone
+}
+
 // attempt tries once to read the key from the route's leader, with a quorum check.
 func (r *readCall) attempt(rt *session.Route) verdict {
 	g := r.g
 	s := rt.Leader
-	switch {
-	case s.Conn == nil:
-		return r.fail(reasonNoTransport)
-	case len(rt.Voters) == 0:
-		return r.fail(reasonQuorumSize)
-	case s.Health.State() == nodehealth.Failed:
-		return r.fail(reasonSlow)
+	if why := whyUnusable(rt); why != reasonNone {
+		return r.fail(why)
 	}
 	loc, ok := r.locations.Get(g.hash, s.Epoch)
 	if !ok || s.BytesAt(loc.Place.Region, loc.Place.Offset) < uint64(loc.Length) {
@@ -372,7 +380,9 @@ func (r *readCall) fail(why reason) verdict {
 func (r *readCall) accept(s *session.Session) error {
 	o := &r.object
 	r.countGet(s)
-	s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(o.Value))
+	if !r.Unreported {
+		s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(o.Value))
+	}
 	if err := r.record.describe(o, r.Options); err != nil {
 		return err
 	}

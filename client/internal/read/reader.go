@@ -41,6 +41,8 @@ type Options struct {
 	OmitValue bool
 	// Brief limits the read by session.Env.WithFallbackTimeout, for a caller that has another source.
 	Brief bool
+	// Unreported keeps a single get out of the reports to the node, each of which is an RPC.
+	Unreported bool
 }
 
 // A Record is what a shard stores under a key: a value, or the manifest of a large value.
@@ -137,6 +139,31 @@ func (rd *Reader) Get(ctx context.Context, key, dst []byte, opts Options) (Recor
 		return Record{}, err
 	}
 	return r.record, nil
+}
+
+// Applied returns the applied index of a key's shard, as its leader publishes it and a quorum confirms.
+// It makes one attempt, with one-sided READs. If the route is outdated, it starts a refresh.
+func (rd *Reader) Applied(ctx context.Context, key []byte) (index uint64, ok bool) {
+	oneSided := rd.cluster.Config().Transport != session.TransportGRPC && rd.cluster.Namespace().OneSided
+	if !oneSided || rd.cluster.Context().Err() != nil {
+		return 0, false
+	}
+	r := readCall{Reader: rd, ctx: ctx, g: rd.acquire(key)}
+	defer r.g.release()
+	rt := r.g.sh.Route()
+	if rt == nil || rt.Leader.Ended() {
+		rd.cluster.Routes.RefreshAsync(r.g.sh, rt)
+		return 0, false
+	}
+	if whyUnusable(rt) != reasonNone {
+		return 0, false
+	}
+	r.g.begin(rt, layout.Place{}, nil)
+	if r.confirm(rt, anyLayout) != reasonNone {
+		rd.cluster.Routes.RefreshAsync(r.g.sh, rt)
+		return 0, false
+	}
+	return r.g.requests[0].rec.Applied, true
 }
 
 // now returns the time by which values expire.

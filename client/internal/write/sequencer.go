@@ -16,8 +16,9 @@ type Sequencer struct {
 
 	mu struct {
 		sync.Mutex
-		id   uint64 // writer ID, or zero if unregistered
-		next uint64
+		id       uint64 // writer ID, or zero if unregistered
+		openedAt uint64
+		next     uint64
 		// open holds the sequence numbers of writes that may still be retried, in ascending order.
 		// All are less than the next field.
 		open []uint64
@@ -35,7 +36,7 @@ func (w *Sequencer) check(r *conn.Remote) error {
 
 // Ticket identifies one write across retries.
 type Ticket struct {
-	WriterID, Sequence uint64
+	WriterID, OpenedAt, Sequence uint64
 }
 
 // Next returns the writer ID and sequence number for a new write. ok is false if no writer ID is
@@ -46,7 +47,7 @@ func (w *Sequencer) Next() (t Ticket, ok bool) {
 	if w.mu.id == 0 {
 		return Ticket{}, false
 	}
-	t = Ticket{w.mu.id, w.mu.next}
+	t = Ticket{w.mu.id, w.mu.openedAt, w.mu.next}
 	w.mu.next++
 	w.mu.open = append(w.mu.open, t.Sequence)
 	return t, true
@@ -58,7 +59,7 @@ func (w *Sequencer) Next() (t Ticket, ok bool) {
 func (w *Sequencer) Stamp(t Ticket) *kvdv1.WriterStamp {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := &kvdv1.WriterStamp{WriterId: t.WriterID, Sequence: t.Sequence, AckedBelow: t.Sequence}
+	s := &kvdv1.WriterStamp{WriterId: t.WriterID, OpenedAt: t.OpenedAt, Sequence: t.Sequence, AckedBelow: t.Sequence}
 	if t.WriterID == w.mu.id && len(w.mu.open) > 0 {
 		s.AckedBelow = w.mu.open[0]
 	}
@@ -87,11 +88,12 @@ func (w *Sequencer) Expire(id uint64) {
 }
 
 // Register sets the writer ID unless one is already registered.
-func (w *Sequencer) Register(id uint64) {
+func (w *Sequencer) Register(id, openedAt uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.mu.id == 0 {
 		w.mu.id, w.mu.next = id, 1
+		w.mu.openedAt = openedAt
 		w.mu.open = w.mu.open[:0]
 	}
 }

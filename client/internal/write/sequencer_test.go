@@ -10,7 +10,7 @@ import (
 // retried.
 func TestSequencer(t *testing.T) {
 	var w Sequencer
-	w.Register(7)
+	w.Register(7, 70)
 	a, _ := w.Next()
 	b, _ := w.Next()
 	c, _ := w.Next()
@@ -22,8 +22,8 @@ func TestSequencer(t *testing.T) {
 	w.Expire(7)
 	_, ok := w.Next()
 	require.False(t, ok)
-	w.Register(8)
+	w.Register(8, 80)
 	w.Release(c) // this ticket was issued under the expired writer ID
 	d, _ := w.Next()
-	require.Equal(t, Ticket{8, 1}, d)
+	require.Equal(t, Ticket{8, 80, 1}, d)
 }

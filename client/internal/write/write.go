@@ -120,6 +120,9 @@ func (s *Sender) Delete(ctx context.Context, req *kvdv1.DeleteRequest) (*kvdv1.W
 
 func (s *Sender) newPut(req *kvdv1.PutRequest) *writeCall {
 	w := s.newCall("put", req.GetKey())
+	if req.GetIncrement() != nil {
+		w.op = "add"
+	}
 	w.frame.Op = &kvdv1.WriteFrame_Put{Put: req}
 	w.stamp = &req.Writer
 	w.large = len(req.GetValue()) > largeValueBytes
@@ -282,7 +285,7 @@ func (w *writeCall) nextTicket(ctx context.Context) (Ticket, error) {
 
 // openWriter registers a writer ID, which the shard uses to deduplicate retries. All waiting writes
 // share this one RPC, so it does not use any single caller's deadline. Retrying is harmless because
-// an unused writer ID expires.
+// an unused writer ID leaves no state.
 func (w *writeCall) openWriter() error {
 	var resp *kvdv1.OpenWriterResponse
 	var from *conn.Remote
@@ -300,6 +303,6 @@ func (w *writeCall) openWriter() error {
 	if resp.GetWriterId() == 0 {
 		return fmt.Errorf("%s: %w: the leader of shard %d returned no writer ID", w.op, conn.ErrIncompatible, w.sh.ID)
 	}
-	w.seq.Register(resp.GetWriterId())
+	w.seq.Register(resp.GetWriterId(), resp.GetOpenedAt())
 	return nil
 }

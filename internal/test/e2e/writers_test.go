@@ -122,15 +122,16 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	c := newCluster(t, devcluster.Config{})
 	cl := c.dial(t, nil)
 	w := &rawWriter{c: c, key: []byte("once"), shard: diag.ShardOf(cl, []byte("once")), admin: c.admin(t)}
-	var writer uint64
+	var writer, openedAt uint64
 	w.atLeader(t, func(ctx context.Context, kv kvdv1.KVClient) error {
 		r, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: w.shard})
 		writer = r.GetWriterId()
+		openedAt = r.GetOpenedAt()
 		return err
 	})
 	require.Positive(t, writer)
 	stamp := func(sequence, acked uint64) *kvdv1.WriterStamp {
-		return &kvdv1.WriterStamp{WriterId: writer, Sequence: sequence, AckedBelow: acked}
+		return &kvdv1.WriterStamp{WriterId: writer, OpenedAt: openedAt, Sequence: sequence, AckedBelow: acked}
 	}
 	absent := &kvdv1.Precondition{IfAbsent: true}
 	first := w.put(t, "one", stamp(1, 1), absent)

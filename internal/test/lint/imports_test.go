@@ -36,7 +36,7 @@ var layers = map[string][]string{
 	"server/internal/grpcapi":    {"activity"},
 
 	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
-	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk",
+	"client": {"conn", "leader", "loccache", "session", "owner", "poll", "lock", "read", "write", "chunk",
 		"listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }
 

@@ -16,7 +16,7 @@ import (
 const (
 	// IdentityFile is the name of the file that stores the Identity.
 	IdentityFile   = "cluster.json"
-	identityFormat = 6
+	identityFormat = 7
 
 	// SpecFormat is the supported format of the cluster spec, the settings fixed when a cluster is
 	// created.

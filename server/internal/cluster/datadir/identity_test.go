@@ -58,9 +58,9 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 		"truncated":      {string(good[:len(good)/2]), path, true},
 		"edited spec":    {edit(`"shards": 2`, `"shards": 3`), path, true},
 		"edited flag":    {edit(`"opened": false`, `"opened": true`), path, true},
-		"damaged format": {edit(`"format": 6`, `"format": 7`), path, true},
+		"damaged format": {edit(`"format": 7`, `"format": 8`), path, true},
 		"older format":   {`{"format": 2}`, "format 2", false},
-		"newer format":   {`{"format": 7, "node_id": "one", "spec": []}`, "format 7", false},
+		"newer format":   {`{"format": 8, "node_id": "one", "spec": []}`, "format 8", false},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))
 		_, err := d.LoadIdentity()

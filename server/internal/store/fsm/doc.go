@@ -42,6 +42,6 @@
 //   - merge.go: logs (files that are appended to), and the merging of queued changes.
 //   - servercopy.go: copying and renaming a value that only the bucket has.
 //   - pieces.go: the records of the files that hold the chunks of queued values.
-//   - locks.go: file locks, with their leases and fencing.
+//   - locks.go: locks, with their leases and fencing.
 //   - reservations.go: the exclusive creation of files, under the same leases.
 package fsm

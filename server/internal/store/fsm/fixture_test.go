@@ -216,10 +216,6 @@ func deleteCommand(now int64, op *kvdv1.DeleteOp) *kvdv1.Command {
 	return &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Delete{Delete: op}}
 }
 
-func openWriterCommand(now int64) *kvdv1.Command {
-	return &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_OpenWriter{OpenWriter: &kvdv1.OpenWriterOp{}}}
-}
-
 func expireCommand(now int64, op *kvdv1.ExpireOp) *kvdv1.Command {
 	return &kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Expire{Expire: op}}
 }

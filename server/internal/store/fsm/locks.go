@@ -11,11 +11,11 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// File locks
+// Locks
 //
-// Jobs on several hosts guard shared files with flock. A lock must be released when its host dies,
-// but a host that only seems dead may come back and go on writing. Locks therefore have leases, and
-// writes are fenced, as in Chubby.
+// Jobs on several hosts guard shared files with flock, and elect leaders with Client.Lock. A lock
+// must be released when its host dies, but a host that only seems dead may come back and go on
+// writing. Locks therefore have leases, and writes are fenced, as in Chubby.
 //
 // A lock is advisory, belongs to a key, and is shared or exclusive. All locks of a namespace are in
 // one shard, its lock shard. A client holds all its locks in the namespace under one lease. A fence
@@ -42,6 +42,7 @@ import (
 //     fence to every shard and repeats its update, which records the fence as CommonFence. Each
 //     shard's leader first checks the fence with the lock shard (kv.Service.checkFence). A
 //     namespace with an origin skips this step, because all its writes go to the lock shard.
+//  8. A client that is closed with locks revokes its own lease, because it may have writes in flight.
 //
 // # Example
 //
@@ -61,6 +62,10 @@ import (
 //  2. A lock is granted only while all shards that the namespace writes to have the latest fence.
 //     No write under a revoked lease is therefore applied after one of its locks has a new lock
 //     holder.
+//  3. A lease expires no sooner than its TTL after a renewal was applied. Its client counts from
+//     sending that renewal, so it learns of a possible loss before the lock is granted again.
+//  4. The fencing token of a grant contains the index of its entry, and so exceeds those of all
+//     earlier grants. Other systems can use it as kvd uses the fence.
 //
 // The fence covers all writes of a client, and not only those of the locked key. A lock file
 // usually guards other files, and a mount cannot tell which processes work under the lock.
@@ -277,7 +282,7 @@ func editLocks(b *engine.Batch, index uint64, namespace uint32, edit func(*lockE
 	return putRecord(b, auxLockState, lockStateKey(namespace), state)
 }
 
-// applyLock applies a request that opens a lease for file locks, updates a lease's locks, or raises
+// applyLock applies a request that opens or closes a lease, updates a lease's locks, or raises
 // this shard's fence, which rejects delayed writes from clients that have lost their locks.
 func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResponse, error) {
 	req := op.GetRequest()
@@ -286,9 +291,17 @@ func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResp
 		switch req.GetAction() {
 		case kvdv1.LockRequest_ACTION_OPEN:
 			lease := &kvdv1.LeaseRecord{NamespaceId: e.namespace, Changed: index, Secret: req.GetSecret()}
+			lease.TtlMs = op.GetTtlMs()
+			resp.TtlMs = op.GetTtlMs()
 			return putRecord(b, auxLease, leaseKey(index), lease)
 		case kvdv1.LockRequest_ACTION_UPDATE:
 			return e.update(op, resp)
+		case kvdv1.LockRequest_ACTION_CLOSE:
+			lease, err := e.ownLease(req)
+			if lease == nil {
+				return err
+			}
+			return e.revoke(req.GetLease())
 		case kvdv1.LockRequest_ACTION_FENCE:
 			e.state.Fence = max(e.state.Fence, req.GetFence())
 			return nil
@@ -297,16 +310,25 @@ func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResp
 	})
 }
 
+// ownLease returns the lease that req names, or nil if it has ended or is not the sender's.
+func (e *lockEditor) ownLease(req *kvdv1.LockRequest) (*kvdv1.LeaseRecord, error) {
+	lease, err := loadLease(e.b, req.GetLease())
+	if err != nil || lease.GetNamespaceId() != e.namespace || lease.GetSecret() != req.GetSecret() {
+		return nil, err
+	}
+	return lease, nil
+}
+
 // update renews the lease that op names, ends the given reservations, takes or releases the
 // requested locks in order, and makes the requested reservation. It stops at the first that cannot
 // be granted, keeps the changes before it, and records the outcome in resp.
 func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 	req := op.GetRequest()
-	lease, err := loadLease(e.b, req.GetLease())
+	lease, err := e.ownLease(req)
 	switch {
 	case err != nil:
 		return err
-	case lease == nil || lease.NamespaceId != e.namespace || lease.Secret != req.GetSecret():
+	case lease == nil:
 		resp.Outcome = kvdv1.LockResponse_OUTCOME_NO_LEASE
 		return nil
 	case req.GetSequence() <= lease.Sequence:

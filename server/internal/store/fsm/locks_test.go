@@ -187,3 +187,19 @@ func TestAbandonedLeasesAreDeleted(t *testing.T) {
 		}))
 	}
 }
+
+func TestClosedLeaseIsFenced(t *testing.T) {
+	r := newLockFixture(t)
+	a := r.newLocker()
+	b := r.newLocker()
+	require.Equal(t, granted, a.set("k", exclusive))
+	req := &kvdv1.LockRequest{NamespaceId: 1, Action: kvdv1.LockRequest_ACTION_CLOSE, Lease: a.op.Request.Lease}
+	req.Secret = 1
+	r.applyLock(&kvdv1.LockOp{Request: req})
+	require.Equal(t, refused, b.set("k", exclusive), "only its client can close a lease")
+	req.Secret = 0
+	r.applyLock(&kvdv1.LockOp{Request: req})
+	require.Equal(t, granted, b.set("k", exclusive))
+	require.False(t, a.writes(r))
+	require.Equal(t, noLease, a.update())
+}

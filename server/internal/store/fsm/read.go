@@ -41,6 +41,18 @@ func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Locati
 	return s.openSpace(namespace).Admit(arenaItem(key, v.Value))
 }
 
+// EnsureTable gives a namespace that has no keys in this shard an empty hash index, in which clients
+// can see for themselves that a key is absent. It does nothing if the shard is busy applying entries.
+func (s *Shard) EnsureTable(namespace uint32) {
+	if !s.applyMu.TryLock() {
+		return
+	}
+	defer s.applyMu.Unlock()
+	if !s.Retired() {
+		s.openSpace(namespace).EnsureTable()
+	}
+}
+
 // KeepsInMemory reports whether this replica puts a value of the given size in the arena. Only the
 // leader keeps values of layout.BulkSize or more there. A new leader loads such values into the
 // arena when clients read them.

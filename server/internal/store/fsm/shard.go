@@ -17,14 +17,17 @@ import (
 // record as key -> value, where | means concatenation.
 const (
 	auxExpiry = 'x' // expiry time | namespace ID | key -> version
-	auxWriter = 'w' // writer ID -> time of last use | acknowledged sequence number | owner
+	auxWriter = 'w' // writer ID -> time of last use | acknowledged sequence number | OpenedAt | owner
 	auxResult = 'r' // writer ID | sequence number -> result of that write
+
+	auxRemovedWriters = 'W' // removedWritersKey -> the highest OpenedAt of a removed writer
 )
 
-// WriteResult is the result of a put or delete. Outcome and Version are the same on all replicas.
+// WriteResult is the result of a put or delete. Only its location differs between replicas.
 type WriteResult struct {
 	Outcome kvdv1.WriteOutcome
 	Version uint64
+	Sum     int64 // the value after an increment
 	// Location is the new object's position in this node's arena. It is valid if Resident is true.
 	Location arena.Location
 	Resident bool
@@ -202,7 +205,7 @@ func (s *Shard) Validate(it engine.Item) error {
 	switch it.Aux {
 	case 0:
 		return s.checkKey(it.Key)
-	case auxWriter, auxResult:
+	case auxWriter, auxResult, auxRemovedWriters:
 		return checkWriterRecord(it)
 	case auxUpload, auxChunk, auxHold, auxReference, auxMultipart, auxPart:
 		return checkUploadItem(it)
@@ -238,14 +241,14 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		if err := s.checkKey(op.Put.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.deduplicate(b, now, op.Put, func() (WriteResult, error) {
+		return s.deduplicate(b, index, now, op.Put, func() (WriteResult, error) {
 			return s.applyPut(b, index, now, op.Put)
 		})
 	case *kvdv1.Command_Delete:
 		if err := s.checkKey(op.Delete.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.deduplicate(b, now, op.Delete, func() (WriteResult, error) {
+		return s.deduplicate(b, index, now, op.Delete, func() (WriteResult, error) {
 			return s.delete(b, index, now, op.Delete)
 		})
 	case *kvdv1.Command_Catalog:
@@ -262,8 +265,6 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		return applyLock(b, index, op.Lock)
 	case *kvdv1.Command_ExpireLeases:
 		return nil, expireLeases(b, index, op.ExpireLeases)
-	case *kvdv1.Command_OpenWriter:
-		return index, s.writers.open(b, index, now, op.OpenWriter.GetOwner())
 	case *kvdv1.Command_Expire:
 		return nil, s.expire(b, index, op.Expire)
 	default:
@@ -283,11 +284,14 @@ type sequencedWrite interface {
 // it returns the original result instead. It does not call write if op's sender is fenced (see
 // rollback.go) or may have lost its file locks (see locks.go).
 func (s *Shard) deduplicate(
-	b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error),
+	b *engine.Batch, index uint64, now int64, op sequencedWrite, write func() (WriteResult, error),
 ) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
 		return s.unlessRefused(b, op, write)
+	}
+	if err := s.writers.register(b, index, now, w, op.GetOwner()); err != nil {
+		return nil, err
 	}
 	if r, done := s.writers.lookup(w, op.GetOwner()); done {
 		return r, nil

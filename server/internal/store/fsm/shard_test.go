@@ -3,6 +3,7 @@ package fsm
 import (
 	"bytes"
 	"fmt"
+	"maps"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -30,6 +31,7 @@ type model struct {
 	values  map[string]modelValue // by namespace/key
 	writers map[uint64]*modelWriter
 	limits  writerLimits
+	removed uint64 // the highest ID of a removed writer; the generator uses OpenedAt as the ID
 }
 
 type modelValue struct {
@@ -61,26 +63,10 @@ func (t *model) apply(index uint64, c *kvdv1.Command) any {
 	switch {
 	case c.GetPut() != nil:
 		op := c.GetPut()
-		return t.stamped(now, op.GetWriter(), func() modelResult { return t.put(index, now, op) })
+		return t.stamped(index, now, op.GetWriter(), func() modelResult { return t.put(index, now, op) })
 	case c.GetDelete() != nil:
 		op := c.GetDelete()
-		return t.stamped(now, op.GetWriter(), func() modelResult { return t.delete(index, now, op) })
-	case c.GetOpenWriter() != nil:
-		if len(t.writers) >= t.limits.writers {
-			ids := make([]uint64, 0, len(t.writers))
-			for id := range t.writers {
-				ids = append(ids, id)
-			}
-			slices.SortFunc(ids, func(a, b uint64) int {
-				if x, y := t.writers[a].lastUse, t.writers[b].lastUse; x != y {
-					return int(x - y)
-				}
-				return int(a) - int(b)
-			})
-			delete(t.writers, ids[0])
-		}
-		t.writers[index] = &modelWriter{lastUse: now, results: map[uint64]modelResult{}}
-		return index
+		return t.stamped(index, now, op.GetWriter(), func() modelResult { return t.delete(index, now, op) })
 	default:
 		op := c.GetExpire()
 		for _, k := range op.GetKeys() {
@@ -91,16 +77,33 @@ func (t *model) apply(index uint64, c *kvdv1.Command) any {
 		}
 		for _, id := range op.GetWriters() {
 			if w := t.writers[id]; w != nil && w.lastUse <= op.GetWritersIdleSinceUnixMs() {
-				delete(t.writers, id)
+				t.remove(id)
 			}
 		}
 		return nil
 	}
 }
 
-func (t *model) stamped(now int64, s *kvdv1.WriterStamp, write func() modelResult) modelResult {
+func (t *model) remove(id uint64) {
+	delete(t.writers, id)
+	t.removed = max(t.removed, id)
+}
+
+func (t *model) register(id uint64, now int64) {
+	if len(t.writers) >= t.limits.writers {
+		t.remove(slices.MinFunc(slices.Sorted(maps.Keys(t.writers)), func(a, b uint64) int {
+			return int(t.writers[a].lastUse - t.writers[b].lastUse)
+		}))
+	}
+	t.writers[id] = &modelWriter{lastUse: now, results: map[uint64]modelResult{}}
+}
+
+func (t *model) stamped(index uint64, now int64, s *kvdv1.WriterStamp, write func() modelResult) modelResult {
 	if s.GetWriterId() == 0 {
 		return write()
+	}
+	if id := s.GetWriterId(); t.writers[id] == nil && id > t.removed && id < index {
+		t.register(id, now)
 	}
 	w := t.writers[s.GetWriterId()]
 	if w == nil || s.GetSequence() < w.acked {
@@ -221,7 +224,7 @@ func (s *generator) stamp() *kvdv1.WriterStamp {
 			seq = max(seq, q+1)
 		}
 	}
-	return &kvdv1.WriterStamp{WriterId: id, Sequence: seq, AckedBelow: s.Uint64N(seq + 2)}
+	return &kvdv1.WriterStamp{WriterId: id, OpenedAt: id, Sequence: seq, AckedBelow: s.Uint64N(seq + 2)}
 }
 
 // next returns a random command and the result of applying it to the model.
@@ -268,11 +271,11 @@ func (s *generator) command() *kvdv1.Command {
 	case x < 80 && len(s.stamped) > 0:
 		return s.stamped[max(0, len(s.stamped)-1-s.IntN(8))] // an exact retry
 	case x < 88:
-		s.writers = append(s.writers, s.index)
+		s.writers = append(s.writers, s.index-1)
 		if s.IntN(5) == 0 {
 			s.writers = append(s.writers, s.index+1000) // a writer ID that was never opened
 		}
-		return openWriterCommand(s.now)
+		return s.command()
 	}
 	op := &kvdv1.ExpireOp{WritersIdleSinceUnixMs: s.now - 300}
 	for range s.IntN(6) {
@@ -514,17 +517,17 @@ func TestInvalidEntriesAndItems(t *testing.T) {
 		require.ErrorIs(t, r.shard.Validate(it), engine.ErrCorrupt, what)
 	}
 	require.NoError(t, r.shard.Validate(engine.Item{Namespace: 1, Key: mine}))
-	require.NoError(t, r.shard.Validate(engine.Item{Aux: auxWriter, Key: make([]byte, 8), Value: make([]byte, 16)}))
+	require.NoError(t, r.shard.Validate(engine.Item{Aux: auxWriter, Key: make([]byte, 8), Value: make([]byte, 24)}))
 }
 
 // Removing a writer deletes all its deduplication records, including those with the largest
 // sequence numbers.
 func TestExpireWriterDeletesRecords(t *testing.T) {
 	r := newFixture(t, smallLimits, 16<<20)
-	id := r.applyOne(openWriterCommand(10)).(uint64)
+	const id = 7
 	for _, seq := range []uint64{1, 2, ^uint64(0) - 1, ^uint64(0)} {
 		op := put(1, "a", fmt.Sprint(seq))
-		op.Writer = &kvdv1.WriterStamp{WriterId: id, Sequence: seq}
+		op.Writer = &kvdv1.WriterStamp{WriterId: id, OpenedAt: 1, Sequence: seq}
 		require.Equal(t, applied, r.applyOne(putCommand(10, op)).(WriteResult).Outcome)
 	}
 	r.applyOne(expireCommand(20, &kvdv1.ExpireOp{Writers: []uint64{id, 999}, WritersIdleSinceUnixMs: 10}))

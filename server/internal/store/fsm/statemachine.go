@@ -65,7 +65,7 @@ type Applier interface {
 }
 
 // entryFormat is the newest command format that this version can apply.
-const entryFormat = ReservationFormat
+const entryFormat = IncrementFormat
 
 // New returns the state machine of the Raft group with the given ID. Its state is loaded from the
 // engine later, when Raft calls Open.

@@ -338,6 +338,9 @@ func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.Put
 		ref := chunkRef(id, op.GetNamespaceId(), i)
 		return r, b.PutAux(auxChunk, ref, binary.AppendUvarint(nil, uint64(len(op.GetKey())+len(op.GetValue()))))
 	}
+	if op.GetIncrement() != nil {
+		return s.increment(b, index, now, op)
+	}
 	if op.GetSource() != nil {
 		return s.putFromSource(b, index, now, op)
 	}

@@ -59,8 +59,7 @@ func TestUploadCommitsOnceToItsTarget(t *testing.T) {
 	require.Equal(t, uploadClosed, r.commit(1, "x", func(op *kvdv1.PutOp) { op.Key = []byte("other") }))
 	require.Equal(t, uploadClosed, r.commit(1, "x", func(op *kvdv1.PutOp) { op.Owner = "other" }))
 
-	writer := r.applyOne(openWriterCommand(0)).(uint64)
-	stamp := func(op *kvdv1.PutOp) { op.Writer = &kvdv1.WriterStamp{WriterId: writer, Sequence: 1} }
+	stamp := func(op *kvdv1.PutOp) { op.Writer = &kvdv1.WriterStamp{WriterId: 7, OpenedAt: 1, Sequence: 1} }
 	version := r.commit(1, "x", stamp).Version
 	require.NotZero(t, version)
 	require.Equal(t, version, r.commit(1, "x", stamp).Version, "a retry returns the original result")

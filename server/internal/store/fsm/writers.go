@@ -19,10 +19,11 @@ import (
 //
 // # Steps
 //
-//  1. A client opens a writer in the shard (writers.open). The writer's ID is the index of that log
-//     entry, so it is never reused.
-//  2. Each put or delete carries the writer ID, a sequence number, and the number below which the
-//     client has received all results. A retry carries the same sequence number.
+//  1. A client opens a writer (kv.Service.OpenWriter). The leader answers with a unique ID and with
+//     its applied index, the writer's OpenedAt. Nothing enters the log.
+//  2. Each put or delete carries those two, a sequence number, and the number below which the
+//     client has received all results. A retry carries the same sequence number. The writer's first
+//     write adds it to the table (writers.register).
 //  3. Shard.deduplicate looks the sequence number up (writers.lookup). If it has a result, that is
 //     returned and nothing is applied.
 //  4. Otherwise the write is applied. writers.record stores its result in the same batch, and
@@ -42,10 +43,12 @@ import (
 //   - A write whose result may have been discarded is never applied. It gets the outcome
 //     WRITER_EXPIRED. The table can thus be bounded, by dropping the least recently used writer or
 //     a writer's oldest results, without risking a duplicate.
-//   - Only the client that opened a writer can use it, because IDs are easy to guess.
+//   - Only the client that registered a writer can use it, because IDs are easy to guess.
 //
-// Clients could choose random IDs and save the commit in step 1. But a shard could then not tell a
-// new writer from one that it has forgotten, and would apply the forgotten writer's retry again.
+// A shard must tell a new writer from one that it has removed, or it would apply the latter's retry
+// again. It therefore stores the highest OpenedAt of all removed writers, and registers only writers
+// that were opened later. A log entry for step 1 would serve too, but would double the cost of a
+// client that writes once, such as a rank at a barrier.
 
 // writerLimits bounds the deduplication state. The limits affect the outcome of applying log
 // entries, so they must be the same on all replicas.
@@ -70,8 +73,9 @@ type writers struct {
 type writer struct {
 	lastUse    int64 // leader's timestamp of this writer's latest log entry, in Unix milliseconds
 	ackedBelow uint64
+	openedAt   uint64
 	results    map[uint64]WriteResult
-	// owner identifies the client that allocated this writer ID, if it has a token. Only that
+	// owner identifies the client that registered this writer ID, if it has a token. Only that
 	// client may use the ID. Writer IDs are guessable, so one client could otherwise make another
 	// client's next write look like a duplicate.
 	owner string
@@ -95,15 +99,15 @@ func resultKey(id, sequence uint64) []byte {
 func (w *writers) load(g *engine.Group) error {
 	byID := map[uint64]*writer{}
 	err := g.ScanAux(auxWriter, nil, nil, func(key, value []byte) (bool, error) {
-		if len(key) != 8 || len(value) < 16 || len(value) > 16+maxOwner {
-			return false, fmt.Errorf("%w: write deduplication state has a malformed writer record of %d bytes",
-				engine.ErrCorrupt, len(value))
+		if err := checkWriterRecord(engine.Item{Aux: auxWriter, Key: key, Value: value}); err != nil {
+			return false, err
 		}
 		byID[binary.BigEndian.Uint64(key)] = &writer{
 			lastUse:    int64(binary.BigEndian.Uint64(value)),
 			ackedBelow: binary.BigEndian.Uint64(value[8:]),
+			openedAt:   binary.BigEndian.Uint64(value[16:]),
 			results:    map[uint64]WriteResult{},
-			owner:      string(value[16:]),
+			owner:      string(value[24:]),
 		}
 		return true, nil
 	})
@@ -111,14 +115,14 @@ func (w *writers) load(g *engine.Group) error {
 		return err
 	}
 	err = g.ScanAux(auxResult, nil, nil, func(key, value []byte) (bool, error) {
-		if len(key) != 16 || len(value) != 12 {
-			return false, fmt.Errorf("%w: write deduplication state has a malformed result record of %d bytes",
-				engine.ErrCorrupt, len(value))
+		if err := checkWriterRecord(engine.Item{Aux: auxResult, Key: key, Value: value}); err != nil {
+			return false, err
 		}
 		if wr := byID[binary.BigEndian.Uint64(key)]; wr != nil {
 			wr.results[binary.BigEndian.Uint64(key[8:])] = WriteResult{
 				Outcome: kvdv1.WriteOutcome(binary.BigEndian.Uint32(value)),
 				Version: binary.BigEndian.Uint64(value[4:]),
+				Sum:     int64(binary.BigEndian.Uint64(value[12:])),
 			}
 		}
 		return true, nil
@@ -132,16 +136,17 @@ func (w *writers) load(g *engine.Group) error {
 	return nil
 }
 
-// checkWriterRecord validates the size of a write deduplication record (auxWriter or auxResult) in
-// a snapshot.
+// checkWriterRecord validates the size of a write deduplication record.
 func checkWriterRecord(it engine.Item) error {
-	key := 8
-	value := 16
-	more := maxOwner
-	if it.Aux == auxResult {
-		key = 16
-		value = 12
-		more = 0
+	var key, value, more int
+	switch it.Aux {
+	case auxWriter:
+		key, value = 8, 24
+		more = maxOwner
+	case auxResult:
+		key, value = 16, 20
+	case auxRemovedWriters:
+		key, value = len(removedWritersKey), 8
 	}
 	if len(it.Key) != key || len(it.Value) < value || len(it.Value) > value+more {
 		return fmt.Errorf("%w: write deduplication record of kind %q has key size %d and value size %d, "+
@@ -159,24 +164,51 @@ func (w *writers) lookup(s *kvdv1.WriterStamp, owner string) (WriteResult, bool)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	wr := w.mu.byID[s.GetWriterId()]
-	if wr == nil || wr.owner != owner || s.GetSequence() < wr.ackedBelow {
+	if wr == nil || wr.owner != owner || wr.openedAt != s.GetOpenedAt() || s.GetSequence() < wr.ackedBelow {
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}, true
 	}
 	r, ok := wr.results[s.GetSequence()]
+	if r.Sum != 0 && chaos.Broken(chaos.IncrementTwice) {
+		return r, false
+	}
 	return r, ok && !chaos.Broken(chaos.RetryTwice)
 }
 
-func (w *writers) open(b *engine.Batch, id uint64, now int64, owner string) error {
+// register adds the writer of the log entry at index to the table, if it is certain to be new.
+func (w *writers) register(b *engine.Batch, index uint64, now int64, s *kvdv1.WriterStamp, owner string) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if w.mu.byID[s.GetWriterId()] != nil {
+		return nil
+	}
+	removed, err := newestRemovedWriter(b)
+	if err != nil {
+		return err
+	}
+	// A forged OpenedAt in the future would shut out all new writers once its own was removed.
+	if s.GetOpenedAt() <= removed || s.GetOpenedAt() >= index {
+		return nil
+	}
 	if len(w.mu.byID) >= w.limits.writers {
 		if err := w.removeLocked(b, w.oldestLocked()); err != nil {
 			return err
 		}
 	}
-	wr := &writer{lastUse: now, results: map[uint64]WriteResult{}, owner: owner}
-	w.mu.byID[id] = wr
-	return w.save(b, id, wr)
+	wr := &writer{openedAt: s.GetOpenedAt(), lastUse: now, results: map[uint64]WriteResult{}, owner: owner}
+	w.mu.byID[s.GetWriterId()] = wr
+	return w.save(b, s.GetWriterId(), wr)
+}
+
+// removedWritersKey is the key of the only auxRemovedWriters record.
+var removedWritersKey = []byte{0}
+
+// newestRemovedWriter returns the highest OpenedAt of the writers that have been removed, or zero.
+func newestRemovedWriter(b *engine.Batch) (uint64, error) {
+	value, ok, err := b.GetAux(auxRemovedWriters, removedWritersKey)
+	if err != nil || !ok {
+		return 0, err
+	}
+	return binary.BigEndian.Uint64(value), nil
 }
 
 func (w *writers) oldestLocked() uint64 {
@@ -191,8 +223,9 @@ func (w *writers) oldestLocked() uint64 {
 }
 
 func (w *writers) save(b *engine.Batch, id uint64, wr *writer) error {
-	v := binary.BigEndian.AppendUint64(make([]byte, 0, 16+maxOwner), uint64(wr.lastUse))
+	v := binary.BigEndian.AppendUint64(make([]byte, 0, 24+maxOwner), uint64(wr.lastUse))
 	v = binary.BigEndian.AppendUint64(v, wr.ackedBelow)
+	v = binary.BigEndian.AppendUint64(v, wr.openedAt)
 	return b.PutAux(auxWriter, writerKey(id), append(v, wr.owner...))
 }
 
@@ -205,9 +238,10 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	wr := w.mu.byID[s.GetWriterId()]
 	r.Resident = false // omit the value's location in memory, which may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
-	v := binary.BigEndian.AppendUint32(make([]byte, 0, 12), uint32(r.Outcome))
-	if err := b.CreateAux(auxResult, resultKey(id, s.GetSequence()),
-		binary.BigEndian.AppendUint64(v, r.Version)); err != nil {
+	v := binary.BigEndian.AppendUint32(make([]byte, 0, 20), uint32(r.Outcome))
+	v = binary.BigEndian.AppendUint64(v, r.Version)
+	v = binary.BigEndian.AppendUint64(v, uint64(r.Sum))
+	if err := b.CreateAux(auxResult, resultKey(id, s.GetSequence()), v); err != nil {
 		return err
 	}
 	below := max(wr.ackedBelow, min(s.GetAckedBelow(), s.GetSequence()))
@@ -266,6 +300,14 @@ func (w *writers) removeLocked(b *engine.Batch, id uint64) error {
 		if err := b.DeleteAux(auxResult, resultKey(id, seq)); err != nil {
 			return err
 		}
+	}
+	removed, err := newestRemovedWriter(b)
+	if err != nil {
+		return err
+	}
+	removed = max(removed, w.mu.byID[id].openedAt)
+	if err := b.PutAux(auxRemovedWriters, removedWritersKey, binary.BigEndian.AppendUint64(nil, removed)); err != nil {
+		return err
 	}
 	delete(w.mu.byID, id)
 	return b.DeleteAux(auxWriter, writerKey(id))

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -27,6 +28,10 @@ const expiredLeaseTTL = 24 * time.Hour
 // fenceCheckTimeout is how long a node looks for the lock shard's leader before it lets the client
 // try again.
 const fenceCheckTimeout = 3 * time.Second
+
+// tokenIndexBits is the number of bits of a fencing token that hold a log index. The others hold the
+// cluster's generation, because a successor's log starts over.
+const tokenIndexBits = 48
 
 // Lock takes, renews, releases or tests advisory locks and reservations. A refusal is an outcome,
 // not an error. Package fsm has the rules.
@@ -56,7 +61,7 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 			return nil, err
 		}
 	}
-	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != ""}
+	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != "", TtlMs: uint64(s.cfg.LockTTL.Milliseconds())}
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
 	if req.GetSecret() != 0 || req.GetReserve() != nil || len(req.GetUnreserve()) > 0 {
 		cmd.Format = fsm.ReservationFormat
@@ -71,7 +76,10 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d changed its leader during the request", shard)
 	}
-	resp.TtlMs = uint64(s.cfg.LockTTL.Milliseconds())
+	resp.FencingToken = s.cfg.Permits.Generation()<<tokenIndexBits + resp.GetApplied()
+	if chaos.Broken(chaos.TokenFromLease) {
+		resp.FencingToken = req.GetLease()
+	}
 	return resp, nil
 }
 
@@ -88,6 +96,9 @@ func (s *Service) checkLockRequest(ns *kvdv1.NamespaceInfo, req *kvdv1.LockReque
 	allowed := &kvdv1.LockRequest{NamespaceId: req.GetNamespaceId(), Action: req.GetAction()}
 	switch req.GetAction() {
 	case kvdv1.LockRequest_ACTION_OPEN:
+		allowed.Secret = req.GetSecret()
+	case kvdv1.LockRequest_ACTION_CLOSE:
+		allowed.Lease = req.GetLease()
 		allowed.Secret = req.GetSecret()
 	case kvdv1.LockRequest_ACTION_UPDATE:
 		if req.GetLease() == 0 || req.GetSequence() == 0 || req.GetShard() != 0 {
@@ -193,14 +204,15 @@ type leaseTimer struct {
 	// locks. When it advances, idle restarts from zero.
 	changed uint64
 	idle    time.Duration
+	checked time.Time // when idle was last updated
 }
 
-// ExpireLeases expires the leases that have not been renewed for Config.LockTTL, in the shards that
+// ExpireLeases expires the leases that have not been renewed for their TTL, in the shards that
 // this node leads. It should be called every ExpiryInterval.
 //
-// It measures time by counting its calls, and starts over whenever a shard has had another leader
-// or no quorum. Time in which the cluster was down or suspended thus does not count, and no clock
-// is read.
+// Each call counts for at most ExpiryInterval, and the count starts over whenever a shard has had
+// another leader or no quorum. Time in which the cluster was down or suspended thus does not count.
+// Nor does a call count for more time than has passed, because lock holders rely on the whole TTL.
 func (s *Service) ExpireLeases(ctx context.Context) {
 	s.leaseTimers.mu.Lock()
 	defer s.leaseTimers.mu.Unlock()
@@ -219,7 +231,7 @@ func (s *Service) ExpireLeases(ctx context.Context) {
 	}
 }
 
-// expireLeases advances the lease timers of one shard by ExpiryInterval, and proposes to expire the
+// expireLeases advances the lease timers of one shard, and proposes to expire the
 // leases that are overdue. previous holds the timers from the last call, and may be nil. The caller
 // must discard the returned timers if there is an error.
 func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous *shardTimers) (*shardTimers, error) {
@@ -229,12 +241,13 @@ func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous
 	}
 	op := &kvdv1.ExpireLeasesOp{}
 	err := r.Leases(func(id uint64, lease *kvdv1.LeaseRecord) {
-		timer := leaseTimer{changed: lease.GetChanged()}
+		timer := leaseTimer{changed: lease.GetChanged(), checked: s.clock.Now()}
 		if old := previous.leases[id]; old.changed == timer.changed {
-			timer.idle = old.idle + ExpiryInterval
+			elapsed := max(timer.checked.Sub(old.checked), 0)
+			timer.idle = old.idle + min(elapsed, ExpiryInterval)
 		}
 		seen.leases[id] = timer
-		limit := s.cfg.LockTTL
+		limit := time.Duration(lease.GetTtlMs()) * time.Millisecond
 		if lease.GetExpired() {
 			limit = expiredLeaseTTL
 		}

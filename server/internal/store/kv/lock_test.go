@@ -25,9 +25,12 @@ func TestLeaseExpiresWithoutRenewal(t *testing.T) {
 		return resp
 	}
 	lease := call(&kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_OPEN}).GetApplied()
+	f.cfg.LockTTL = ExpiryInterval // as if a leader with another setting had taken over
 	heldAfter := func(calls int) bool {
 		for range calls {
+			f.clock.Advance(ExpiryInterval)
 			f.ExpireLeases(t.Context())
+			f.ExpireLeases(t.Context()) // as after a delayed tick
 		}
 		return call(&kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_TEST}).GetBlocker() != 0
 	}

@@ -37,6 +37,8 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 		return nil, err
 	}
 	if req.GetOmitValue() {
+		// A client that waits for an absent key would otherwise have to ask again and again.
+		r.EnsureTable(req.GetNamespaceId())
 		resp, err := s.describeInline(r, term, req)
 		if resp != nil || err != nil {
 			return resp, err

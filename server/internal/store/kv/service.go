@@ -34,6 +34,7 @@ package kv
 import (
 	"context"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -133,6 +134,8 @@ type Service struct {
 	putBytes    *prometheus.CounterVec
 	holds       holdTable
 	leaseTimers leaseTimers
+
+	openedWriters atomic.Uint32
 }
 
 // New returns a Service that serves clients from the replicas in cfg.Shards.

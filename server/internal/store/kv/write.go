@@ -113,6 +113,12 @@ func (s *Service) checkPut(
 	if req.GetExpiresUnixMs() != 0 {
 		op.ExpiresUnixMs = max(req.GetExpiresUnixMs(), 0)
 	}
+	if req.GetIncrement() != nil {
+		op.Increment = req.GetIncrement()
+		if err := s.checkIncrement(ctx, p, req); err != nil {
+			return nil, nil, err
+		}
+	}
 	if req.GetSource() != nil {
 		op.Source = req.GetSource()
 		if err := s.checkSource(ctx, p, ns, req); err != nil {
@@ -153,6 +159,9 @@ func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
 	}
 	if op.GetReservedBy() != 0 {
 		cmd.Format = fsm.ReservationFormat
+	}
+	if op.GetIncrement() != nil {
+		cmd.Format = fsm.IncrementFormat
 	}
 	return cmd
 }
@@ -237,12 +246,31 @@ func (s *Service) OpenWriter(
 	if err := p.RequireAnywhere(meta.RightWrite); err != nil {
 		return nil, err
 	}
-	op := &kvdv1.Command_OpenWriter{OpenWriter: &kvdv1.OpenWriterOp{Owner: p.Owner()}}
-	_, index, err := s.propose(ctx, req.GetShard(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: op})
+	r, err := s.replica(req.GetShard())
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.OpenWriterResponse{WriterId: index}, nil
+	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
+	if err != nil {
+		return nil, err
+	}
+	id := term<<32 | uint64(s.openedWriters.Add(1)) // no other process leads the shard in this term
+	return &kvdv1.OpenWriterResponse{WriterId: id, OpenedAt: r.AppliedIndex()}, nil
+}
+
+// checkIncrement authorizes and validates a put that has an increment.
+func (s *Service) checkIncrement(ctx context.Context, p auth.Principal, req *kvdv1.PutRequest) error {
+	ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, req.GetNamespaceId()) // the sum reveals the value
+	switch {
+	case err != nil:
+		return err
+	case ns.GetOrigin() != "" || ns.GetImmutable():
+		return rpcerr.Invalid("%s cannot hold counters; use a namespace that has no origin and is not immutable",
+			ns.GetName())
+	case len(req.GetValue()) > 0 || req.GetSource() != nil:
+		return rpcerr.Invalid("a put with an increment can have no value or source")
+	}
+	return nil
 }
 
 // checkQuota applies the storage quota to a put. Only the leader does so, because it knows the size
@@ -300,7 +328,7 @@ func (s *Shards) writeResponse(shard uint32, result any, index uint64, err error
 			"shard %d: the result of the write in log entry %d is unknown because this node received it as part of a snapshot",
 			shard, index)
 	}
-	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version}
+	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version, Sum: w.Sum}
 	if w.Resident {
 		resp.Location = s.location(w.Location)
 	}
@@ -333,8 +361,7 @@ func (s *Shards) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, e
 	if err != nil {
 		return nil, err
 	}
-	// When disk space is low, reject only puts, because deletes free space. A client must register
-	// with an OpenWriter request before it can delete, so both kinds of request are accepted until
+	// When disk space is low, reject only puts, because deletes free space. Those are accepted until
 	// space is critically low.
 	if cmd.GetPut() != nil || s.disk.Critical() {
 		// Only a leader reports its full disk. On a follower, Submit redirects the client to the

@@ -1,0 +1,86 @@
+package fsm
+
+import (
+	"math"
+	"strconv"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+func incrementBy(delta int64) *kvdv1.PutOp {
+	op := put(1, "n", "")
+	op.Increment = &kvdv1.Increment{Delta: delta}
+	return op
+}
+
+func TestIncrement(t *testing.T) {
+	const (
+		notInteger = kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_INTEGER
+		overflow   = kvdv1.WriteOutcome_WRITE_OUTCOME_OVERFLOW
+	)
+	r := newFixture(t, smallLimits, 16<<20)
+	for _, c := range []struct {
+		old     string
+		delta   int64
+		outcome kvdv1.WriteOutcome
+		sum     int64
+	}{
+		{"41", 1, applied, 42},
+		{"007", 0, applied, 7},
+		{"0", math.MinInt64, applied, math.MinInt64},
+		{"-1", math.MinInt64, overflow, 0},
+		{"1", math.MaxInt64, overflow, 0},
+		{"9223372036854775808", -1, notInteger, 0},
+		{"", 1, notInteger, 0},
+		{"1.0", 1, notInteger, 0},
+	} {
+		index := r.shard.AppliedIndex()
+		results := r.apply(
+			command(t, index+1, putCommand(1, put(1, "n", c.old))),
+			command(t, index+2, putCommand(1, incrementBy(c.delta))))
+		got := results[1].(WriteResult)
+		require.Equal(t, c.outcome, got.Outcome, c)
+		require.Equal(t, c.sum, got.Sum, c)
+		o, _ := r.lookup(1, []byte("n"))
+		if c.outcome == applied {
+			require.Equal(t, strconv.FormatInt(c.sum, 10), string(o.Value))
+		} else {
+			require.Equal(t, index+1, o.Version, c)
+		}
+	}
+}
+
+func TestIncrementKeepsExpiryAndAttributes(t *testing.T) {
+	r := newFixture(t, smallLimits, 16<<20)
+	attributes := layout.Attributes{ContentType: "text/plain"}
+	first := incrementBy(1)
+	first.ExpiresUnixMs = 100
+	first.Attributes = attributes.Encode()
+	r.applyOne(putCommand(1, first))
+	require.EqualValues(t, 2, r.applyOne(putCommand(99, incrementBy(1))).(WriteResult).Sum)
+	o, _ := r.lookup(1, []byte("n"))
+	require.Equal(t, first.Attributes, o.Attributes)
+	require.EqualValues(t, 1, r.applyOne(putCommand(100, incrementBy(1))).(WriteResult).Sum)
+}
+
+func TestRetriedIncrementAppliesOnce(t *testing.T) {
+	r := newFixture(t, smallLimits, 16<<20)
+	op := incrementBy(-5)
+	op.Writer = &kvdv1.WriterStamp{WriterId: 7, OpenedAt: 1, Sequence: 1}
+	r.applyOne(putCommand(1, op))
+	r.applyOne(putCommand(1, incrementBy(1)))
+
+	other := newFixture(t, smallLimits, 16<<20)
+	r.send(other)
+	require.EqualValues(t, -5, other.applyOne(putCommand(1, op)).(WriteResult).Sum)
+
+	other.applyOne(expireCommand(2, &kvdv1.ExpireOp{Writers: []uint64{7}, WritersIdleSinceUnixMs: 1}))
+	other.send(r)
+	require.Equal(t, writerExpired, r.applyOne(putCommand(3, op)).(WriteResult).Outcome)
+	o, _ := r.lookup(1, []byte("n"))
+	require.Equal(t, "-4", string(o.Value))
+}
