@@ -83,7 +83,10 @@ func usagef(format string, args ...any) error { return usageError{fmt.Errorf(for
 
 func exitCode(err error) int {
 	var usage usageError
+	var command commandError
 	switch {
+	case errors.As(err, &command):
+		return command.code
 	case errors.Is(err, errInterrupted):
 		return exitFailed
 	case errors.Is(err, errProblems):
@@ -96,7 +99,7 @@ func exitCode(err error) int {
 		errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
 		return exitNotFound
 	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists),
-		errors.Is(err, client.ErrMassRemoval),
+		errors.Is(err, client.ErrMassRemoval), errors.Is(err, client.ErrLocked), errors.Is(err, client.ErrLockLost),
 		errors.Is(err, client.ErrOriginConflict), errors.Is(err, client.ErrDirty):
 		return exitConflict
 	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied),
@@ -214,7 +217,7 @@ Exit codes:
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second,
 		"timeout for the whole command; when transferring data, listing keys or given --wait, for each request. "+
-			"The default does not limit the wait for a flush, job, drain or verification")
+			"The default does not limit the wait for a key, lock, flush, job, drain or verification")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
@@ -238,6 +241,10 @@ Exit codes:
 		s.withURLs(s.oneKey, newStat(s)),
 		s.withURLs(s.prefixFlag, s.writing(newLoad(s))),
 		s.withURLs(s.anyPrefix, newDump(s)))
+	cliflags.GroupCommands(root, "Coordinate processes",
+		s.withURLs(s.oneKey, newWait(s)),
+		s.withURLs(s.oneKey, newAdd(s)),
+		s.withURLs(s.oneKey, s.writing(newLock(s))))
 	cliflags.GroupCommands(root, "Set up namespaces and access",
 		newNamespace(s), newToken(s), newGrant(s), newApply(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",

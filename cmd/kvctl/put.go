@@ -27,8 +27,8 @@ The value becomes visible atomically. A put is applied at most once, even if kvc
   gzip -c data | kvctl put data.gz -
   kvctl put s3://bucket/runs/model.bin --writable --file ./model.bin
   kvctl put cat.jpg --file cat.jpg --content-type image/jpeg --metadata label=cat
-  kvctl put lock me --if-absent
-  kvctl put counter 8 --if-version 41
+  kvctl put run-7/owner me --if-absent
+  kvctl put config v2 --if-version 41
   kvctl put token secret --ttl 10m`,
 		Args: func(_ *cobra.Command, args []string) error {
 			switch {

@@ -112,7 +112,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.Uint32Var(&s.Shards, "shards", server.DefaultShards, "number of shards; fixed at bootstrap")
 		fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
 		fs.DurationVar(&s.LockTTL, "lock-ttl", 30*time.Second,
-			"how long a mount can be unreachable before others may take its file locks; must be the same on all nodes")
+			"how long a client can be unreachable before others may take its file locks; must be the same on all nodes")
 	})
 	cliflags.Group(fs, "Placement and repair", func() {
 		fs.StringVar(&s.Zone, "zone", "",

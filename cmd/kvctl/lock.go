@@ -1,0 +1,64 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// commandError is the failure of a command that kvctl has run, and whose exit code it passes on.
+type commandError struct {
+	error
+	code int
+}
+
+func newLock(s *settings) *cobra.Command {
+	var noWait bool
+	cmd := &cobra.Command{
+		Use:   "lock (URL | KEY) -- COMMAND [ARG...]",
+		Short: "Run a command while holding a lock",
+		Long: `Wait for the lock of a key, run a command, release the lock, and exit with the command's exit code. The wait
+has no limit unless --timeout is given. The command finds the lock's fencing token in FENCING_TOKEN.
+
+If kvctl cannot renew the lock for the cluster's --lock-ttl, another may get it at any moment. kvctl then
+kills the command's process group with SIGKILL, and exits with 4. If kvctl is interrupted, it sends SIGTERM,
+and keeps the lock until the command has exited. The command cannot read from a terminal.`,
+		Example: `  kvctl lock job-7/leader -- python coordinator.py
+  kvctl lock cleanup --no-wait -- ./delete-old-runs.sh`,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if cmd.ArgsLenAtDash() != 1 || len(args) < 2 {
+				return usagef("expected KEY -- COMMAND")
+			}
+			return nil
+		},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if _, err := exec.LookPath(args[1]); err != nil {
+				return usageError{err}
+			}
+			var opts []client.LockOption
+			if noWait {
+				opts = append(opts, client.NoWait())
+			}
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				wait, cancel := s.waitContext(cmd)
+				defer cancel()
+				lock, err := c.Lock(wait, []byte(args[0]), opts...)
+				if err != nil {
+					return err
+				}
+				err = runLocked(ctx, lock, args[1:])
+				if lock.Err() != nil { // closing the client releases it, and waits less for a cluster that is gone
+					return fmt.Errorf("stopped %s: %w", args[1], lock.Err())
+				}
+				return errors.Join(err, lock.Unlock(context.WithoutCancel(ctx)))
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&noWait, "no-wait", false, "exit with 4 if the lock is held")
+	return cmd
+}

@@ -1,0 +1,35 @@
+package main
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func newWait(s *settings) *cobra.Command {
+	var old uint64
+	cmd := &cobra.Command{
+		Use:   "wait (URL | KEY)",
+		Short: "Wait for a key to exist or to change",
+		Long: `Wait until a key exists or, with --version, until it has another version. Print the new version, which is
+0 if the key was deleted. The wait outlasts outages, and has no limit unless --timeout is given.`,
+		Example: `  kvctl wait job-7/ready --timeout 10m
+  kvctl wait s3://bucket/runs/latest --version 41`,
+		Args: exactArgs("KEY"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			ctx, cancel := s.waitContext(cmd)
+			defer cancel()
+			return s.withStreamingClient(ctx, func(ctx context.Context, c *client.Client) error {
+				current, err := c.Wait(ctx, []byte(args[0]), old)
+				if err != nil {
+					return err
+				}
+				return s.printVersion(cmd.OutOrStdout(), args[0], current)
+			})
+		},
+	}
+	cmd.Flags().Uint64Var(&old, "version", 0, "wait while the key has this version (0 means absent)")
+	return cmd
+}
