@@ -33,6 +33,7 @@ type conn struct {
 	buffers [numSlots]buffer
 	readers *readerTable // set by the opHello request
 	writer  *client.Writer
+	held    *heldLock
 
 	closeMeter func() // set by the opMeter request
 
@@ -72,6 +73,10 @@ var handlers = [...]handler{
 	opDiff:       (*conn).diff,
 	opJob:        (*conn).job,
 	opFlush:      (*conn).flush,
+	opWait:       (*conn).wait,
+	opAdd:        bounded((*conn).add),
+	opLock:       (*conn).lock,
+	opUnlock:     bounded((*conn).unlock),
 	opClose:      (*conn).closeReader,
 	opCreate:     (*conn).create,
 	opAppend:     (*conn).openAppend,
@@ -181,6 +186,7 @@ func (c *conn) sendPart() error {
 func (c *conn) close() {
 	c.sock.close()
 	c.closeFile()
+	_ = c.unlock(context.Background()) // there is no caller left to tell of a loss
 	if c.unwatch != nil {
 		c.unwatch()
 	}

@@ -19,11 +19,8 @@ func (c *conn) flush(ctx context.Context) error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	if args.Wait != 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, args.Wait)
-		defer cancel()
-	}
+	ctx, cancel := withWait(ctx, args.Wait)
+	defer cancel()
 	err := c.client.Flush(ctx, c.req.field(0), func(b client.Backlog) {
 		fields := map[string]any{
 			"changes": b.Changes, "bytes": b.Bytes, "sent_bytes": b.SentBytes, "age_seconds": b.Age.Seconds(), "error": nil,

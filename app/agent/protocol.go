@@ -52,6 +52,10 @@ const (
 	opPrefetch
 	opRunOwners
 	opWriteOrder
+	opWait
+	opAdd
+	opLock
+	opUnlock
 )
 
 const (
@@ -216,6 +220,8 @@ var exceptions = []struct {
 	{client.ErrAlreadyExists, "AlreadyExistsError"},
 	{client.ErrNotFound, "NotFoundError"},
 	{client.ErrConflict, "ConflictError"},
+	{client.ErrLocked, "LockedError"},
+	{client.ErrLockLost, "LockLostError"},
 	{client.ErrChanged, "ChangedError"},
 	{client.ErrUnknownNamespace, "UnknownNamespaceError"},
 	{client.ErrWrongCluster, "WrongClusterError"},

@@ -24,6 +24,8 @@ from ._errors import (
     IncompatibleError,
     InvalidError,
     InvalidTagError,
+    LockedError,
+    LockLostError,
     MassRemovalError,
     NotFoundError,
     NotListedError,
@@ -45,6 +47,7 @@ from ._errors import (
     WrongClusterError,
 )
 from ._files import Reader, Writer
+from ._lock import Lock
 from ._types import (
     Backlog,
     Change,
@@ -83,6 +86,9 @@ __all__ = [
     "Job",
     "Key",
     "LoaderStats",
+    "Lock",
+    "LockLostError",
+    "LockedError",
     "MassRemovalError",
     "NotFoundError",
     "NotListedError",

@@ -24,6 +24,7 @@ from ._errors import (
 )
 from ._files import Reader, Writer, describe
 from ._into import IntoFetcher, Tensor, writable_bytes
+from ._lock import Lock
 from ._log import log
 from ._ranges import Range, RangeFetcher, encode_ranges, read_into
 from ._types import (
@@ -196,7 +197,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Release the client's connections. Memory views and pickled copies stay valid."""
+        """Release all locks and connections. Memory views and pickled copies stay valid."""
         if not self._is_view:
             self._pool.close()
 
@@ -441,6 +442,50 @@ class Client:
         """Remove `keys` concurrently and return how many of them existed."""
         batches = batched(encode_keys(keys), MAX_KEYS)
         return sum(self._delete(batch, write_options()) for batch in batches)
+
+    def wait(self, key: Key, version: int = 0, *, timeout: Duration | None = None) -> int:
+        """Wait until the version of `key` differs from `version`, and return the new one.
+
+        Version 0 stands for an absent key, so by default this waits for the key to exist. It
+        polls, and so may skip versions. It outlasts outages of the cluster.
+
+        Raises:
+            TimedOutError: `timeout` seconds have passed. The client's timeout does not apply.
+        """
+        if not 0 <= operator.index(version) < 1 << 64:
+            raise InvalidError(f"{version} is not a version")
+        args = {"version": operator.index(version), "wait": _encode_wait(timeout)}
+        _, trailer = self._pool.run(Connection.call, Op.WAIT, [encode_key(key)], args, self._scope)
+        return int(trailer["result"])
+
+    def add(self, key: Key, delta: int = 1, *, ttl: Duration | None = None) -> int:
+        """Atomically add `delta` to the value of `key`, a decimal integer, and return the sum.
+
+        An absent key counts as 0, and `ttl` applies only then.
+
+        Raises:
+            InvalidError: The value or the sum is no signed 64-bit integer, or the namespace has
+                an origin or is immutable. Other errors are as for `put`.
+        """
+        if not -(1 << 63) <= operator.index(delta) < 1 << 63:
+            raise InvalidError(f"delta must fit in a signed 64-bit integer, got {delta}")
+        args = {**write_options(ttl), "delta": operator.index(delta)}
+        _, trailer = self._pool.run(Connection.mutate, Op.ADD, [encode_key(key)], args)
+        return int(trailer["result"])
+
+    def lock(self, key: Key, *, blocking: bool = True, timeout: Duration | None = None) -> Lock:
+        """Take the exclusive, advisory lock of `key`, which need not exist. It is not reentrant.
+
+        The lock is renewed until it is released, the client is closed or the process exits. If
+        someone else takes it over, writes raise `LockLostError` until it is released. So do those
+        of this host's other clients with the same settings, which share one lease.
+
+        Raises:
+            LockedError: The lock is held, and `blocking` is false.
+            TimedOutError: `timeout` seconds have passed.
+        """
+        args = {"blocking": bool(blocking), "wait": _encode_wait(timeout)}
+        return Lock(self._pool, encode_key(key), args)
 
     def stat(
         self, key: Key, *, attributes: bool = False, consistency: Consistency | None = None
@@ -839,6 +884,10 @@ def warn_of_skipped_names(namespace: str, count: int, example: str) -> None:
     if count:
         message = "the listing of namespace %r omits %d names that kvd cannot serve, such as %s"
         log.warning(message, namespace, count, example)
+
+
+def _encode_wait(timeout: Duration | None) -> int:
+    return 0 if timeout is None else encode_duration("timeout", timeout)
 
 
 def _unwrap(result: int | Error) -> int:

@@ -22,6 +22,7 @@ from ._errors import (
     AgentError,
     ExhaustedError,
     InvalidError,
+    LockLostError,
     OutcomeUnknownError,
     from_failure,
 )
@@ -73,6 +74,7 @@ class Op:
     COPY, APPEND, GET_AT, LISTING, RESOLVE, REVISIONS, TAG, DELETE_TAG = range(16, 24)
     DIFF, JOB, FLUSH, OWNERS, OWNER_OF = range(24, 29)
     GET_RANGES, PREFETCH, RUN_OWNERS, WRITE_ORDER = range(29, 33)
+    WAIT, ADD, LOCK, UNLOCK = range(33, 37)
 
 
 class Scope(NamedTuple):
@@ -293,6 +295,7 @@ class Pool:
         self.writes_back = False
         self._closed = False
         self._idle: list[Connection] = []
+        self.locks: set[Connection] = set()  # those that hold a lock
         # The agent discards its counters and open readers with their last connection.
         # The anchor carries no calls, so an interrupt or an aborted file never closes it.
         self._anchor: Connection | None = None
@@ -300,7 +303,7 @@ class Pool:
         self.local = threading.local()  # what each thread keeps until the client is closed
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_idle": [], "_anchor": None, "local": None}
+        return {**vars(self), "_idle": [], "locks": set(), "_anchor": None, "local": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, local=threading.local())
@@ -364,6 +367,8 @@ class Pool:
     def close(self) -> None:
         self._closed = True
         self.local = threading.local()
+        while self.locks:
+            self.locks.pop().close()
         if self._anchor:
             self._anchor.close()
         while connection := self._pop():
@@ -398,6 +403,9 @@ class Pool:
             connection.close()
             raise
         connection.backend = trailer["result"]["backend"]
+        if any(not c.closed and c.backend != connection.backend for c in list(self.locks)):
+            connection.close()  # the new agent would not fence the writes under those locks
+            raise LockLostError("lock lost: the kvd-agent helper process exited; release the lock")
         self.cluster = trailer["result"]["cluster"]
         self.origin = trailer["result"]["origin"]
         self.writable_urls = trailer["result"]["writable_urls"] or []

@@ -41,6 +41,14 @@ class ConflictError(Error):
     """The key's current version, or 0 if it does not exist."""
 
 
+class LockedError(Error):
+    """Someone else holds the lock."""
+
+
+class LockLostError(Error):
+    """Someone else may have taken over a lock. A write that raises this had no effect."""
+
+
 class ChangedError(Error):
     """The version being read was replaced or deleted.
 
