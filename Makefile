@@ -221,7 +221,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control rollback-unbounded,rollback-intransitive,fenced-by-key,resolved-loss-forgotten,append-resolves-loss
-	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced
+	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced,increment-twice,token-from-lease
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
 	$(GO) run ./jepsen --control nested-unordered,siblings-ordered,new-file-unordered,overwrite-unordered
 
@@ -318,8 +318,8 @@ test-rdma: guest ## test real verbs on software RDMA devices (needs Debian and Q
 	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^Test(RDMASpeed|RDMAPython|RailsBy)' \
 		$(RUN_SHARD) $(TEST_FLAGS) $(RDMA_PKGS)
 
-rdma-smoke: guest ## run the conformance suite and two cluster tests over Soft-RoCE
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree|TestRDMACache)$$' ./rdma/verbs ./internal/test/e2e
+rdma-smoke: guest ## run the conformance suite and three cluster tests over Soft-RoCE
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree|TestRDMACache|TestRDMAWait)$$' ./rdma/verbs ./internal/test/e2e
 
 GUEST_PYTHON = --copy $(CURDIR)/python/src:/python \
 	$(foreach p,/usr/bin/python3 /usr/lib/$(notdir $(realpath /usr/bin/python3)),--copy $p:$p)

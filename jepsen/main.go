@@ -151,7 +151,7 @@ func newCommand() *cobra.Command {
 	fs.IntVar(&f.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&f.replication, "replication", 0, "replicas per shard: 1, 3 or 5 (default: the number of nodes, at most 5)")
 	fs.IntVar(&f.shards, "shards", 0,
-		"number of shards (default: 32; 8 with membership or damage faults; 4 for the list and set workloads)")
+		"number of shards (default: 32; 8 with membership or damage faults; 4 for list, set and coordinate)")
 	fs.IntVar(&f.concurrency, "concurrency", 12, "number of logical client processes, each with one operation in flight")
 	fs.Float64Var(&f.rate, "rate", 400, "total operations per second (0 for no limit)")
 	fs.IntVar(&f.keys, "keys", 16, "number of active keys (the set, list and lock workloads use about a quarter as many)")

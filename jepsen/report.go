@@ -22,6 +22,7 @@ var essential = map[string][]string{
 	"set": {"add", "list"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
 	"compose": {"append", "copy", "rename"}, "cache": {"refresh", "epoch", "unmount"},
 	"checkpoint": {"save", "move", "flush", "load", "survey", "arrive"},
+	"coordinate": {"increment", "count", "lock"},
 }
 
 // minCompletedPercent is the share of operations that must get a definite result.
@@ -36,9 +37,9 @@ func coverage(h *history.History) func(*check.Report) []string {
 		stored, read := 0, 0
 		for what, n := range done {
 			switch what {
-			case "put", "add", "swap", "append", "copy", "rename", "rewrite", "save", "move":
+			case "put", "add", "swap", "append", "copy", "rename", "rewrite", "save", "move", "increment":
 				stored += n
-			case "del", "drop", "unmount", "erase", "flush", "relist", "arrive":
+			case "del", "drop", "unmount", "erase", "flush", "relist", "arrive", "lock":
 			default:
 				read += n
 			}
@@ -150,8 +151,8 @@ func requiredTransports(h history.Header) []string {
 	if h.Workload == "list" || h.Workload == "set" {
 		return nil // these workloads mostly call List, which always uses gRPC
 	}
-	if h.Workload == "checkpoint" {
-		return nil // it reads too little
+	if h.Workload == "checkpoint" || h.Workload == "coordinate" {
+		return nil // they read too little
 	}
 	switch h.Settings["transport"] {
 	case "mixed":

@@ -175,6 +175,9 @@ func (r *run) prepare(ctx context.Context) error {
 	if f.pieces {
 		cfg.Args = append(cfg.Args, "--piece-chunks", strconv.Itoa(pieceChunks))
 	}
+	if f.workload == "coordinate" {
+		cfg.Args = append(cfg.Args, "--lock-ttl", workload.LockTTL.String())
+	}
 	cfg.Args = append(cfg.Args, f.nodeFlags...)
 	if f.transport == "mixed" && f.nodes > 1 {
 		// Restrict the last node to TCP, so that some gets read the object over one transport and

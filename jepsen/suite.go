@@ -50,11 +50,11 @@ func (f *flags) workloads() []string  { return expandList(f.workload, workload.N
 func (f *flags) transports() []string { return expandList(f.transport, allTransports) }
 
 // defaultShards returns the shard count for a run. Workloads that list keys get fewer shards,
-// because a list fails if any shard is unavailable. So do runs with membership faults, because a
-// drain must finish between other faults.
+// because a list fails if any shard is unavailable, as does the takeover of a lock. So do runs with
+// membership faults, because a drain must finish between other faults.
 func defaultShards(workload string, kinds []string) int {
 	switch {
-	case workload == "list" || workload == "set":
+	case workload == "list" || workload == "set" || workload == "coordinate":
 		return 4
 	case slices.ContainsFunc(kinds, nemesis.NeedsSpare), slices.ContainsFunc(kinds, nemesis.Damages):
 		return 8

@@ -70,11 +70,11 @@ func Analyze(h *history.History, opt Options) *Report {
 	x := groupByKey(h)
 	x.locks()
 	x.checkComposed(h.Ops)
-	files := x.checkRevisions(h.Ops) + x.checkWriteBack(h.Ops)
+	otherKeys := x.checkRevisions(h.Ops) + x.checkWriteBack(h.Ops) + x.checkCoordination(h.Ops)
 	r := &Report{
 		ByOutcome:     map[string]int{},
 		ByConsistency: map[string]int{},
-		Keys:          len(x.names) + files,
+		Keys:          len(x.names) + otherKeys,
 		faults:        h.Faults,
 	}
 	for i, op := range h.Ops {
@@ -86,7 +86,7 @@ func Analyze(h *history.History, opt Options) *Report {
 			continue
 		}
 		r.Operations++
-		if !op.Kind.Writes() && !op.Kind.Cached() {
+		if !op.Kind.Writes() && !op.Kind.Cached() && op.Kind != history.Lock {
 			r.ByConsistency[cmp.Or(op.Consistency, "linearizable")]++
 		}
 	}

@@ -46,7 +46,9 @@ type milestone struct {
 
 func groupByKey(h *history.History) *keyedHistory {
 	x := &keyedHistory{keys: map[string]*key{}, written: map[uint64]*history.Op{}}
-	ops := slices.DeleteFunc(asRegisterOps(h.Ops), func(op *history.Op) bool { return op.Kind.Cached() })
+	ops := slices.DeleteFunc(asRegisterOps(h.Ops), func(op *history.Op) bool {
+		return op.Kind.Cached() || op.Kind.Coordinates()
+	})
 	for _, op := range ops {
 		if op.Kind.Writes() {
 			if k := x.key(op.Key, op.Shard); k.first == 0 || op.Call < k.first {

@@ -17,6 +17,8 @@ const (
 	KindFuture       = "future"          // value read before it was written
 	KindLinearizable = "linearizability" // Porcupine found no valid order
 	KindLock         = "lock"
+	KindToken        = "fencing token"
+	KindCounter      = "counter"
 	KindList         = "list"
 	KindCompose      = "composition" // wrong contents after a copy, rename or append
 	KindWriteBack    = "write-back"  // a reader or the origin missed an acknowledged change

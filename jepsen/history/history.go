@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 )
 
 // Kind is the type of an operation.
@@ -29,6 +30,11 @@ const (
 	Append Kind = "append"
 	Copy   Kind = "copy"   // copy Source, which must have version Expect unless that is 0
 	Rename Kind = "rename" // like Copy, and then delete Source
+
+	// These concern counters and leased locks.
+	Increment Kind = "increment" // add one, which gives Sum
+	Count     Kind = "count"     // read Sum, which is 0 for an absent key
+	Lock      Kind = "lock"      // take a lock, keep it for Duration or until it is lost, and release it
 
 	// These concern a cache namespace and its origin.
 	Rewrite Kind = "rewrite" // replace the origin's file Key by Value, or delete it if Value is 0
@@ -63,9 +69,12 @@ func (k Kind) WritesBack() bool {
 	return k == Save || k == Move || k == Erase || k == Flush || k == Load || k == Survey || k == Relist || k == Arrive
 }
 
+// Coordinates reports whether the operation concerns a counter or a leased lock.
+func (k Kind) Coordinates() bool { return k == Increment || k == Count || k == Lock }
+
 // Writes reports whether the operation can modify a replicated key.
 func (k Kind) Writes() bool {
-	return k.Stores() || k == Del || k == Drop || k == Save || k == Move || k == Erase
+	return k.Stores() || k == Del || k == Drop || k == Save || k == Move || k == Erase || k == Increment
 }
 
 // Stores reports whether the operation stores a value when applied.
@@ -127,6 +136,13 @@ type Op struct {
 	// of each of its keys.
 	Opened  string            `json:"opened,omitempty"`
 	Listing map[string]uint64 `json:"listing,omitempty"`
+
+	Sum int64 `json:"sum,omitempty"` // Increment and Count
+	// A Lock got the fencing token Token, and was said to be held from HeldFrom to HeldUntil.
+	Duration  time.Duration `json:"duration,omitempty"`
+	Token     uint64        `json:"token,omitempty"`
+	HeldFrom  int64         `json:"held_from,omitempty"`
+	HeldUntil int64         `json:"held_until,omitempty"`
 
 	Call       int64    `json:"call"`
 	Return     int64    `json:"return"`
@@ -324,7 +340,7 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 var (
 	kinds = []Kind{
 		Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Refresh, Epoch,
-		Save, Move, Erase, Flush, Load, Survey, Relist, Arrive,
+		Save, Move, Erase, Flush, Load, Survey, Relist, Arrive, Increment, Count, Lock,
 	}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
 	levels   = []string{"", "stale", DefaultLevel} // empty means linearizable
@@ -346,7 +362,7 @@ func (op *Op) validate() error {
 		return fmt.Errorf("%s with consistency %q: that level is for another kind of operation", op.Kind, op.Consistency)
 	case op.Return < op.Call:
 		return fmt.Errorf("return time %d is before call time %d", op.Return, op.Call)
-	case op.Kind.Cached():
+	case op.Kind.Cached(), op.Kind.Coordinates():
 		return nil // these have no shards
 	case answered && op.Kind != Many && op.Kind != List && (op.Key == "" || op.Shard == 0):
 		return fmt.Errorf("outcome %q requires a key and a shard, got key %q of shard %d", op.Outcome, op.Key, op.Shard)

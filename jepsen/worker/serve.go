@@ -252,6 +252,8 @@ func (s *server) handle(ctx context.Context, req *request) response {
 			runWriteBack(ctx, s.caches[req.Client], req.Op)
 		case req.Op.Kind.Cached():
 			s.cfg.Origin.run(ctx, s.caches[req.Client], req.Op)
+		case req.Op.Kind.Coordinates():
+			runCoordination(ctx, s.clients[req.Client], req.Op)
 		case req.Op.Composed():
 			req.Op.Call = Now()
 			RunComposed(ctx, s.clientFor(req), req.Op)
@@ -557,7 +559,7 @@ func Classify(kind history.Kind, err error) history.Outcome {
 	case errors.Is(err, client.ErrConflict):
 		return history.Conflict
 	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrExhausted),
-		errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrDenied):
+		errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrLockLost):
 		return history.Fail
 	}
 	return history.Unknown

@@ -54,7 +54,9 @@ func (w *Workload) onlyReads(p *Process) bool {
 
 // Names returns the names of all workloads.
 func Names() []string {
-	return []string{"register", "set", "stale", "lock", "once", "list", "large", "compose", "cache", "checkpoint"}
+	return []string{
+		"register", "set", "stale", "lock", "once", "list", "large", "compose", "cache", "checkpoint", "coordinate",
+	}
 }
 
 // New returns the named workload.
@@ -86,6 +88,8 @@ func New(name string, set Settings) (*Workload, error) {
 		// An outage leaves each process with one write whose outcome is unknown. The checker times
 		// out if a key has many such writes, so spread them over enough locks.
 		set.Keys = max(1, set.Keys/4, set.Processes/3)
+	case "coordinate":
+		w.next = (*Workload).coordinate
 	case "once":
 		w.next = (*Workload).once
 	case "list":
@@ -125,6 +129,8 @@ func (w *Workload) read(p *Process) *history.Op {
 		return w.epoch(p)
 	case "checkpoint":
 		return w.restore(p)
+	case "coordinate":
+		return w.on(p, history.Count)
 	}
 	op := w.on(p, history.Get)
 	switch w.Name {
@@ -166,6 +172,9 @@ func (w *Workload) Final(readers int) [][]*history.Op {
 	kind := history.Get
 	if w.dirs {
 		kind = history.List
+	}
+	if w.Name == "coordinate" {
+		kind = history.Count
 	}
 	for i, name := range all {
 		if w.dirs {
