@@ -27,7 +27,7 @@ func newCommand() *cobra.Command {
 		SilenceErrors: true,
 	}
 	cmd.CompletionOptions.DisableDefaultCmd = true
-	cmd.AddCommand(newEpoch(), newHosts(), newLoad(), newMount(), newOps(), newS3(), newScale(),
+	cmd.AddCommand(newEpoch(), newHosts(), newLoad(), newMount(), newOps(), newS3(), newScale(), newWait(),
 		newFloorNode(), newWorker())
 	return cmd
 }
