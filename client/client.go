@@ -58,7 +58,7 @@ func (c *Client) ClusterID() string {
 // Config.CallTimeout applies only while no node responds.
 func (c *Client) Origin() string { return c.objects.Info().Origin }
 
-// Writable reports whether the namespace accepts writes. The Client's token may still forbid them.
+// Writable reports whether the Client can write; see Config.Writable. Its token may still forbid them.
 func (c *Client) Writable() bool { return c.objects.Writable() }
 
 // convert applies f to each element. It preserves nil.

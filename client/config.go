@@ -26,8 +26,9 @@ type Consistency uint8
 
 const (
 	// DefaultConsistency selects Config.Consistency. If that is not set either, reads are linearizable,
-	// with one exception: while a read-only cache namespace has no quorum, they use the newest revision
-	// and tags that the nodes know, and never an older revision than the Client has already used.
+	// with one exception: while a cache namespace has no quorum, those outside the directories that clients
+	// have written to use the newest revision and tags that the nodes know, and never an older revision than
+	// the Client has already used. That does not apply to a writable namespace that is opened by name.
 	DefaultConsistency Consistency = iota
 	// Linearizable reads reflect every write that was acknowledged, or observed by another
 	// linearizable read, before the read started.
@@ -76,13 +77,13 @@ type Config struct {
 	Endpoints []string
 	// Namespace is the namespace to use. The default is "default".
 	//
-	// It can also be a URL such as s3://bucket/prefix, and keys are then relative to that. The Client uses
-	// the writable namespace that covers the URL, or else the narrowest one. If there is none, Dial creates
-	// one, or returns ErrDenied if the token has no grant on the URL. It returns ErrInvalid for a URL that
-	// the cluster is not set up to reach, or that names an object. See also [ErrWritablePart].
+	// It can also be a URL such as s3://bucket/prefix, and keys are then relative to that. Dial returns
+	// ErrDenied if the token has no grant on the URL, and ErrInvalid for a URL that the cluster is not set up
+	// to reach, or that names an object. A URL without objects is an empty directory.
 	Namespace string
-	// Writable makes Dial consider and create only a writable namespace for a URL, and fail unless the token
-	// may write to it.
+	// Writable lets the Client write under its URL. Dial returns ErrDenied unless the token has a grant to
+	// write there, and while a client with another grant writes to any part of it. Writable is implied in a
+	// namespace that an operator has made writable.
 	Writable bool
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
 	// Nodes of any other cluster reject requests with ErrWrongCluster. See [Dial] for successors.

@@ -126,10 +126,6 @@ var (
 	// ErrNotListed means that a key or prefix is outside the prefixes that a revision lists. It is not
 	// ErrNotFound, because the revision does not say whether the origin had such objects.
 	ErrNotListed = conn.ErrNotListed
-	// ErrWritablePart means that a read or a listing in a read-only namespace has reached keys that a
-	// writable namespace covers too, and whose latest versions only that one knows. The message has the
-	// URL to dial instead. A view of a revision never returns it. It wraps ErrInvalid.
-	ErrWritablePart = conn.ErrWritablePart
 	// ErrInvalidTag means that a name cannot be used as a tag. It wraps ErrInvalid.
 	ErrInvalidTag = conn.ErrInvalidTag
 	// ErrDamagedIndex means that a revision's listing cannot be read. A refresh replaces it. It wraps

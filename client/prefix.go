@@ -28,14 +28,6 @@ func (c *Client) Namespace() string { return c.objects.Info().Name }
 // with the prefix.
 func (c *Client) Prefix() string { return string(cmp.Or(c.connected(), c).prefix) }
 
-// WritableURLs returns the parts of a read-only cache namespace in which reads fail with [ErrWritablePart].
-func (c *Client) WritableURLs() []string {
-	if c.direct != nil {
-		return nil
-	}
-	return convert(c.cluster.WritableParts(), func(part string) string { return c.Origin() + part })
-}
-
 // checkNotObject fails if the Client's URL names an object, which would otherwise pass for an empty
 // directory with nothing to flush. If it cannot tell in time, its error is [Retryable].
 func (c *Client) checkNotObject(ctx context.Context) error {

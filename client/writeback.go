@@ -8,9 +8,9 @@ import (
 	"github.com/kvd-io/kvd/client/internal/object"
 )
 
-// WritesBack reports whether the namespace is writable and has an origin.
+// WritesBack reports whether the Client is writable and has an origin.
 //
-// A write or delete in such a namespace returns once it is on the disks of two nodes, and is dirty until
+// A write or delete of such a Client returns once it is on the disks of two nodes, and is dirty until
 // the cluster has repeated it in the origin. It takes effect there only after all that were acknowledged before it
 // began, except for logs (see [AsLog]). It replaces whatever the origin has, unless it has a condition,
 // appends, or has waited for more than ten minutes. Nor does it replace an object that kvd has written

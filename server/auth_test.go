@@ -219,6 +219,10 @@ var allowedCallers = map[string][]string{
 	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode},
 
+	kvdv1.Ownership_Change_FullMethodName:      {whoNode},
+	kvdv1.Ownership_Release_FullMethodName:     {whoNode},
+	kvdv1.Ownership_FindWriters_FullMethodName: {whoNode},
+
 	kvdv1.WriteBack_AcknowledgeLoss_FullMethodName: writers,
 	kvdv1.WriteBack_GetLosses_FullMethodName:       {whoNode},
 	kvdv1.WriteBack_RestoreLosses_FullMethodName:   {whoNode},
@@ -458,7 +462,8 @@ func callMethod(
 		kvdv1.WriteBack_GetLosses_FullMethodName, kvdv1.WriteBack_RestoreLosses_FullMethodName,
 		kvdv1.WriteBack_Rollback_FullMethodName, kvdv1.Pieces_Open_FullMethodName, kvdv1.Pieces_Seal_FullMethodName,
 		kvdv1.Pieces_Locate_FullMethodName, kvdv1.Revisions_FindOverlaps_FullMethodName,
-		kvdv1.WriteBack_Depart_FullMethodName:
+		kvdv1.Ownership_Change_FullMethodName, kvdv1.Ownership_Release_FullMethodName,
+		kvdv1.Ownership_FindWriters_FullMethodName, kvdv1.WriteBack_Depart_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})

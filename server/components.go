@@ -303,6 +303,8 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		RoutesChanged:  n.store.RoutesChanged,
 		Cache:          n.cache.ReadThrough,
 		Creator:        n.api,
+		State:          n.state,
+		Ownership:      n.api,
 		Timelines:      n.state,
 	})
 	n.checkpoint = n.openCheckpoint()
@@ -313,6 +315,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Limiter:        n.access.Limiter,
 		Permits:        n.state,
 		WriteBack:      n.checkpoint.WriteBack,
+		Ownership:      n.checkpoint.Ownership,
 		Pieces:         n.checkpoint.Directory,
 		Cache:          n.cache.ReadThrough,
 	})
@@ -336,6 +339,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Pieces:     n.checkpoint.Manager,
 		Holder:     n.checkpoint.Holder,
 		WriteBack:  n.checkpoint.WriteBack,
+		Ownership:  n.checkpoint.Ownership,
 	})
 }
 
@@ -410,6 +414,7 @@ func (n *Node) newState() *state.Service {
 
 func (n *Node) openCheckpoint() *checkpoint.Components {
 	return checkpoint.Open(checkpoint.Config{
+		State:            n.state,
 		Cluster:          n.cluster,
 		Access:           n.access,
 		Store:            n.store,

@@ -10,14 +10,12 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -117,10 +115,6 @@ func TestURLCreatesOneNamespace(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrDenied)
 		require.ErrorContains(t, err, "the grant "+u.url("out/a")+":read,write")
 
-		reader, err := u.open("out/a", false)
-		require.NoError(t, err)
-		require.False(t, reader.Writable())
-
 		before, err := u.admin.Namespaces(u.ctx)
 		require.NoError(t, err)
 		var ranks sync.WaitGroup
@@ -140,7 +134,8 @@ func TestURLCreatesOneNamespace(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, after, len(before)+1)
 
-		writer, err := u.open("out/a", false)
+		require.False(t, u.mustOpen("out/a").Writable(), "whatever others have opened")
+		writer, err := u.open("out/a", true)
 		require.NoError(t, err)
 		_, err = writer.Put(u.ctx, []byte("model"), []byte("weights"))
 		require.NoError(t, err)
@@ -155,14 +150,12 @@ func TestURLFollowsSymbolicLinks(t *testing.T) {
 		require.NoError(t, os.Symlink("out", u.root+"/link"))
 		writer, err := u.open("link/new", true)
 		require.NoError(t, err)
-		require.Equal(t, u.url("out/new"), writer.Origin())
-		require.Equal(t, writer.Namespace()+":", u.place("out/new"))
+		require.Equal(t, u.url("out/new"), writer.Origin()+writer.Prefix())
+		u.write(writer, "model", "weights")
 
 		require.NoError(t, u.define("everything", "", false))
-		require.Equal(t, writer.Namespace()+":1/", u.place("link/new/1"))
-		require.Equal(t, "everything:link/a/", u.place("link/a"))
-		_, err = u.mustOpen("link").Get(u.ctx, []byte("new/model"))
-		require.ErrorIs(t, err, client.ErrWritablePart)
+		require.Equal(t, writer.Namespace()+":new/1/", u.place("link/new/1"))
+		require.Equal(t, "weights", u.read(u.mustOpen("link"), "new/model"))
 	})
 }
 
@@ -246,6 +239,7 @@ func (u urlFixture) job(path string, writable bool, grants ...admin.Grant) (*cli
 
 func TestNameIsAnAlias(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
+		u.team("data", "data", false)
 		running := u.mustOpen("data")
 		require.Equal(t, 1, u.count("data"))
 		revision, err := running.Tag(u.ctx, "v1", "")
@@ -264,7 +258,6 @@ func TestNameIsAnAlias(t *testing.T) {
 		require.Equal(t, spec.MemoryQuota, named.MemoryQuota)
 		require.ErrorContains(t, u.define("second", "data", false), "already has the name pets")
 		require.ErrorIs(t, u.define("pets", "data2", false), client.ErrAlreadyExists)
-		require.ErrorContains(t, u.define("saves", "out", false), "add --writable")
 		require.NoError(t, u.define("saves", "out", true))
 		// Clients that were opened before must be able to open new sessions.
 		for _, name := range []string{u.url("data"), "saves"} {
@@ -330,6 +323,7 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 
 		require.NoError(t, u.define("secret-runs", "out/secret", true))
 		require.NoError(t, u.define("out", "out", false))
+		u.dial("secret-runs")
 		for _, path := range []string{"out", "out/secret/1"} {
 			grants := []admin.Grant{{Namespace: u.url(path), Read: true, Write: true}}
 			_, err := u.job(path, true, grants...)
@@ -339,7 +333,7 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 		reader, err := u.job("out", false, admin.Grant{Namespace: "out", Read: true})
 		require.NoError(t, err)
 		_, err = reader.Get(u.ctx, []byte("secret/model"))
-		require.ErrorIs(t, err, client.ErrWritablePart)
+		require.ErrorIs(t, err, client.ErrNotFound)
 		require.NotContains(t, err.Error(), "secret-runs")
 
 		require.NoError(t, u.define("secret-all", "", false))
@@ -348,66 +342,6 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 		job, err := refresher.Refresh(u.ctx, nil, client.RefreshOptions{})
 		require.NoError(t, err)
 		require.Empty(t, job.Overlaps)
-	})
-}
-
-func TestReadOnlyURLContainsAWritableOne(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		before := u.mustOpen("out")
-		require.Equal(t, 2, u.count("out"))
-		fixed, err := before.At(u.ctx, "")
-		require.NoError(t, err)
-		inside := u.mustOpen("out/a")
-		for _, path := range []string{"out/a", "out/aa/new", "out/z"} {
-			writer, err := u.open(path, true)
-			require.NoError(t, err)
-			_, err = writer.Put(u.ctx, []byte("0"), []byte("new"))
-			require.NoError(t, err)
-		}
-		list := func(c *client.Client, prefix string, opts ...client.ListOption) (keys []string, err error) {
-			for item, err := range c.List(u.ctx, []byte(prefix), append(opts, client.KeysOnly())...) {
-				if err != nil {
-					return nil, err
-				}
-				keys = append(keys, string(item.Key))
-			}
-			return keys, nil
-		}
-		requireRefused := func(_ any, err error) {
-			t.Helper()
-			require.ErrorIs(t, err, client.ErrWritablePart)
-			require.ErrorContains(t, err, u.url("out/a"))
-		}
-		dirs := client.Delimiter([]byte("/"))
-		for _, c := range []*client.Client{before, u.mustOpen("out"), frontend.CacheListings(u.dial(before.Namespace()), time.Hour)} {
-			requireRefused(c.Get(u.ctx, []byte("a/0")))
-			requireRefused(c.Stat(u.ctx, []byte("a/missing")))
-			requireRefused(c.Open(u.ctx, []byte("a/0")))
-			requireRefused(c.Listing(u.ctx, []byte("a/")))
-			requireRefused(list(c, "a/", dirs))
-			requireRefused(list(c, ""))
-			results := c.GetMany(u.ctx, client.Items([]byte("a/0"), []byte("b/0")), nil)
-			requireRefused(nil, results[0].Err)
-			require.Equal(t, "out/b/0", string(results[1].Value.Data))
-
-			want := []string{"a/", "aa/", "b/", "z/"}
-			for limit := 1; limit <= len(want); limit++ {
-				keys, err := list(c, "", dirs, client.Limit(limit))
-				require.NoError(t, err)
-				require.Equal(t, want[:limit], keys)
-				keys, err = list(c, "", dirs, client.StartAfter([]byte(want[limit-1])))
-				require.NoError(t, err)
-				require.ElementsMatch(t, want[limit:], keys)
-			}
-		}
-		requireRefused(inside.Get(u.ctx, []byte("0")))
-
-		old, err := fixed.Stat(u.ctx, []byte("a/0"))
-		require.NoError(t, err)
-		require.EqualValues(t, len("out/a/0"), old.Size)
-		latest, err := u.mustOpen("out/a").Get(u.ctx, []byte("0"))
-		require.NoError(t, err)
-		require.Equal(t, "new", string(latest.Data))
 	})
 }
 
@@ -449,6 +383,7 @@ func TestURLRefreshesNestedNamespaces(t *testing.T) {
 	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		add := func(name string) { require.NoError(t, os.WriteFile(u.root+"/data/train/cats/"+name, nil, 0o600)) }
+		require.NoError(t, u.define("train", "data/train", false))
 		require.Equal(t, 1, u.count("data/train"))
 		require.Equal(t, 1, u.count("data2"))
 		child := u.mustOpen("data/train")
@@ -465,7 +400,7 @@ func TestURLRefreshesNestedNamespaces(t *testing.T) {
 		job, err = child.Refresh(u.ctx, []byte("cats/"), client.RefreshOptions{})
 		require.NoError(t, err)
 		require.Equal(t, 3, u.count("data"))
-		require.Equal(t, "train/cats/", job.Overlaps[0].Job.Prefix)
+		require.Equal(t, "data/train/cats/", job.Overlaps[0].Job.Prefix)
 
 		add("3")
 		_, err = parent.Evict(u.ctx, nil)
@@ -477,6 +412,7 @@ func TestURLRefreshesNestedNamespaces(t *testing.T) {
 func TestURLRefreshesUnlistedObjects(t *testing.T) {
 	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
+		require.NoError(t, u.define("train", "data/train", false))
 		read := func() string {
 			item, err := u.mustOpen("data/train").Get(u.ctx, []byte("cats/0"))
 			require.NoError(t, err)
@@ -513,22 +449,5 @@ func TestURLRefreshFailsIfAnOverlapDoes(t *testing.T) {
 		require.ErrorContains(t, err, "lacks write permission on namespace wide")
 		require.ErrorContains(t, err, "namespace train is done")
 		require.NoError(t, refresh("train"))
-	})
-}
-
-func TestURLSaysWhereATagIs(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		child := u.mustOpen("data/train")
-		require.Equal(t, 1, u.count("data"))
-		parent := u.mustOpen("data")
-		_, err := parent.Tag(u.ctx, "v1", "")
-		require.NoError(t, err)
-
-		_, err = child.At(u.ctx, "v1")
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
-		require.ErrorContains(t, err, "belongs to file://"+u.root+"/data/ (namespace "+parent.Namespace()+")")
-		_, err = child.At(u.ctx, "v2")
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
-		require.ErrorContains(t, err, "was made for another URL")
 	})
 }

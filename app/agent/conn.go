@@ -223,8 +223,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		cluster = "" // each host has its own, but their ranks must still compare their listings
 	}
 	c.resp.Result = map[string]any{
-		"writable_urls": c.client.WritableURLs(),
-		"backend":       c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
+		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"writes_back": c.client.WritesBack(), "timeline": c.client.Timeline(),
 	}
 	return nil

@@ -19,8 +19,8 @@ type Store struct {
 	// Scheme is that of the canonical URL, and Query holds the URL's parameters.
 	Scheme, Query string
 	Settings      cloud.Settings
-	// Confined keeps a directory's symbolic links from leading out of it.
-	Confined bool
+	// ConfinedTo, if set, is the canonical URL of a directory that symbolic links must not lead out of.
+	ConfinedTo string
 	// Writable means that the client also writes under its URL, which may thus have no objects yet.
 	Writable bool
 	// Service selects the cache. It is equal for two stores only if a URL names the same objects in both, and empty for
@@ -59,10 +59,11 @@ func resolveStore(rawURL string, confined bool) (Store, cloud.CredentialSource, 
 }
 
 func directoryStore(u objecturl.URL, confined bool) Store {
-	s := Store{Scheme: u.Scheme, Query: u.Query, Confined: confined, Service: "file://"}
+	s := Store{Scheme: u.Scheme, Query: u.Query, Service: "file://"}
 	s.View.Files = currentView().Files
 	if confined { // the cache of a wider directory would confine less
-		s.Service = LocationOf(u.String()).Path
+		s.ConfinedTo = LocationOf(u.String()).Path
+		s.Service = s.ConfinedTo
 	}
 	if u.Query != "" { // which changes the files' versions
 		s.Service += "?" + u.Query

@@ -67,7 +67,7 @@ var ErrEmpty = errors.New("the source has no objects")
 // other hosts may change at any time.
 func DefaultTTL(writable bool) time.Duration {
 	if writable {
-		return time.Second
+		return filesystem.WrittenTTL
 	}
 	return time.Minute
 }

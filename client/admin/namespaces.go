@@ -25,8 +25,8 @@ type NamespaceSpec struct {
 	DefaultTTL   time.Duration // zero means no expiry
 	// Origin, if set, makes the namespace a read-through cache of this URL.
 	Origin string
-	// Writable makes a namespace with an Origin accept writes and repeat them there. See
-	// [client.Client.WritesBack].
+	// Writable lets every token with write permission on the namespace write to its Origin, without setting
+	// client.Config.Writable. Otherwise that takes a grant on a URL. See [client.Client.WritesBack].
 	Writable bool
 	// DirtyLimit is the size in bytes of the writes that the origin may lack before further ones wait.
 	// Values that the origin has stay replicated in the rest of that space. Zero means a quarter of the
@@ -51,13 +51,15 @@ type NamespaceSpec struct {
 
 // Namespace describes an existing namespace. See [NamespaceSpec] for its settings.
 type Namespace struct {
-	ID                         uint32
-	Name                       string
-	Immutable                  bool
-	OneSided                   bool
-	DefaultTTL                 time.Duration
-	Origin                     string
-	Writable                   bool
+	ID         uint32
+	Name       string
+	Immutable  bool
+	OneSided   bool
+	DefaultTTL time.Duration
+	Origin     string
+	Writable   bool
+	// Written means that the namespace is Writable, or that a client has opened it for writing.
+	Written                    bool
 	DirtyLimit                 uint64
 	RollbackAfter              time.Duration
 	RefreshEvery               time.Duration
@@ -172,8 +174,7 @@ func (a *Client) Namespaces(ctx context.Context) ([]Namespace, error) {
 }
 
 // Namespace returns the namespace that has the given name, or [client.ErrUnknownNamespace]. Like all
-// methods that take a name, it also accepts the URL of a namespace's origin. If that has two namespaces,
-// it chooses the writable one, as [client.Dial] does.
+// methods that take a name, it also accepts the URL of a namespace's origin.
 func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) {
 	if strings.Contains(name, "/") {
 		url, err := objecturl.ParseDir(name)
@@ -189,7 +190,7 @@ func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) 
 	var found Namespace
 	for _, n := range all {
 		matches := name != "" && slices.Contains([]string{n.Name, n.OriginalName, n.Origin}, name)
-		if matches && !found.Writable {
+		if matches {
 			found = n
 		}
 	}
@@ -285,6 +286,7 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		StorageQuota:   n.GetStorageQuotaBytes(),
 		Evict:          n.GetEvict(),
 		Writable:       n.GetWritable(),
+		Written:        n.HasQueue(),
 		DirtyLimit:     n.GetDirtyLimitBytes(),
 		RollbackAfter:  time.Duration(n.GetRollbackAfterMs()) * time.Millisecond,
 		PossibleLoss:   n.GetPossibleLoss(),

@@ -90,7 +90,7 @@ func (a *Client) Backlogs(ctx context.Context) (map[string]client.Backlog, error
 	}
 	backlogs := map[string]client.Backlog{}
 	for _, ns := range namespaces {
-		if !ns.Writable {
+		if !ns.Written {
 			continue
 		}
 		b, err := a.backlog(ctx, ns)

@@ -48,3 +48,9 @@ func CacheListings(c *client.Client, maxAge time.Duration) *client.Client {
 	objects := stack.Of(c).Objects.CacheListings(maxAge)
 	return stack.View(c, objects).(*client.Client)
 }
+
+// IsWritten reports whether c has noticed that some client writes to the directory of a key with the given
+// prefix. What c returns for such keys can change at any time, and not only with a refresh. It sends no request.
+func IsWritten(c *client.Client, prefix string) bool {
+	return stack.Of(c).Objects.IsWritten(c.Prefix() + prefix)
+}

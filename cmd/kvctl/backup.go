@@ -139,7 +139,7 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 		if err := b.run(ctx, first); err != nil {
 			return err
 		}
-		if slices.ContainsFunc(b.cluster.GetNamespaces(), (*kvdv1.NamespaceInfo).GetWritable) {
+		if slices.ContainsFunc(b.cluster.GetNamespaces(), (*kvdv1.NamespaceInfo).HasQueue) {
 			backlogs, _ = a.Backlogs(ctx) // a missing warning must not cost the backup
 		}
 		return nil

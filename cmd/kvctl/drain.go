@@ -162,7 +162,7 @@ func (w earlierWrites) unchecked(namespaces []admin.Namespace, backlogs []*kvdv1
 		checked[name] = idle || b.GetPieces().GetThrough() >= w[name]
 	}
 	for _, ns := range namespaces {
-		if ns.Writable && !checked[ns.Name] {
+		if ns.Written && !checked[ns.Name] {
 			names = append(names, ns.Name)
 		}
 	}

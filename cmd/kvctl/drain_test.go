@@ -410,7 +410,7 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 }
 
 func TestEarlierWritesUnchecked(t *testing.T) {
-	namespaces := []admin.Namespace{{Name: "data"}, {Name: "idle", Writable: true}, {Name: "runs", Writable: true}}
+	namespaces := []admin.Namespace{{Name: "data"}, {Name: "idle", Written: true}, {Name: "runs", Written: true}}
 	idle := &kvdv1.Backlog{Namespace: "idle", Through: 9}
 	runs := &kvdv1.Backlog{Namespace: "runs", Through: 20, Changes: 1, Pieces: &kvdv1.DirtyPieces{Through: 19}}
 	writes := earlierWrites{}

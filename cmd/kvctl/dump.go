@@ -95,7 +95,7 @@ func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) 
 	} else if err := frontend.CatchUp(ctx, c, []byte(prefix)); err != nil {
 		return nil, err
 	}
-	if c.Writable() {
+	if c.Writable() || frontend.IsWritten(c, prefix) {
 		return c, nil
 	}
 	listing, err := c.Listing(ctx, []byte(prefix))

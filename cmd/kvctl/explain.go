@@ -109,7 +109,7 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 		switch r, err := diag.Locate(ctx, c, key); {
 		case err == nil:
 			j.Chunks = &r
-		case c.WritesBack() && errors.Is(err, client.ErrInvalid):
+		case errors.Is(err, client.ErrInvalid):
 			j.Origin = "" // the value was written to the namespace, and is still replicated
 		case !errors.Is(err, client.ErrNotFound):
 			return fmt.Errorf("explain %q: %w", key, err)

@@ -38,8 +38,8 @@ recovery or restore may have lost some. The error names the files and the kvctl 
 		if wait < 0 {
 			return usagef("--wait %v: must not be negative", wait)
 		}
-		if !c.WritesBack() {
-			return usagef("flush: %s is read-only; name the URL that was opened as writable", c.Origin())
+		if c.Origin() == "" {
+			return usagef("flush: namespace %s has no bucket; name a URL", s.namespace)
 		}
 		if wait > 0 {
 			var cancel context.CancelFunc
@@ -181,7 +181,7 @@ Requires permission to write.`,
 				return usagef("choose --overwrite to keep the cluster's version, or --discard to keep the bucket's")
 			}
 			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				if !c.WritesBack() {
+				if c.Origin() == "" {
 					return usagef("resolve: namespace %s uploads nothing; name a writable URL", s.namespace)
 				}
 				if rollback {

@@ -60,7 +60,7 @@ concurrent writes may or may not appear.`,
 			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(
 				ctx context.Context, c *client.Client,
 			) error {
-				p := newListPrinter(cmd.OutOrStdout(), s.output, long, c.WritesBack())
+				p := newListPrinter(cmd.OutOrStdout(), s.output, long, c.Origin() != "")
 				for it, err := range c.List(ctx, []byte(prefix), opts...) {
 					if err != nil {
 						return fmt.Errorf("ls %q: %w", prefix, err)

@@ -43,7 +43,7 @@ has the value.`,
 					ModTime: info.ModTime,
 					ETag:    info.ETag,
 					Dirty:   info.Dirty,
-				}, c.WritesBack())
+				}, c.Origin() != "")
 				j.ContentType = info.ContentType
 				j.Metadata = info.Metadata
 				j.Headers = info.Headers

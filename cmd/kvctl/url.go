@@ -209,9 +209,8 @@ func parseObjectURL(cmd *cobra.Command, arg string) (objecturl.URL, error) {
 	return u, nil
 }
 
-// writing adds --writable to a command that writes. Writing does not imply it, because a URL that is
-// writable can no longer be read through the URLs that contain it.
+// writing adds --writable to a command that writes. As in Python and the mount, a URL is read-only without it.
 func (s *settings) writing(cmd *cobra.Command) *cobra.Command {
-	cmd.Flags().BoolVar(&s.writable, "writable", false, "make the URL's directory writable, unless it already is")
+	cmd.Flags().BoolVar(&s.writable, "writable", false, "allow changes to the URL's bucket")
 	return cmd
 }

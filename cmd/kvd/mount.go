@@ -273,16 +273,11 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if err != nil {
 		return err
 	}
-	// Creating a namespace checks its origin, but nothing has checked a URL inside one. A writable one may
+	// A URL without objects is probably misspelled. But a writable one may
 	// start empty, and a mount that is in use must come back whatever has happened to its objects.
-	cfg.RequireEntries = c.Prefix() != "" && !c.Writable()
+	cfg.RequireEntries = client.IsURL(source) && !c.Writable()
 	if isNew && cfg.Client.Revision() != "" {
 		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
-	}
-	if isNew && cfg.Client.Revision() == "" {
-		for _, url := range c.WritableURLs() {
-			cfg.Logger.Warn("reads in " + url + ` fail with "Object is remote", because it is writable; mount it separately`)
-		}
 	}
 	remedy := ""
 	if s.local && !s.writable && cfg.Client.Revision() == "" {

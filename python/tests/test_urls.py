@@ -288,10 +288,9 @@ def test_fsspec_takes_urls(origin, key, write):
 
     with fsspec.open(f"{top}/runs/1/tmp", "wb", writable=f"file://{origin}/{key}/runs") as file:
         file.write(b"new")
-    with pytest.raises(kvd.InvalidError, match=f"{key}/runs/ is writable"):
-        fs.exists(f"{top}/runs/1/tmp")
-    # The error has made the file system look for the namespace again.
-    fs.mv(f"{top}/runs/1/tmp", f"{top}/runs/old")
+    assert fs.cat_file(f"{top}/runs/1/tmp") == b"new"
+    writer = fsspec.filesystem("kvd", writable=f"file://{origin}/{key}/runs")
+    writer.mv(f"{top}/runs/1/tmp", f"{top}/runs/old")
     fresh = fsspec.filesystem("kvd", skip_instance_cache=True)
     assert fresh.ls(top) == [f"{listed}/runs", f"{listed}/train"]
     assert fresh.cat_file(f"{top}/runs/old") == b"new"

@@ -96,7 +96,8 @@ func notMounted(dir string, cause error) error {
 }
 
 var (
-	errNoDir    = errors.New("is not a directory; check its spelling, and mount it on every node")
+	// ErrNoDir is a case of ErrMisconfigured in which the directory of an origin does not exist.
+	ErrNoDir    = errors.New("is not a directory; check its spelling, and mount it on every node")
 	errEmptyDir = errors.New("is empty; mount it on every node, or add files to it")
 )
 
@@ -104,7 +105,7 @@ var (
 func rootError(dir string, err error) error {
 	switch {
 	case errors.Is(err, ErrNotFound):
-		return notMounted(dir, errNoDir)
+		return notMounted(dir, ErrNoDir)
 	case errors.Is(err, ErrDenied):
 		return BadCredentials(err) // NFS answers so while a Kerberos ticket has expired
 	}
@@ -115,7 +116,7 @@ func (d *dirDriver) openStore() (*os.Root, error) {
 	root, err := os.OpenRoot(d.store + "/.") // the suffix keeps it from opening a FIFO
 	err = classifyFileError(err)
 	if errors.Is(err, ErrInvalidKey) {
-		return nil, notMounted(d.store, errNoDir)
+		return nil, notMounted(d.store, ErrNoDir)
 	}
 	return root, rootError(d.store, err)
 }

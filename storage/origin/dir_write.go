@@ -209,7 +209,7 @@ func (d *dirDriver) tempName(uploadID string) string {
 	if d.direct {
 		return layout.TempPrefix + path.Base(uploadID)
 	}
-	return UploadDir + "/" + path.Base(uploadID)
+	return path.Join(path.Dir(uploadID), UploadDir, path.Base(uploadID))
 }
 
 // createTemp creates the file of an upload, which is as private as the result of w will be.
@@ -338,7 +338,7 @@ func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, er
 		return d.putMarker(ctx, w.Key, w.Source)
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		id := rand.Text()
+		id := w.TempDir + rand.Text()
 		f, err := d.createTemp(root, id, w)
 		if err != nil {
 			return "", err
@@ -377,7 +377,7 @@ func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
 
 // removeEmptyAncestors makes a directory disappear with its last object or marker, as in a bucket.
 func removeEmptyAncestors(root *os.Root, key string) {
-	for dir := path.Dir(key); dir != "." && dir != UploadDir; dir = path.Dir(dir) {
+	for dir := path.Dir(key); dir != "." && path.Base(dir) != UploadDir; dir = path.Dir(dir) {
 		info, err := root.Lstat(dir)
 		if err != nil || !info.IsDir() || isMarked(root, dir) || root.Remove(dir) != nil {
 			return
@@ -387,7 +387,7 @@ func removeEmptyAncestors(root *os.Root, key string) {
 
 func (d *dirDriver) CreateUpload(ctx context.Context, w Write) (string, error) {
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		id := rand.Text()
+		id := w.TempDir + rand.Text()
 		f, err := d.createTemp(root, id, w)
 		if err != nil {
 			return "", err

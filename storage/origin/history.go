@@ -30,7 +30,7 @@ type History interface {
 
 // KeepsVersions reports whether a version stays readable after it is replaced or deleted, until the
 // store's own rules expire it. An error means that the node cannot tell, or may not read such versions.
-func (o *Origin) KeepsVersions(ctx context.Context) (bool, error) {
+func (o *Origin) KeepsVersions(ctx context.Context, dir string) (bool, error) {
 	history, ok := o.driver.(History)
 	if !ok {
 		return false, nil
@@ -51,13 +51,13 @@ func (o *Origin) KeepsVersions(ctx context.Context) (bool, error) {
 	if !keeps {
 		return false, nil
 	}
-	err := o.checkVersionAccess(ctx)
+	err := o.checkVersionAccess(ctx, dir)
 	return err == nil, err
 }
 
-// checkVersionAccess addresses some object by its VersionID, which takes permissions of its own.
-func (o *Origin) checkVersionAccess(ctx context.Context) error {
-	for obj, err := range o.samples(ctx) {
+// checkVersionAccess addresses some object in dir by its VersionID, which takes permissions of its own.
+func (o *Origin) checkVersionAccess(ctx context.Context, dir string) error {
+	for obj, err := range o.samples(ctx, dir) {
 		if err == nil {
 			obj, err = o.FindVersion(ctx, obj)
 		}

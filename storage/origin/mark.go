@@ -1,10 +1,14 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -40,7 +44,8 @@ type SeenMarks interface {
 type mark struct {
 	id        string // empty if none is required
 	seenMarks SeenMarks
-	seen      atomic.Pointer[time.Time]
+	dirs      func() []string               // see SetMarkedDirs; may be nil
+	seen      sync.Map                      // the time.Time at which the mark was last seen, by directory
 	overwrite atomic.Pointer[overwriteTest] // the latest, or nil
 }
 
@@ -54,15 +59,15 @@ func markKey(id string) string { return MarkDir + "/" + id }
 
 // Mark creates the mark with the given ID. It can be repeated.
 func (o *Origin) Mark(ctx context.Context, id string) error {
-	return o.wrap("write", markKey(id), o.putMark(ctx, id))
+	return o.wrap("write", markKey(id), o.putMark(ctx, "", id))
 }
 
 // putMark needs none of the precautions of other writes, because only the existence of a mark counts.
-func (o *Origin) putMark(ctx context.Context, id string) error {
+func (o *Origin) putMark(ctx context.Context, dir, id string) error {
 	put := func(ctx context.Context) error {
 		payload := newPayload(ctx, []byte(markContents))
 		defer payload.revoke()
-		_, err := o.driver.Put(ctx, Write{Key: markKey(id), ID: id}, payload)
+		_, err := o.driver.Put(ctx, Write{Key: dir + markKey(id), ID: id}, payload)
 		if errors.Is(err, ErrChanged) {
 			return nil // another node was faster
 		}
@@ -79,19 +84,50 @@ func (o *Origin) RequireMark(id string, seenMarks SeenMarks) {
 	o.mark.seenMarks = seenMarks
 }
 
+// SetMarkedDirs says which directories have the required mark, if not the top of the origin. A write then needs
+// no access outside the one that contains its key, where its temporary objects go too. dirs returns disjoint
+// directories, the newest last. Call SetMarkedDirs before any other method.
+func (o *Origin) SetMarkedDirs(dirs func() []string) { o.mark.dirs = dirs }
+
+func (o *Origin) markedDirs() []string {
+	if o.mark.dirs != nil {
+		if dirs := o.mark.dirs(); len(dirs) > 0 {
+			return dirs
+		}
+	}
+	return []string{""}
+}
+
+// markedDir returns the marked directory that contains key, or else the newest.
+func (o *Origin) markedDir(key string) string {
+	dirs := o.markedDirs()
+	for _, dir := range dirs {
+		if strings.HasPrefix(key, dir) {
+			return dir
+		}
+	}
+	return dirs[len(dirs)-1]
+}
+
 // CheckMark returns [ErrMisconfigured] if the origin lacks the required mark, unless this node may
 // recreate it.
 func (o *Origin) CheckMark(ctx context.Context) error {
-	return o.wrap("stat", markKey(o.mark.id), o.checkMark(ctx))
+	var errs []error
+	for _, dir := range slices.Backward(o.markedDirs()) {
+		errs = append(errs, o.wrap("stat", dir+markKey(o.mark.id), o.checkMark(ctx, dir)))
+	}
+	return cmp.Or(errs...)
 }
 
-func (o *Origin) checkMark(ctx context.Context) error {
-	seen := o.mark.seen.Load()
-	if o.mark.id == "" || (seen != nil && time.Since(*seen) < markInterval) {
+// checkMark checks the mark that a write of the named object requires.
+func (o *Origin) checkMark(ctx context.Context, name string) error {
+	dir := o.markedDir(name)
+	seen, ok := o.mark.seen.Load(dir)
+	if o.mark.id == "" || (ok && time.Since(seen.(time.Time)) < markInterval) {
 		return nil
 	}
 	began := time.Now()
-	key := markKey(o.mark.id)
+	key := dir + markKey(o.mark.id)
 	err := o.request(ctx, key, func(ctx context.Context) error {
 		_, err := o.driver.Stat(ctx, key)
 		return err
@@ -101,27 +137,27 @@ func (o *Origin) checkMark(ctx context.Context) error {
 	case err == nil && inBucket:
 		o.mark.seenMarks.Add(o.markAtLocation())
 	case errors.Is(err, ErrNotFound) && inBucket && o.mark.seenMarks.Contains(o.markAtLocation()):
-		err = o.putMark(ctx, o.mark.id)
+		err = o.putMark(ctx, dir, o.mark.id)
 	case errors.Is(err, ErrNotFound):
 		return fmt.Errorf("%w: this node does not see %s, which marks the namespace's origin; give every node the "+
 			"same directory or bucket, or, if no node sees it, create an empty file of that name in the origin",
 			ErrMisconfigured, key)
 	}
 	if err == nil {
-		o.mark.seen.Store(&began)
+		o.mark.seen.Store(dir, began)
 	}
 	return err
 }
 
 // refusesOverwrites reports whether the origin is a bucket that is known to refuse the creation of an object
 // that exists. Some stores ignore that condition, so it is tested on the mark, which may be replaced freely.
-func (o *Origin) refusesOverwrites(ctx context.Context) bool {
+func (o *Origin) refusesOverwrites(ctx context.Context, key string) bool {
 	last := o.mark.overwrite.Load()
 	// Without a mark, the test that a Direct has made cannot be repeated.
 	if last != nil && (o.mark.id == "" || time.Since(last.began) < overwriteInterval) {
 		return last.refused
 	}
-	if o.mark.id == "" || o.location.Bucket == "" || o.checkMark(ctx) != nil {
+	if o.mark.id == "" || o.location.Bucket == "" || o.checkMark(ctx, key) != nil {
 		return false
 	}
 	// Until the test has a result, concurrent writes take the safe way instead of waiting.
@@ -132,7 +168,8 @@ func (o *Origin) refusesOverwrites(ctx context.Context) bool {
 	create := func(ctx context.Context) error {
 		payload := newPayload(ctx, []byte(markContents))
 		defer payload.revoke()
-		_, err := o.driver.Put(ctx, Write{Key: markKey(o.mark.id), ID: o.mark.id, Exclusive: true}, payload)
+		w := Write{Key: o.markedDir(key) + markKey(o.mark.id), ID: o.mark.id, Exclusive: true}
+		_, err := o.driver.Put(ctx, w, payload)
 		return err
 	}
 	refused := errors.Is(o.attemptWrite(ctx, operation{create, writeTimeout}), ErrChanged)

@@ -36,7 +36,7 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.NoError(t, right.ProbeWrite(ctx))
 	name := filepath.Join(dir, MarkDir, "id")
 	require.NoError(t, os.Remove(name))
-	right.mark.seen.Store(new(time.Now().Add(-markInterval)))
+	right.mark.seen.Store("", time.Now().Add(-markInterval))
 	require.ErrorIs(t, right.ProbeWrite(ctx), ErrMisconfigured)
 	require.NoError(t, os.WriteFile(name, nil, 0o600))
 	require.NoError(t, right.ProbeWrite(ctx))

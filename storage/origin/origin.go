@@ -236,9 +236,12 @@ func (t *transfer) fill(ctx context.Context, body io.Reader) error {
 
 // Check verifies that the origin exists and can be listed, and that an object can be read if it
 // finds one near the top in time. It accepts an empty directory, which may be filled later.
-func (o *Origin) Check(ctx context.Context) error {
+func (o *Origin) Check(ctx context.Context) error { return o.CheckPrefix(ctx, "") }
+
+// CheckPrefix is like Check, but accesses only a directory of the origin.
+func (o *Origin) CheckPrefix(ctx context.Context, dir string) error {
 	var readErr error
-	for obj, err := range o.samples(ctx) {
+	for obj, err := range o.samples(ctx, dir) {
 		if err != nil {
 			return err
 		}
@@ -253,11 +256,11 @@ func (o *Origin) Check(ctx context.Context) error {
 	return readErr
 }
 
-// samples yields a few objects near the top of the origin, or an error if that cannot be listed.
-func (o *Origin) samples(ctx context.Context) iter.Seq2[Object, error] {
+// samples yields a few objects near the top of a directory, or an error if that cannot be listed.
+func (o *Origin) samples(ctx context.Context, dir string) iter.Seq2[Object, error] {
 	const maxDepth, maxEntries = 8, 16
 	return func(yield func(Object, error) bool) {
-		prefix := ""
+		prefix := dir
 		for depth := range maxDepth {
 			subdirectory := ""
 			entries := 0

@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"context"
 	"fmt"
 	"path"
 	"path/filepath"
@@ -22,6 +23,24 @@ func storeOf(stores []Store, url string) (best Store, inside string) {
 		}
 	}
 	return best, strings.TrimSuffix(url[len(best.URL):], "/")
+}
+
+// Root returns the widest URL of an origin that contains a canonical URL: its bucket, or its store if that is
+// narrower. The store is that of the context's requester, if there is one.
+//
+// A URL in a repository is its own root. An origin with snapshots is listed only as a whole, and a repository can
+// be far larger than the directory that was asked for.
+func Root(ctx context.Context, stores []Store, url string) string {
+	if r := RequesterOf(ctx); r != nil {
+		stores = []Store{r.store}
+	}
+	store, _ := storeOf(stores, url)
+	scheme, location, _ := strings.Cut(url, "://")
+	bucket, _, hasBucket := strings.Cut(location, "/")
+	if store.URL == "" || scheme == "hf" || !hasBucket {
+		return url
+	}
+	return max(store.URL, scheme+"://"+bucket+"/") // both are prefixes of url
 }
 
 // CheckInStores returns an error unless one of the stores contains a canonical URL.

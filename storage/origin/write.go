@@ -53,6 +53,8 @@ type Write struct {
 	// Exclusive is set by [Origin.Create]. A driver that cannot check atomically that the key does not
 	// exist then fails with [ErrNotAtomic].
 	Exclusive bool
+	// TempDir is set by the Origin to the directory whose UploadDir takes the write's temporary objects.
+	TempDir string
 	// ProbablyNew tells [Origin.Put] that the key is expected not to exist, and that this is the first
 	// attempt. If the store enforces conditions, Put then inspects the key only after a refusal.
 	ProbablyNew bool
@@ -177,7 +179,7 @@ func OpenWritable(stores []Store, url string, memory *Memory) (*Origin, error) {
 // CheckWritable verifies that objects can be written, deleted, listed and read. It creates the
 // origin's directory if necessary.
 func (o *Origin) CheckWritable(ctx context.Context) error {
-	if err := o.invisibleWrite(ctx, o.driver.Prepare); err != nil {
+	if err := o.invisibleWrite(ctx, "", o.driver.Prepare); err != nil {
 		return o.wrap("create", "", err)
 	}
 	if err := o.ProbeWrite(ctx); err != nil {
@@ -195,7 +197,7 @@ func (o *Origin) ProbeWrite(ctx context.Context) error {
 // WithProbeObject writes a hidden object, calls f, and deletes the object.
 func (o *Origin) WithProbeObject(ctx context.Context, f func(ProbeObject) error) error {
 	id := rand.Text()
-	probe, err := o.put(ctx, Write{Key: UploadDir + "/probe-" + id, ID: id}, []byte(id))
+	probe, err := o.put(ctx, Write{Key: o.markedDir("") + UploadDir + "/probe-" + id, ID: id}, []byte(id))
 	if err != nil {
 		return fmt.Errorf("%s: write a test object: %w", o.url, err)
 	}
@@ -212,7 +214,7 @@ func (o *Origin) Inspect(ctx context.Context, key string) (obj Object, writeID s
 }
 
 func (o *Origin) inspect(ctx context.Context, key string) (obj Object, writeID string, err error) {
-	if err := o.checkMark(ctx); err != nil {
+	if err := o.checkMark(ctx, key); err != nil {
 		return Object{}, "", err
 	}
 	err = o.request(ctx, key, func(ctx context.Context) (err error) {
@@ -238,7 +240,7 @@ func (o *Origin) put(ctx context.Context, w Write, segments ...[]byte) (Object, 
 		Write:        w,
 		timeout:      writeTimeout,
 		done:         w.made,
-		assumeAbsent: w.ProbablyNew && o.refusesOverwrites(ctx),
+		assumeAbsent: w.ProbablyNew && o.refusesOverwrites(ctx, w.Key),
 		send:         o.putRequest(segments),
 	})
 }
@@ -261,7 +263,7 @@ func (o *Origin) Assemble(ctx context.Context, u Upload, parts []Part) error {
 		return nil
 	}
 	// An attempt continues where the previous one has ended, so the usual timeout suffices.
-	err := o.invisibleWrite(ctx, func(ctx context.Context) error { return assembler.Assemble(ctx, u, parts) })
+	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) error { return assembler.Assemble(ctx, u, parts) })
 	return o.wrap("upload", u.Key, err)
 }
 
@@ -338,7 +340,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 	inspect := func() (Object, string, error) {
 		if c.assumeAbsent {
 			c.assumeAbsent = false
-			return Object{}, "", o.checkMark(ctx)
+			return Object{}, "", o.checkMark(ctx, c.Key)
 		}
 		return o.inspect(ctx, c.Key)
 	}
@@ -361,6 +363,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 			return err
 		}
 		request := c
+		request.TempDir = o.markedDir(c.Key)
 		request.Replaces = current.Version
 		result.Version, err = o.send(ctx, request)
 		if c.attempted != nil {
@@ -427,8 +430,8 @@ func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
 }
 
 // invisibleWrite makes a write request that has no visible effect, and can therefore be repeated freely.
-func (o *Origin) invisibleWrite(ctx context.Context, call func(context.Context) error) error {
-	if err := o.checkMark(ctx); err != nil {
+func (o *Origin) invisibleWrite(ctx context.Context, key string, call func(context.Context) error) error {
+	if err := o.checkMark(ctx, key); err != nil {
 		return err
 	}
 	return repeat(ctx, func() error { return o.attemptWrite(ctx, operation{call, writeTimeout}) }, o.monitor.inOutage)
@@ -445,7 +448,8 @@ func (o *Origin) CreateUpload(ctx context.Context, w Write) (Upload, error) {
 
 func (o *Origin) createUpload(ctx context.Context, w Write) (Upload, error) {
 	u := Upload{Key: w.Key}
-	err := o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
+	w.TempDir = o.markedDir(w.Key)
+	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
 		u.ID, err = o.driver.CreateUpload(ctx, w)
 		return err
 	})
@@ -455,7 +459,7 @@ func (o *Origin) createUpload(ctx context.Context, w Write) (Upload, error) {
 // PutPart uploads the concatenation of some segments as a part, and returns p with its Tag. A part can
 // be uploaded again with the same bytes. All parts but the last must have at least 5 MiB.
 func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, segments ...[]byte) (Part, error) {
-	err := o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
+	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
 		payload := newPayload(ctx, segments...)
 		defer payload.revoke()
 		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
@@ -491,7 +495,7 @@ func (o *Origin) streamPart(ctx context.Context, u Upload, p Part, size int64, l
 	}
 	defer release()
 	var loadErr error
-	err = o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
+	err = o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
 		ctx, cancel := context.WithCancel(ctx)
 		payload := newStreamedPayload(ctx, size, load)
 		defer payload.revoke()
@@ -516,7 +520,7 @@ func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part
 		return nil, o.wrap("copy", source.Key, err)
 	}
 	var parts []Part
-	err := o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
+	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
 		parts, err = o.driver.CopyParts(ctx, u, source, watchdogOf(ctx).progress)
 		return err
 	})
@@ -539,7 +543,7 @@ func (o *Origin) checkUnchanged(ctx context.Context, obj Object) error {
 
 // Abort discards the parts of an upload. It succeeds if the upload has already ended.
 func (o *Origin) Abort(ctx context.Context, u Upload) error {
-	err := o.invisibleWrite(ctx, func(ctx context.Context) error { return o.driver.Abort(ctx, u) })
+	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) error { return o.driver.Abort(ctx, u) })
 	if errors.Is(err, ErrNoUpload) {
 		return nil
 	}

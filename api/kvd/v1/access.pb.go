@@ -192,7 +192,6 @@ type SessionEvent struct {
 	//	*SessionEvent_Opened
 	//	*SessionEvent_Closing
 	//	*SessionEvent_Topology
-	//	*SessionEvent_WritableParts
 	Event         isSessionEvent_Event `protobuf_oneof:"event"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -262,15 +261,6 @@ func (x *SessionEvent) GetTopology() *Topology {
 	return nil
 }
 
-func (x *SessionEvent) GetWritableParts() *WritableParts {
-	if x != nil {
-		if x, ok := x.Event.(*SessionEvent_WritableParts); ok {
-			return x.WritableParts
-		}
-	}
-	return nil
-}
-
 type isSessionEvent_Event interface {
 	isSessionEvent_Event()
 }
@@ -287,63 +277,11 @@ type SessionEvent_Topology struct {
 	Topology *Topology `protobuf:"bytes,3,opt,name=topology,proto3,oneof"` // Sent only if the client subscribed.
 }
 
-type SessionEvent_WritableParts struct {
-	WritableParts *WritableParts `protobuf:"bytes,4,opt,name=writable_parts,json=writableParts,proto3,oneof"` // Sent when they have changed.
-}
-
 func (*SessionEvent_Opened) isSessionEvent_Event() {}
 
 func (*SessionEvent_Closing) isSessionEvent_Event() {}
 
 func (*SessionEvent_Topology) isSessionEvent_Event() {}
-
-func (*SessionEvent_WritableParts) isSessionEvent_Event() {}
-
-// WritableParts names the keys of a read-only namespace that a writable namespace covers too. Only
-// that namespace knows their latest versions.
-type WritableParts struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefixes      []string               `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"` // Each is empty or ends in a slash.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *WritableParts) Reset() {
-	*x = WritableParts{}
-	mi := &file_kvd_v1_access_proto_msgTypes[2]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *WritableParts) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*WritableParts) ProtoMessage() {}
-
-func (x *WritableParts) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[2]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use WritableParts.ProtoReflect.Descriptor instead.
-func (*WritableParts) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{2}
-}
-
-func (x *WritableParts) GetPrefixes() []string {
-	if x != nil {
-		return x.Prefixes
-	}
-	return nil
-}
 
 type SessionOpened struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -364,10 +302,9 @@ type SessionOpened struct {
 	Members        []*Member              `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
 	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members.
 	Namespace      string                 `protobuf:"bytes,18,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"`      // Of the keys under the request's URL, if it has one.
-	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`      // See NamespaceInfo.origin.
-	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"` // The request or NamespaceInfo has writable set, and there is an origin.
-	WritableParts  *WritableParts         `protobuf:"bytes,22,opt,name=writable_parts,json=writableParts,proto3" json:"writable_parts,omitempty"`
+	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"`                                    // Of the keys under the request's URL, if it has one.
+	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                    // See NamespaceInfo.origin.
+	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                               // The request or NamespaceInfo has writable set, and there is an origin.
 	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
 	Unconfined     bool                   `protobuf:"varint,31,opt,name=unconfined,proto3" json:"unconfined,omitempty"`                           // The origin is a directory, and reads follow symbolic links that leave it.
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"` // How long a replaced value stays readable without a hold.
@@ -384,7 +321,7 @@ type SessionOpened struct {
 
 func (x *SessionOpened) Reset() {
 	*x = SessionOpened{}
-	mi := &file_kvd_v1_access_proto_msgTypes[3]
+	mi := &file_kvd_v1_access_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -396,7 +333,7 @@ func (x *SessionOpened) String() string {
 func (*SessionOpened) ProtoMessage() {}
 
 func (x *SessionOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[3]
+	mi := &file_kvd_v1_access_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -409,7 +346,7 @@ func (x *SessionOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionOpened.ProtoReflect.Descriptor instead.
 func (*SessionOpened) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *SessionOpened) GetSessionId() []byte {
@@ -552,13 +489,6 @@ func (x *SessionOpened) GetWritable() bool {
 	return false
 }
 
-func (x *SessionOpened) GetWritableParts() *WritableParts {
-	if x != nil {
-		return x.WritableParts
-	}
-	return nil
-}
-
 func (x *SessionOpened) GetMaxNameBytes() uint32 {
 	if x != nil {
 		return x.MaxNameBytes
@@ -633,7 +563,7 @@ type Topology struct {
 
 func (x *Topology) Reset() {
 	*x = Topology{}
-	mi := &file_kvd_v1_access_proto_msgTypes[4]
+	mi := &file_kvd_v1_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -645,7 +575,7 @@ func (x *Topology) String() string {
 func (*Topology) ProtoMessage() {}
 
 func (x *Topology) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[4]
+	mi := &file_kvd_v1_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -658,7 +588,7 @@ func (x *Topology) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Topology.ProtoReflect.Descriptor instead.
 func (*Topology) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Topology) GetMembers() []*Member {
@@ -698,7 +628,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_kvd_v1_access_proto_msgTypes[5]
+	mi := &file_kvd_v1_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -710,7 +640,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[5]
+	mi := &file_kvd_v1_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -723,7 +653,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Member) GetNodeId() uint64 {
@@ -777,7 +707,7 @@ type SessionClosing struct {
 
 func (x *SessionClosing) Reset() {
 	*x = SessionClosing{}
-	mi := &file_kvd_v1_access_proto_msgTypes[6]
+	mi := &file_kvd_v1_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -789,7 +719,7 @@ func (x *SessionClosing) String() string {
 func (*SessionClosing) ProtoMessage() {}
 
 func (x *SessionClosing) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[6]
+	mi := &file_kvd_v1_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -802,7 +732,7 @@ func (x *SessionClosing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionClosing.ProtoReflect.Descriptor instead.
 func (*SessionClosing) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SessionClosing) GetReason() string {
@@ -823,7 +753,7 @@ type ConnectRequest struct {
 
 func (x *ConnectRequest) Reset() {
 	*x = ConnectRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[7]
+	mi := &file_kvd_v1_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -835,7 +765,7 @@ func (x *ConnectRequest) String() string {
 func (*ConnectRequest) ProtoMessage() {}
 
 func (x *ConnectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[7]
+	mi := &file_kvd_v1_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -848,7 +778,7 @@ func (x *ConnectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectRequest.ProtoReflect.Descriptor instead.
 func (*ConnectRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ConnectRequest) GetSessionId() []byte {
@@ -881,7 +811,7 @@ type ConnectResponse struct {
 
 func (x *ConnectResponse) Reset() {
 	*x = ConnectResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[8]
+	mi := &file_kvd_v1_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -893,7 +823,7 @@ func (x *ConnectResponse) String() string {
 func (*ConnectResponse) ProtoMessage() {}
 
 func (x *ConnectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[8]
+	mi := &file_kvd_v1_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -906,7 +836,7 @@ func (x *ConnectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectResponse.ProtoReflect.Descriptor instead.
 func (*ConnectResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ConnectResponse) GetAnswer() []byte {
@@ -927,7 +857,7 @@ type RegionsRequest struct {
 
 func (x *RegionsRequest) Reset() {
 	*x = RegionsRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[9]
+	mi := &file_kvd_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -939,7 +869,7 @@ func (x *RegionsRequest) String() string {
 func (*RegionsRequest) ProtoMessage() {}
 
 func (x *RegionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[9]
+	mi := &file_kvd_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -952,7 +882,7 @@ func (x *RegionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsRequest.ProtoReflect.Descriptor instead.
 func (*RegionsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RegionsRequest) GetSessionId() []byte {
@@ -985,7 +915,7 @@ type RegionsResponse struct {
 
 func (x *RegionsResponse) Reset() {
 	*x = RegionsResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[10]
+	mi := &file_kvd_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -997,7 +927,7 @@ func (x *RegionsResponse) String() string {
 func (*RegionsResponse) ProtoMessage() {}
 
 func (x *RegionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[10]
+	mi := &file_kvd_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1010,7 +940,7 @@ func (x *RegionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsResponse.ProtoReflect.Descriptor instead.
 func (*RegionsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RegionsResponse) GetRegions() []*Region {
@@ -1031,7 +961,7 @@ type Region struct {
 
 func (x *Region) Reset() {
 	*x = Region{}
-	mi := &file_kvd_v1_access_proto_msgTypes[11]
+	mi := &file_kvd_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1043,7 +973,7 @@ func (x *Region) String() string {
 func (*Region) ProtoMessage() {}
 
 func (x *Region) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[11]
+	mi := &file_kvd_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1056,7 +986,7 @@ func (x *Region) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Region.ProtoReflect.Descriptor instead.
 func (*Region) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Region) GetId() uint32 {
@@ -1091,7 +1021,7 @@ type RoutesRequest struct {
 
 func (x *RoutesRequest) Reset() {
 	*x = RoutesRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[12]
+	mi := &file_kvd_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1103,7 +1033,7 @@ func (x *RoutesRequest) String() string {
 func (*RoutesRequest) ProtoMessage() {}
 
 func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[12]
+	mi := &file_kvd_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1116,7 +1046,7 @@ func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesRequest.ProtoReflect.Descriptor instead.
 func (*RoutesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RoutesRequest) GetSessionId() []byte {
@@ -1151,7 +1081,7 @@ type RoutesResponse struct {
 
 func (x *RoutesResponse) Reset() {
 	*x = RoutesResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[13]
+	mi := &file_kvd_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1163,7 +1093,7 @@ func (x *RoutesResponse) String() string {
 func (*RoutesResponse) ProtoMessage() {}
 
 func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[13]
+	mi := &file_kvd_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1176,7 +1106,7 @@ func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesResponse.ProtoReflect.Descriptor instead.
 func (*RoutesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RoutesResponse) GetRoutes() []*Route {
@@ -1217,7 +1147,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_kvd_v1_access_proto_msgTypes[14]
+	mi := &file_kvd_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1229,7 +1159,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[14]
+	mi := &file_kvd_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1242,7 +1172,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Route) GetShard() uint32 {
@@ -1298,7 +1228,7 @@ type LocalReplica struct {
 
 func (x *LocalReplica) Reset() {
 	*x = LocalReplica{}
-	mi := &file_kvd_v1_access_proto_msgTypes[15]
+	mi := &file_kvd_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1310,7 +1240,7 @@ func (x *LocalReplica) String() string {
 func (*LocalReplica) ProtoMessage() {}
 
 func (x *LocalReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[15]
+	mi := &file_kvd_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1323,7 +1253,7 @@ func (x *LocalReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalReplica.ProtoReflect.Descriptor instead.
 func (*LocalReplica) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LocalReplica) GetSlot() uint32 {
@@ -1362,7 +1292,7 @@ type IndexTable struct {
 
 func (x *IndexTable) Reset() {
 	*x = IndexTable{}
-	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	mi := &file_kvd_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1374,7 +1304,7 @@ func (x *IndexTable) String() string {
 func (*IndexTable) ProtoMessage() {}
 
 func (x *IndexTable) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[16]
+	mi := &file_kvd_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1387,7 +1317,7 @@ func (x *IndexTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IndexTable.ProtoReflect.Descriptor instead.
 func (*IndexTable) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *IndexTable) GetLayoutGen() uint64 {
@@ -1446,7 +1376,7 @@ type ReportReadsRequest struct {
 
 func (x *ReportReadsRequest) Reset() {
 	*x = ReportReadsRequest{}
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1458,7 +1388,7 @@ func (x *ReportReadsRequest) String() string {
 func (*ReportReadsRequest) ProtoMessage() {}
 
 func (x *ReportReadsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[17]
+	mi := &file_kvd_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1471,7 +1401,7 @@ func (x *ReportReadsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReadsRequest.ProtoReflect.Descriptor instead.
 func (*ReportReadsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ReportReadsRequest) GetSessionId() []byte {
@@ -1522,7 +1452,7 @@ type LoaderUsage struct {
 
 func (x *LoaderUsage) Reset() {
 	*x = LoaderUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1464,7 @@ func (x *LoaderUsage) String() string {
 func (*LoaderUsage) ProtoMessage() {}
 
 func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[18]
+	mi := &file_kvd_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1477,7 @@ func (x *LoaderUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoaderUsage.ProtoReflect.Descriptor instead.
 func (*LoaderUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LoaderUsage) GetJob() string {
@@ -1627,7 +1557,7 @@ type ClientUsage struct {
 
 func (x *ClientUsage) Reset() {
 	*x = ClientUsage{}
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1639,7 +1569,7 @@ func (x *ClientUsage) String() string {
 func (*ClientUsage) ProtoMessage() {}
 
 func (x *ClientUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[19]
+	mi := &file_kvd_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1652,7 +1582,7 @@ func (x *ClientUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientUsage.ProtoReflect.Descriptor instead.
 func (*ClientUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ClientUsage) GetReads() uint64 {
@@ -1702,7 +1632,7 @@ type ReportReadsResponse struct {
 
 func (x *ReportReadsResponse) Reset() {
 	*x = ReportReadsResponse{}
-	mi := &file_kvd_v1_access_proto_msgTypes[20]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +1644,7 @@ func (x *ReportReadsResponse) String() string {
 func (*ReportReadsResponse) ProtoMessage() {}
 
 func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[20]
+	mi := &file_kvd_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +1657,7 @@ func (x *ReportReadsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReadsResponse.ProtoReflect.Descriptor instead.
 func (*ReportReadsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ReportReadsResponse) GetSpareMemory() bool {
@@ -1788,7 +1718,7 @@ type NamespaceInfo struct {
 
 func (x *NamespaceInfo) Reset() {
 	*x = NamespaceInfo{}
-	mi := &file_kvd_v1_access_proto_msgTypes[21]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1800,7 +1730,7 @@ func (x *NamespaceInfo) String() string {
 func (*NamespaceInfo) ProtoMessage() {}
 
 func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_access_proto_msgTypes[21]
+	mi := &file_kvd_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1813,7 +1743,7 @@ func (x *NamespaceInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceInfo.ProtoReflect.Descriptor instead.
 func (*NamespaceInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *NamespaceInfo) GetId() uint32 {
@@ -1980,15 +1910,12 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\bwritable\x18\a \x01(\bR\bwritable\x12!\n" +
 	"\fomit_members\x18\b \x01(\bR\vomitMembers\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
-	"\x06prefix\x18Z \x01(\tR\x06prefix\"\xec\x01\n" +
+	"\x06prefix\x18Z \x01(\tR\x06prefix\"\xac\x01\n" +
 	"\fSessionEvent\x12/\n" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
-	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopology\x12>\n" +
-	"\x0ewritable_parts\x18\x04 \x01(\v2\x15.kvd.v1.WritablePartsH\x00R\rwritablePartsB\a\n" +
-	"\x05event\"+\n" +
-	"\rWritableParts\x12\x1a\n" +
-	"\bprefixes\x18\x01 \x03(\tR\bprefixes\"\x85\b\n" +
+	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
+	"\x05event\"\xc7\a\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -2014,8 +1941,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\tnamespace\x18\x12 \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06prefix\x18\x13 \x01(\tR\x06prefix\x12\x16\n" +
 	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
-	"\bwritable\x18\x15 \x01(\bR\bwritable\x12<\n" +
-	"\x0ewritable_parts\x18\x16 \x01(\v2\x15.kvd.v1.WritablePartsR\rwritableParts\x12$\n" +
+	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
 	"\x0emax_name_bytes\x18\x1e \x01(\rR\fmaxNameBytes\x12\x1e\n" +
 	"\n" +
 	"unconfined\x18\x1f \x01(\bR\n" +
@@ -2169,70 +2095,67 @@ func file_kvd_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_kvd_v1_access_proto_goTypes = []any{
 	(Role)(0),                   // 0: kvd.v1.Role
 	(*OpenSessionRequest)(nil),  // 1: kvd.v1.OpenSessionRequest
 	(*SessionEvent)(nil),        // 2: kvd.v1.SessionEvent
-	(*WritableParts)(nil),       // 3: kvd.v1.WritableParts
-	(*SessionOpened)(nil),       // 4: kvd.v1.SessionOpened
-	(*Topology)(nil),            // 5: kvd.v1.Topology
-	(*Member)(nil),              // 6: kvd.v1.Member
-	(*SessionClosing)(nil),      // 7: kvd.v1.SessionClosing
-	(*ConnectRequest)(nil),      // 8: kvd.v1.ConnectRequest
-	(*ConnectResponse)(nil),     // 9: kvd.v1.ConnectResponse
-	(*RegionsRequest)(nil),      // 10: kvd.v1.RegionsRequest
-	(*RegionsResponse)(nil),     // 11: kvd.v1.RegionsResponse
-	(*Region)(nil),              // 12: kvd.v1.Region
-	(*RoutesRequest)(nil),       // 13: kvd.v1.RoutesRequest
-	(*RoutesResponse)(nil),      // 14: kvd.v1.RoutesResponse
-	(*Route)(nil),               // 15: kvd.v1.Route
-	(*LocalReplica)(nil),        // 16: kvd.v1.LocalReplica
-	(*IndexTable)(nil),          // 17: kvd.v1.IndexTable
-	(*ReportReadsRequest)(nil),  // 18: kvd.v1.ReportReadsRequest
-	(*LoaderUsage)(nil),         // 19: kvd.v1.LoaderUsage
-	(*ClientUsage)(nil),         // 20: kvd.v1.ClientUsage
-	(*ReportReadsResponse)(nil), // 21: kvd.v1.ReportReadsResponse
-	(*NamespaceInfo)(nil),       // 22: kvd.v1.NamespaceInfo
-	(*Timeline)(nil),            // 23: kvd.v1.Timeline
-	(*WriteOwnership)(nil),      // 24: kvd.v1.WriteOwnership
+	(*SessionOpened)(nil),       // 3: kvd.v1.SessionOpened
+	(*Topology)(nil),            // 4: kvd.v1.Topology
+	(*Member)(nil),              // 5: kvd.v1.Member
+	(*SessionClosing)(nil),      // 6: kvd.v1.SessionClosing
+	(*ConnectRequest)(nil),      // 7: kvd.v1.ConnectRequest
+	(*ConnectResponse)(nil),     // 8: kvd.v1.ConnectResponse
+	(*RegionsRequest)(nil),      // 9: kvd.v1.RegionsRequest
+	(*RegionsResponse)(nil),     // 10: kvd.v1.RegionsResponse
+	(*Region)(nil),              // 11: kvd.v1.Region
+	(*RoutesRequest)(nil),       // 12: kvd.v1.RoutesRequest
+	(*RoutesResponse)(nil),      // 13: kvd.v1.RoutesResponse
+	(*Route)(nil),               // 14: kvd.v1.Route
+	(*LocalReplica)(nil),        // 15: kvd.v1.LocalReplica
+	(*IndexTable)(nil),          // 16: kvd.v1.IndexTable
+	(*ReportReadsRequest)(nil),  // 17: kvd.v1.ReportReadsRequest
+	(*LoaderUsage)(nil),         // 18: kvd.v1.LoaderUsage
+	(*ClientUsage)(nil),         // 19: kvd.v1.ClientUsage
+	(*ReportReadsResponse)(nil), // 20: kvd.v1.ReportReadsResponse
+	(*NamespaceInfo)(nil),       // 21: kvd.v1.NamespaceInfo
+	(*Timeline)(nil),            // 22: kvd.v1.Timeline
+	(*WriteOwnership)(nil),      // 23: kvd.v1.WriteOwnership
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
-	23, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
-	4,  // 1: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
-	7,  // 2: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
-	5,  // 3: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
-	3,  // 4: kvd.v1.SessionEvent.writable_parts:type_name -> kvd.v1.WritableParts
-	6,  // 5: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
-	3,  // 6: kvd.v1.SessionOpened.writable_parts:type_name -> kvd.v1.WritableParts
-	17, // 7: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
-	23, // 8: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
-	6,  // 9: kvd.v1.Topology.members:type_name -> kvd.v1.Member
-	15, // 10: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
-	0,  // 11: kvd.v1.Member.role:type_name -> kvd.v1.Role
-	12, // 12: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
-	15, // 13: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
-	6,  // 14: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
-	16, // 15: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
-	17, // 16: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	20, // 17: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
-	19, // 18: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	24, // 19: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
-	1,  // 20: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	8,  // 21: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	10, // 22: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	13, // 23: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	18, // 24: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	2,  // 25: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	9,  // 26: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	11, // 27: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	14, // 28: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	21, // 29: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	25, // [25:30] is the sub-list for method output_type
-	20, // [20:25] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	22, // 0: kvd.v1.OpenSessionRequest.timeline:type_name -> kvd.v1.Timeline
+	3,  // 1: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
+	6,  // 2: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
+	4,  // 3: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
+	5,  // 4: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
+	16, // 5: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
+	22, // 6: kvd.v1.SessionOpened.timeline:type_name -> kvd.v1.Timeline
+	5,  // 7: kvd.v1.Topology.members:type_name -> kvd.v1.Member
+	14, // 8: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
+	0,  // 9: kvd.v1.Member.role:type_name -> kvd.v1.Role
+	11, // 10: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
+	14, // 11: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
+	5,  // 12: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
+	15, // 13: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
+	16, // 14: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
+	19, // 15: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	18, // 16: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
+	23, // 17: kvd.v1.NamespaceInfo.ownership:type_name -> kvd.v1.WriteOwnership
+	1,  // 18: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	7,  // 19: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	9,  // 20: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	12, // 21: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	17, // 22: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	2,  // 23: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	8,  // 24: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	10, // 25: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	13, // 26: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	20, // 27: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	23, // [23:28] is the sub-list for method output_type
+	18, // [18:23] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -2246,7 +2169,6 @@ func file_kvd_v1_access_proto_init() {
 		(*SessionEvent_Opened)(nil),
 		(*SessionEvent_Closing)(nil),
 		(*SessionEvent_Topology)(nil),
-		(*SessionEvent_WritableParts)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2254,7 +2176,7 @@ func file_kvd_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_access_proto_rawDesc), len(file_kvd_v1_access_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   22,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

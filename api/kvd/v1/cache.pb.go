@@ -583,6 +583,7 @@ func (x *FetchResponse) GetData() []byte {
 type GetVersioningRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Prefix        string                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"` // The directory in which to test access to old versions.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -622,6 +623,13 @@ func (x *GetVersioningRequest) GetNamespaceId() uint32 {
 		return x.NamespaceId
 	}
 	return 0
+}
+
+func (x *GetVersioningRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
 }
 
 type GetVersioningResponse struct {
@@ -1190,9 +1198,10 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x14DELIVERY_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fDELIVERY_INLINE\x10\x01\x12\x13\n" +
 	"\x0fDELIVERY_OBJECT\x10\x02\x12\x11\n" +
-	"\rDELIVERY_SLOT\x10\x03\"9\n" +
+	"\rDELIVERY_SLOT\x10\x03\"Q\n" +
 	"\x14GetVersioningRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"[\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"[\n" +
 	"\x15GetVersioningResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x18\n" +
 	"\aenabled\x18\x02 \x01(\bR\aenabled\x12\x14\n" +

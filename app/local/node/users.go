@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -86,14 +87,14 @@ func (s *userSet) names() []string {
 
 func (s *userSet) idle() bool { return len(s.names()) == 0 }
 
-// storeOf returns the store that a request describes. It covers the whole scheme, because the client's URL may lie in
-// the namespace of a wider one.
+// storeOf returns the store that a request describes. Unless it is confined, it covers the whole scheme, because a
+// namespace begins above the client's URL.
 func storeOf(req local.Request, credentials cloud.CredentialSource) origin.Store {
 	access := cloud.Access{Settings: req.Store.Settings, Credentials: credentials, Classifier: &origin.Classifier{}}
 	if req.Returning {
 		access.Classifier.AssumeWorked()
 	}
-	root := origin.SchemeRoot(req.Store.Scheme)
+	root := cmp.Or(req.Store.ConfinedTo, origin.SchemeRoot(req.Store.Scheme))
 	open := func(path string) (origin.Driver, error) {
 		u, err := objecturl.Parse(root + path + "/")
 		if err != nil {
@@ -104,7 +105,7 @@ func storeOf(req local.Request, credentials cloud.CredentialSource) origin.Store
 		if err != nil {
 			return nil, err
 		}
-		if !req.Store.Confined {
+		if req.Store.ConfinedTo == "" {
 			store = store.Unconfined()
 		}
 		return store.Open("")

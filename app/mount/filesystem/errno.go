@@ -32,8 +32,6 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.ENOSPC
 	case errors.Is(err, client.ErrTooManyExtents), errors.Is(err, client.ErrValueTooLarge):
 		return syscall.EFBIG
-	case errors.Is(err, client.ErrWritablePart):
-		return syscall.EREMOTE
 	case errors.Is(err, client.ErrKeyTooLong):
 		return syscall.ENAMETOOLONG
 	case errors.Is(err, client.ErrInvalidKey):

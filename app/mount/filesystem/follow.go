@@ -119,7 +119,7 @@ func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) 
 // such as tail would conclude that the file was replaced.
 func (fs *FS) followAt(l dentry, found *attr) {
 	node := fs.inodes.at(l)
-	if node == nil || found == nil || !fs.followsAppends {
+	if node == nil || found == nil || !fs.isWritten(node) {
 		return
 	}
 	if n := fs.inodes.copyOf(node); n.tag != found.tag && n.size < found.size {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 const (
@@ -40,13 +41,11 @@ type FS struct {
 	fuse.RawFileSystem // answers ENOSYS to the requests that FS does not implement
 	*fileEnv
 
-	cfg            Config
-	immutable      bool          // the mount shows a fixed version of the dataset
-	followsAppends bool          // open files grow with what other hosts append
-	absentTTL      time.Duration // how long the kernel may remember that a name does not exist
-	baseID         uint64        // inodes with lower IDs predate the mount's latest restart
-	kernel         Kernel
-	logLimiter     *rate.Limiter
+	cfg        Config
+	immutable  bool   // the mount shows a fixed version of the dataset
+	baseID     uint64 // inodes with lower IDs predate the mount's latest restart
+	kernel     Kernel
+	logLimiter *rate.Limiter
 	// skipLimiter limits warnings of hidden names. Only the log reports those, so failures must not
 	// use up their share.
 	skipLimiter   *rate.Limiter
@@ -76,12 +75,8 @@ func New(cfg Config, kernel Kernel) *FS {
 		skipLimiter:   rate.NewLimiter(1, 100),
 	}
 	fs.owner.Store(&fuse.Owner{Uid: cfg.UID, Gid: cfg.GID})
-	fs.followsAppends = cfg.Client.Writable() && !fs.immutable
 	if fs.immutable {
 		fs.cfg.TTL = forever
-	}
-	if !cfg.Client.Writable() {
-		fs.absentTTL = fs.cfg.TTL
 	}
 	fs.fileEnv = &fileEnv{
 		tree:   tree{client: cfg.Client, timeout: cfg.Timeout, direct: cfg.Direct},
@@ -168,7 +163,7 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 	} else {
 		// A successful reply with a node ID of zero tells the kernel that the name does not exist,
 		// and lets it cache that fact.
-		out.SetEntryTimeout(fs.absentTTL)
+		out.SetEntryTimeout(fs.absentTTL(l.parent))
 	}
 	return fuse.OK
 }
@@ -234,9 +229,7 @@ func (fs *FS) find(caller fuseconn.Thread, key string, lookup func(path string) 
 	if errors.Is(err, client.ErrInvalidKey) && fs.logLimiter.Allow() {
 		fs.cfg.Logger.Warn("hiding a name that the mount cannot serve", "key", key, "err", err)
 	}
-	// A name in a writable part may well exist, so that error must reach the program.
-	cannotExist := errors.Is(err, client.ErrInvalid) && !errors.Is(err, client.ErrWritablePart)
-	if errors.Is(err, client.ErrNotFound) || cannotExist {
+	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrInvalid) {
 		return nil, nil
 	}
 	return &found, err
@@ -247,9 +240,34 @@ func (fs *FS) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
 func (fs *FS) fillEntry(out *fuse.EntryOut, n *inode) {
 	fs.inodes.markCached(n)
 	out.NodeId = n.id
-	out.SetEntryTimeout(fs.cfg.TTL)
+	out.SetEntryTimeout(fs.ttl(n))
 	out.SetAttrTimeout(fs.attrTTL(n))
 	fs.fillAttr(&out.Attr, n)
+}
+
+// WrittenTTL is the default TTL of a writable mount, and the longest in the written directories of any other.
+const WrittenTTL = time.Second
+
+// isWritten reports whether clients may be changing a file, or anything in a directory. An open file then grows
+// with what other hosts append.
+func (fs *FS) isWritten(n *inode) bool {
+	return !fs.immutable && (fs.cfg.Client.Writable() || frontend.IsWritten(fs.cfg.Client, fs.inodes.key(n)))
+}
+
+// ttl returns how long the kernel may cache what it is told about n.
+func (fs *FS) ttl(n *inode) time.Duration {
+	if !fs.cfg.Client.Writable() && fs.isWritten(n) {
+		return min(fs.cfg.TTL, WrittenTTL)
+	}
+	return fs.cfg.TTL
+}
+
+// absentTTL returns how long the kernel may remember that a name does not exist in a directory.
+func (fs *FS) absentTTL(dir *inode) time.Duration {
+	if fs.isWritten(dir) {
+		return 0
+	}
+	return fs.cfg.TTL
 }
 
 // attrTTL returns how much longer the kernel may cache the attributes of an inode. The attributes
@@ -258,7 +276,7 @@ func (fs *FS) fillEntry(out *fuse.EntryOut, n *inode) {
 func (fs *FS) attrTTL(node *inode) time.Duration {
 	n := fs.inodes.copyOf(node)
 	switch {
-	case n.unlinked, !n.isDir && !fs.followsAppends:
+	case n.unlinked, !n.isDir && !fs.isWritten(node):
 		// The inode's attributes cannot become stale. Either the file was removed, or the mount
 		// gives every version that another host writes a new inode.
 		return forever
@@ -266,15 +284,15 @@ func (fs *FS) attrTTL(node *inode) time.Duration {
 		// Other hosts may append to the file, but the kernel asks for its size again only after the
 		// cached attributes have expired. The attributes must therefore expire, or readers would
 		// keep stopping at the old end of the file.
-		return fs.cfg.TTL
+		return fs.ttl(node)
 	}
-	return max(fs.cfg.TTL-time.Since(n.modTimeCheckedAt), 0)
+	return max(fs.ttl(node)-time.Since(n.modTimeCheckedAt), 0)
 }
 
 // refreshAttr renews the attributes of an inode if they have expired.
 func (fs *FS) refreshAttr(n *inode) error {
-	if fs.followsAppends && !fs.inodes.copyOf(n).isDir {
-		return fs.follow(n, time.Now().Add(-fs.cfg.TTL/2))
+	if fs.isWritten(n) && !fs.inodes.copyOf(n).isDir {
+		return fs.follow(n, time.Now().Add(-fs.ttl(n)/2))
 	}
 	if fs.attrTTL(n) > 0 {
 		return nil

@@ -145,7 +145,7 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 	// The kernel treats the attributes in this reply like the results of lookups, and caches them.
 	// If the page of entries was fetched more than a TTL ago, or before this mount last changed the
 	// directory, send only the names. Stale attributes could make a removed file reappear.
-	ttl := fs.cfg.TTL - time.Since(d.listedAt)
+	ttl := fs.ttl(d.node) - time.Since(d.listedAt)
 	current := ttl > 0 && fs.inodes.copyOf(d.node).changed <= d.listed
 	for _, e := range entries {
 		l := dentry{d.node, e.name}

@@ -75,7 +75,7 @@ func (fs *FS) revalidate(f *file, caller fuseconn.Thread) error {
 	if f.useIfCurrent(r, started) {
 		return nil
 	}
-	if r != nil && fs.followsAppends && f.grow(r) {
+	if r != nil && fs.isWritten(f.node) && f.grow(r) {
 		return nil
 	}
 	fs.retries.put(caller, key, r)
@@ -143,7 +143,7 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 	n := fs.inodes.get(in.NodeId)
 	// READ_LOCKOWNER identifies a read with direct I/O. The kernel does not refresh the file's size
 	// before such a read, so check here whether other hosts have appended.
-	if fs.followsAppends && in.ReadFlags&fuse.READ_LOCKOWNER != 0 {
+	if in.ReadFlags&fuse.READ_LOCKOWNER != 0 && fs.isWritten(n) {
 		if err := fs.refreshAttr(n); err != nil {
 			return nil, fs.status("read", n, err)
 		}

@@ -102,7 +102,7 @@ func (fs *FS) CommitLogs() error {
 // SaveDigests first hashes the files that this mount has open for appending, and then the other
 // open files of up to maxDigested bytes. It returns after digestTimeout at the latest.
 func (fs *FS) SaveDigests() {
-	if !fs.followsAppends {
+	if !fs.isWritten(fs.inodes.get(fuse.FUSE_ROOT_ID)) {
 		return
 	}
 	done := make(chan struct{})

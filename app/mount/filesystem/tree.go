@@ -226,7 +226,7 @@ func (t tree) dirTime(dir string) (int64, error) {
 	}
 	if slices.ContainsFunc(items, func(item client.Item) bool { return item.IsPrefix }) {
 		nested, err := t.listKeys(dir, client.Limit(dirTimeKeys))
-		if err != nil && !errors.Is(err, client.ErrWritablePart) { // the directory itself can be read
+		if err != nil {
 			return 0, err
 		}
 		items = append(items, nested...)

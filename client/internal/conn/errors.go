@@ -52,7 +52,6 @@ var (
 	ErrValueLost         = fmt.Errorf("%w: the value was lost", ErrCorrupt)
 	ErrInvalidKey        = fmt.Errorf("%w key", ErrInvalid)
 	ErrKeyTooLong        = fmt.Errorf("%w", ErrInvalidKey)
-	ErrWritablePart      = fmt.Errorf("%w", ErrInvalid)
 	ErrValueTooLarge     = fmt.Errorf("%w: value too large", ErrInvalid)
 
 	ErrUnknownRevision = errors.New("unknown revision")

@@ -93,8 +93,12 @@ func (f *originFinder) confirmed(key []byte) uint64 {
 	return c.version
 }
 
-// describeRecent is like chunk.Reader.Describe, but accepts only descriptions that are confirmed.
+// describeRecent is like chunk.Reader.Describe, but a follower accepts only descriptions that are confirmed.
 func (f *originFinder) describeRecent(ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool) {
+	if f.follower == nil {
+		f.chunks.Describe(ctx, keys, invalidations, willRead)
+		return
+	}
 	for i := range keys {
 		u := keys[i : i+1]
 		if version := f.confirmed(u[0].Key); version != 0 {

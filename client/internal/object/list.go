@@ -133,17 +133,21 @@ func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRe
 	return listing.ReadPage(ctx, cluster, req)
 }
 
-// listOrigin lists a revision or the origin itself, whichever suits q.
-func (f *originFinder) listOrigin(ctx context.Context, q Query, yield func([]Item) bool) error {
-	// Markers are for those who browse directories. They are not part of a dataset.
-	q.markers = f.fixed == nil && len(q.Delimiter) > 0
-	short := len(q.Delimiter) > 0 || (q.Limit > 0 && q.Limit < minRecordedLimit)
-	if f.follower != nil || (f.fixed == nil && short) {
-		return f.listCurrent(ctx, q, yield)
-	}
+func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
 	head, err := f.head(ctx, q.consistency())
 	if err != nil {
 		return err
+	}
+	return f.listAt(ctx, head, q, yield)
+}
+
+// listAt lists a revision or the origin itself, whichever suits q. It records no listing for a writer or
+// of external directories, because a job that polls for checkpoints would create many.
+func (f *originFinder) listAt(ctx context.Context, head *revision.Head, q Query, yield func([]Item) bool) error {
+	short := len(q.Delimiter) > 0 || (q.Limit > 0 && q.Limit < minRecordedLimit)
+	changing := f.cluster.Namespace().WritesBack || head.External.Overlaps(string(q.Prefix))
+	if f.follower != nil || (f.fixed == nil && (short || changing)) {
+		return f.listCurrent(ctx, head, q, yield)
 	}
 	if head.Unconfirmed && !f.reads(head, string(q.Prefix)) { // recording a listing needs a quorum
 		return f.browse(ctx, q, yield)
@@ -159,15 +163,14 @@ func (f *originFinder) listOrigin(ctx context.Context, q Query, yield func([]Ite
 }
 
 // listCurrent lists the head's revision if that covers the prefix, and otherwise the origin.
-func (f *originFinder) listCurrent(ctx context.Context, q Query, yield func([]Item) bool) error {
-	head, err := f.head(ctx, q.consistency())
-	if err != nil {
-		return err
+func (f *originFinder) listCurrent(ctx context.Context, head *revision.Head, q Query, yield func([]Item) bool) error {
+	switch prefix := string(q.Prefix); {
+	case !f.reads(head, prefix):
+		return f.listUnlisted(ctx, q, head.Invalidations, yield)
+	case head.External.Overlaps(prefix):
+		return f.listWithExternal(ctx, head, q, yield)
 	}
-	if f.reads(head, string(q.Prefix)) {
-		return f.listRevision(ctx, head.Snapshot, q, yield)
-	}
-	return f.listUnlisted(ctx, q, head.Invalidations, yield)
+	return f.listRevision(ctx, head.Snapshot, q, yield)
 }
 
 // listed returns the revision from which to list a prefix, and first lists the origin if necessary.
@@ -176,9 +179,6 @@ func (f *originFinder) listCurrent(ctx context.Context, q Query, yield func([]It
 func (f *originFinder) listed(
 	ctx context.Context, prefix []byte, consistency read.Consistency,
 ) (*revision.Snapshot, error) {
-	if err := f.checkOutsideWritable(string(prefix)); err != nil {
-		return nil, err
-	}
 	head, err := f.head(ctx, consistency)
 	if err != nil {
 		return nil, err

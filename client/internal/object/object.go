@@ -1,8 +1,8 @@
 // Package object defines what a key is in each kind of namespace, and reads and writes values.
 //
 // In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
-// of the origin, as a revision lists it or as a node has found it. A writable cache namespace lays
-// records over those objects, and a direct one asks the origin itself. In each case a lookup yields an
+// of the origin, as a revision lists it or as a node has found it. In written directories, records lie
+// over those objects. A direct namespace asks the origin itself. In each case a lookup yields an
 // [Object], which holds a small value itself and the manifest of a large one.
 //
 // An object's bytes can go away while it is being used. Only [Namespace.successor] decides whether that
@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/internal/invalidation"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 // An Object is one version of a key's value.
@@ -112,10 +113,7 @@ func NewNamespace(l Layers) *Namespace {
 	if info.FollowsOrigin() {
 		ns.origin.follower = newFollower(l.Cluster.Nanos, cmp.Or(l.OriginTTL, info.OriginTTL))
 	}
-	ns.finder = ns.origin
-	if info.WritesBack {
-		ns.finder = &writableFinder{cluster: l.Cluster, records: l.Records, origin: ns.origin}
-	}
+	ns.finder = &writableFinder{cluster: l.Cluster, records: l.Records, origin: ns.origin}
 	return ns
 }
 
@@ -139,10 +137,11 @@ func (ns *Namespace) withOrigin(origin *originFinder) *Namespace {
 	return view
 }
 
-// DefaultConsistency returns the level of reads that do not ask for one. Only what a read-only cache
-// namespace or a revision holds can be known without a quorum.
+// DefaultConsistency returns the level of reads that do not ask for one. Only the objects of an origin
+// can be known without a quorum. Written keys are linearizable at that level too.
 func (ns *Namespace) DefaultConsistency() read.Consistency {
-	if _, readOnly := ns.finder.(*originFinder); readOnly {
+	// A writable namespace that is opened by name is used as a store, and not for a dataset.
+	if ns.origin != nil && (!ns.WritesBack() || objecturl.Is(ns.layers.Cluster.Config().Namespace)) {
 		return read.Newest
 	}
 	return read.Linearizable

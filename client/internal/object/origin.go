@@ -1,7 +1,6 @@
 package object
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 
@@ -36,7 +35,7 @@ func (f *originFinder) head(ctx context.Context, consistency read.Consistency) (
 	return &revision.Head{Snapshot: f.fixed}, nil
 }
 
-// reads reports whether a key or prefix is read from the head's revision.
+// reads reports whether the head's revision is used for a key or prefix, apart from external directories.
 func (f *originFinder) reads(head *revision.Head, name string) bool {
 	return f.follower == nil && head.View().Covers(name)
 }
@@ -69,29 +68,35 @@ func (f *originFinder) find(
 ) {
 	head, err := f.head(ctx, opts.Consistency)
 	if err != nil {
-		for i := range results {
-			results[i] = read.Result{Err: err}
-		}
+		failAll(results, err)
 		return
 	}
+	f.findAt(ctx, head, keys, results, willRead)
+}
+
+// findAt is like find for a caller that has read the head.
+func (f *originFinder) findAt(
+	ctx context.Context, head *revision.Head, keys [][]byte, results []read.Result, willRead bool,
+) {
 	names := make([]string, len(keys))
 	for i, key := range keys {
 		names[i] = string(key)
 	}
 	var entries []index.Entry
-	err = head.Read(ctx, func(view index.View) (err error) {
+	err := head.Read(ctx, func(view index.View) (err error) {
 		entries, err = view.Find(ctx, names)
 		return err
 	})
 
-	var unlisted []chunk.Unlisted
-	var positions []int
+	var unlisted, external []int // positions in keys
 	for i, key := range keys {
 		covered := f.reads(head, names[i])
 		r := &results[i]
-		*r = read.Result{Err: cmp.Or(f.cluster.Namespace().CheckKey(key), f.checkOutsideWritable(names[i]))}
+		*r = read.Result{Err: f.cluster.Namespace().CheckKey(key)}
 		switch {
 		case r.Err != nil:
+		case head.External.Contains(names[i]):
+			external = append(external, i)
 		case covered && err != nil:
 			r.Err = err
 		case covered && entries[i].Key == "":
@@ -103,23 +108,32 @@ func (f *originFinder) find(
 		case f.fixed != nil:
 			r.Err = notListed("get", key, f.fixed)
 		default:
-			unlisted = append(unlisted, chunk.Unlisted{Key: key})
-			positions = append(positions, i)
+			unlisted = append(unlisted, i)
 		}
 	}
-	if len(unlisted) == 0 {
-		return
-	}
-	f.describeUnlisted(ctx, unlisted, head.Invalidations, willRead)
-	for j, u := range unlisted {
-		r := &results[positions[j]]
-		r.Err = u.Err
-		if u.Err != nil {
-			continue
+	ask := func(describe describeFunc, positions []int) {
+		if len(positions) == 0 {
+			return
 		}
-		r.Record = f.record(u.Key, index.Entry{Size: u.Size, ModTime: u.ModTime, Version: u.Version})
+		asked := make([]chunk.Unlisted, len(positions))
+		for j, i := range positions {
+			asked[j].Key = keys[i]
+		}
+		f.describeUnlisted(ctx, describe, asked, head.Invalidations, willRead)
+		for j, u := range asked {
+			r := &results[positions[j]]
+			r.Err = u.Err
+			if u.Err == nil {
+				r.Record = f.record(u.Key, index.Entry{Size: u.Size, ModTime: u.ModTime, Version: u.Version})
+			}
+		}
 	}
+	ask((*originFinder).describeRecent, unlisted)
+	ask((*originFinder).revalidate, external)
 }
+
+// A describeFunc is like chunk.Reader.Describe.
+type describeFunc func(f *originFinder, ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool)
 
 func notListed(op string, name []byte, s *revision.Snapshot) error {
 	return fmt.Errorf("%s %q: %w in revision %s", op, name, conn.ErrNotListed, s.ID)
@@ -144,4 +158,10 @@ func (f *originFinder) lost(o *Object) error {
 	return fmt.Errorf(
 		"get %q: %w: %s no longer has the listed version; run kvctl refresh on your URL and read the new revision",
 		o.Key, conn.ErrChanged, f.cluster.Namespace().Origin)
+}
+
+func failAll(results []read.Result, err error) {
+	for i := range results {
+		results[i] = read.Result{Err: err}
+	}
 }

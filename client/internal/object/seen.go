@@ -186,16 +186,12 @@ func parentOf(name string) string {
 	return name[:strings.LastIndexByte(strings.TrimSuffix(name, "/"), '/')+1]
 }
 
-// describeUnlisted is like chunk.Reader.Describe, but uses the listing cache for a single key.
+// describeUnlisted calls describe, but uses the listing cache for a single key.
 func (f *originFinder) describeUnlisted(
-	ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool,
+	ctx context.Context, describe describeFunc, keys []chunk.Unlisted, invalidations uint64, willRead bool,
 ) {
-	describe := f.chunks.Describe
-	if f.follower != nil {
-		describe = f.describeRecent
-	}
 	if f.seen == nil || len(keys) != 1 {
-		describe(ctx, keys, invalidations, willRead)
+		describe(f, ctx, keys, invalidations, willRead)
 		return
 	}
 	u := &keys[0]
@@ -212,7 +208,7 @@ func (f *originFinder) describeUnlisted(
 		asked := time.Now()
 		sequence := f.localWrites.Sequence()
 		results := []chunk.Unlisted{request}
-		describe(ctx, results, invalidations, willRead)
+		describe(f, ctx, results, invalidations, willRead)
 		r := results[0]
 		switch {
 		case r.Err == nil && last != nil && !last.has(r.Version):

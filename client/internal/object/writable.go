@@ -5,19 +5,25 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// writableFinder finds the objects of a writable namespace that has an origin. A key is its written
-// record if it has one, and otherwise what the origin's finder says.
+// writableFinder finds the current objects of a cache namespace. A key is its written record if it has one,
+// and otherwise what the origin's finder says.
 //
-// A record is removed only after the head has come to say the same or something newer. Records are
-// therefore always read before the head.
+// Only keys in the head's written directories can have records, so a lookup of any other needs neither an
+// additional request nor a quorum. A directory that is known to be written stays so.
+//
+// A record is removed only after the head has come to say the same or something newer. A key without a
+// record is therefore looked up in a head that is read afterwards.
 type writableFinder struct {
 	cluster *session.Cluster
 	records *read.Reader
@@ -37,20 +43,67 @@ func (f *writableFinder) consultOrigin(key []byte, r *read.Result) bool {
 	return errors.Is(r.Err, conn.ErrNotFound)
 }
 
-func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
-	var r read.Result
-	r.Record, r.Err = f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), nil, opts)
-	if f.consultOrigin(key, &r) {
-		return f.origin.describe(ctx, key, opts)
+// forRecords returns the level at which to read written directories, of which no node has a mirror.
+func forRecords(c read.Consistency) read.Consistency {
+	if c == read.Newest {
+		return read.Linearizable
 	}
-	return r.Record, r.Err
+	return c
+}
+
+// unwrittenHead returns the current head if isWritten is false for its written directories, and otherwise nil.
+func (f *writableFinder) unwrittenHead(
+	ctx context.Context, consistency read.Consistency, isWritten func(dirset.Set) bool,
+) (*revision.Head, error) {
+	if known := f.origin.revisions.Known(); known != nil && isWritten(known.Written) {
+		return nil, nil
+	}
+	head, err := f.origin.head(ctx, consistency)
+	if err != nil || isWritten(head.Written) {
+		return nil, err
+	}
+	return head, nil
+}
+
+// findUnwritten looks up keys and returns true, unless any of them lies in a written directory.
+func (f *writableFinder) findUnwritten(
+	ctx context.Context, keys [][]byte, results []read.Result, opts read.Options, willRead bool,
+) bool {
+	head, err := f.unwrittenHead(ctx, opts.Consistency, func(written dirset.Set) bool {
+		return len(written) > 0 && slices.ContainsFunc(keys, func(key []byte) bool { return written.Contains(string(key)) })
+	})
+	switch {
+	case err != nil:
+		failAll(results, err)
+	case head == nil:
+		return false
+	default:
+		f.origin.findAt(ctx, head, keys, results, willRead)
+	}
+	return true
+}
+
+func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
+	return f.findOne(ctx, key, nil, opts, !opts.OmitValue)
 }
 
 func (f *writableFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
-	var r read.Result
+	return f.findOne(ctx, key, dst, opts, true)
+}
+
+func (f *writableFinder) findOne(
+	ctx context.Context, key, dst []byte, opts read.Options, willRead bool,
+) (read.Record, error) {
+	keys := [][]byte{key}
+	var results [1]read.Result
+	r := &results[0]
+	if f.findUnwritten(ctx, keys, results[:], opts, willRead) {
+		return r.Record, r.Err
+	}
+	opts.Consistency = forRecords(opts.Consistency)
 	r.Record, r.Err = f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), dst, opts)
-	if f.consultOrigin(key, &r) {
-		return f.origin.lookup(ctx, key, dst, opts)
+	if f.consultOrigin(key, r) {
+		f.origin.find(ctx, keys, results[:], opts, willRead)
 	}
 	return r.Record, r.Err
 }
@@ -58,6 +111,13 @@ func (f *writableFinder) lookup(ctx context.Context, key, dst []byte, opts read.
 func (f *writableFinder) lookupMany(
 	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
 ) {
+	if f.findUnwritten(ctx, keys, results, opts, true) {
+		for i := range results {
+			pack.Store(&results[i])
+		}
+		return
+	}
+	opts.Consistency = forRecords(opts.Consistency)
 	written := make([][]byte, len(keys))
 	for i, key := range keys {
 		if len(key) > 0 { // otherwise the read must fail instead of finding the watermark
@@ -103,11 +163,20 @@ func (f *writableFinder) lost(o *Object) error {
 // watermarks returns the versions up to which write-back keys are clean.
 func (f *writableFinder) watermarks(ctx context.Context, consistency read.Consistency) (layout.Watermarks, error) {
 	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil,
-		read.Options{Consistency: consistency})
+		read.Options{Consistency: forRecords(consistency)})
 	if err != nil && !errors.Is(err, conn.ErrNotFound) {
 		return nil, fmt.Errorf("check whether the bucket has the value: %w", err)
 	}
 	return record.Data, nil
+}
+
+// IsWritten reports whether a prefix is known to overlap a written or external directory.
+func (ns *Namespace) IsWritten(prefix string) bool {
+	if !ns.hasQueue() {
+		return false
+	}
+	head := ns.origin.revisions.Known()
+	return head != nil && (head.Written.Overlaps(prefix) || head.External.Overlaps(prefix))
 }
 
 // dirty reports whether an object was written to the namespace and has not reached its origin yet.
@@ -165,6 +234,17 @@ func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, err
 // list lays each page of write-back keys over a new listing of the origin, which begins after the page
 // was read. It creates no revision, because a job that polls for checkpoints would create many.
 func (f *writableFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	// Markers are for those who browse directories, or move or remove them. They are not part of a dataset.
+	q.markers = len(q.Delimiter) > 0 || f.cluster.Namespace().WritesBack
+	isWritten := func(written dirset.Set) bool { return written.Overlaps(string(q.Prefix)) }
+	head, err := f.unwrittenHead(ctx, q.consistency(), isWritten)
+	if err != nil {
+		return err
+	}
+	if head != nil {
+		return f.origin.listAt(ctx, head, q, yield)
+	}
+	q.Consistency = forRecords(q.Consistency)
 	for {
 		written, err := f.readOverlay(ctx, q)
 		if err != nil {
@@ -182,21 +262,24 @@ func (f *writableFinder) list(ctx context.Context, q Query, yield func([]Item) b
 func (f *writableFinder) merge(
 	ctx context.Context, q Query, written overlay, yield func([]Item) bool,
 ) (more bool, err error) {
+	head, err := f.origin.head(ctx, q.consistency())
+	if err != nil {
+		return false, err
+	}
 	var merged []Item
 	pending := written.items
 	takeWritten := func() {
-		if !pending[0].deleted {
+		if !pending[0].deleted && (q.markers || !pending[0].isMarker()) {
 			merged = append(merged, pending[0].Item)
 		}
 		pending = pending[1:]
 	}
 	more = true
 	below := q
-	below.markers = true // as for write-back keys, so that a directory can be moved or removed entirely
 	if q.Limit > 0 && len(pending) > 0 {
 		below.Limit = 0 // write-back keys may hide any number of items
 	}
-	listErr := f.origin.listCurrent(ctx, below, func(page []Item) bool {
+	listErr := f.origin.listCurrent(ctx, head, below, func(page []Item) bool {
 		for _, it := range page {
 			if written.last != nil && bytes.Compare(it.Key, written.last) > 0 {
 				return false

@@ -101,7 +101,7 @@ func (ns *Namespace) checkDelete(key []byte) error {
 			conn.ErrInvalid, ns.origin.fixed.ID)
 	}
 	return fmt.Errorf("%w: this is a read-only cache of %s; to write, open the URL of a directory with --writable, "+
-		"or with writable=True in Python", conn.ErrInvalid, ns.Info().Origin)
+		"or with writable=True in Python", conn.ErrInvalid, ns.Info().Origin+ns.Info().Prefix)
 }
 
 // Writable reports whether the namespace accepts writes.

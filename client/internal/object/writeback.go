@@ -16,10 +16,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// WritesBack reports whether the namespace is writable and has an origin.
-func (ns *Namespace) WritesBack() bool { return ns.direct != nil || ns.hasQueue() }
+// WritesBack reports whether the client writes to an origin.
+func (ns *Namespace) WritesBack() bool {
+	return ns.direct != nil || (ns.hasQueue() && ns.Info().WritesBack)
+}
 
-// hasQueue reports whether the namespace has an upload queue.
+// hasQueue reports whether the namespace can have dirty changes, by this client or by others.
 func (ns *Namespace) hasQueue() bool {
 	_, ok := ns.finder.(*writableFinder)
 	return ok
@@ -58,6 +60,7 @@ func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(con
 func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progress func(conn.Backlog)) error {
 	var began time.Time
 	var left conn.Backlog
+	var overlaps []uint32
 	for {
 		elapsed := time.Since(began)
 		b, err := ns.backlog(ctx, "flush", req)
@@ -68,6 +71,7 @@ func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progr
 			return err
 		}
 		left = conn.BacklogOf(b)
+		overlaps = append(overlaps, b.GetOverlaps()...)
 		if progress != nil {
 			progress(left)
 		}
@@ -75,7 +79,7 @@ func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progr
 			return fmt.Errorf("flush: %w", left.Loss)
 		}
 		if left.Changes == 0 {
-			return nil
+			return ns.flushOverlaps(ctx, req.GetPrefix(), overlaps, progress)
 		}
 		// An error from before the call may have been remedied since.
 		current := req.Wait && b.GetErrorAgeMs() < elapsed.Milliseconds()
@@ -90,8 +94,22 @@ func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progr
 	}
 }
 
+// flushOverlaps flushes what other namespaces have written under a prefix of this one.
+func (ns *Namespace) flushOverlaps(
+	ctx context.Context, prefix []byte, overlaps []uint32, progress func(conn.Backlog),
+) error {
+	for _, other := range overlaps {
+		req := &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID, Overlap: other, Prefix: prefix, Flush: true}
+		if err := ns.flush(ctx, req, progress); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func (ns *Namespace) backlog(ctx context.Context, op string, req *kvdv1.BacklogRequest) (b *kvdv1.Backlog, err error) {
-	err = ns.callQueue(ctx, op, func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
+	owner := cmp.Or(req.GetOverlap(), req.GetNamespaceId())
+	err = ns.callQueueOf(ctx, owner, op, func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
 		b, err = queue.GetBacklog(ctx, req)
 		return err
 	})
@@ -198,7 +216,7 @@ func (ns *Namespace) rollback(ctx context.Context, r Rollback) (plan *kvdv1.Roll
 
 // Prune makes reads under a prefix see the origin's changes that a refresh has found.
 func (ns *Namespace) Prune(ctx context.Context, prefix []byte) error {
-	if !ns.Info().WritesBack {
+	if ns.origin == nil {
 		return nil
 	}
 	return ns.callQueue(ctx, "refresh", func(ctx context.Context, queue kvdv1.WriteBackClient) error {
@@ -211,11 +229,17 @@ func (ns *Namespace) Prune(ctx context.Context, prefix []byte) error {
 func (ns *Namespace) callQueue(
 	ctx context.Context, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,
 ) error {
+	return ns.callQueueOf(ctx, ns.Info().ID, op, rpc)
+}
+
+func (ns *Namespace) callQueueOf(
+	ctx context.Context, namespace uint32, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,
+) error {
 	if ns.direct != nil {
 		return fmt.Errorf("%s: %w", op, ErrNeedsCluster)
 	}
 	cluster := ns.layers.Cluster
-	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(cluster.Namespace().ID))
+	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(namespace))
 	var originErr error // another node would not do better
 	err := cluster.CallLeader(ctx, op, shard, func(ctx context.Context, r *conn.Remote) error {
 		err := rpc(ctx, r.WriteBack)

@@ -85,7 +85,7 @@ func (s *Store) call(ctx context.Context, op string, rpc func(context.Context, k
 
 // Versioning has a node ask the origin whether it keeps noncurrent versions.
 func (s *Store) Versioning(ctx context.Context) (resp *kvdv1.GetVersioningResponse, err error) {
-	req := &kvdv1.GetVersioningRequest{NamespaceId: s.cluster.Namespace().ID}
+	req := &kvdv1.GetVersioningRequest{NamespaceId: s.cluster.Namespace().ID, Prefix: s.cluster.Namespace().Prefix}
 	err = owner.Call(ctx, s.cluster, "get versioning", nil, func(call *conn.CacheCall) (err error) {
 		resp, err = call.GetVersioning(req)
 		return err

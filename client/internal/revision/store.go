@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -66,6 +67,8 @@ func NewStore(cluster *session.Cluster, records *read.Reader, cacheBytes int) *S
 type Head struct {
 	*Snapshot
 	Invalidations uint64 // see kvdv1.Head
+	// Written and External are as in kvdv1.Head.
+	Written, External dirset.Set
 	// Unconfirmed means that the head comes from a node's copy, because there is no quorum.
 	Unconfirmed bool
 
@@ -103,10 +106,20 @@ func (s *Store) Head(ctx context.Context, consistency read.Consistency) (*Head, 
 	if err := s.awaitCopy(ctx, o); err != nil {
 		return nil, err
 	}
+	if s.cluster.Namespace().WritesBack {
+		// The quorum may be back, and this job may have written to a new directory since the last round. The
+		// nodes hear of that before the write.
+		if err := s.askMirrors(ctx, s.chooseNodes(false)); err != nil {
+			return s.readHead(ctx, read.Linearizable)
+		}
+	}
 	head := *s.newestHead.Load()
 	head.Unconfirmed = s.outage.Load() != nil
 	return &head, nil
 }
+
+// Known returns the newest head that has been read, or nil.
+func (s *Store) Known() *Head { return s.newestHead.Load() }
 
 // readHead reads the head from its shard.
 func (s *Store) readHead(ctx context.Context, consistency read.Consistency) (*Head, error) {
@@ -133,6 +146,8 @@ func (s *Store) openHead(stored *kvdv1.Head, succession uint32) *Head {
 	return &Head{
 		Snapshot:      s.snapshot(stored.GetRevision(), stored.GetParts()),
 		Invalidations: stored.GetInvalidations(),
+		Written:       stored.GetWritten(),
+		External:      stored.GetExternal(),
 		edition:       edition{succession, stored.GetEdition()},
 	}
 }

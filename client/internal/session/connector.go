@@ -24,7 +24,6 @@ type connector struct {
 	lineage         lineage
 	verdicts        verdictBudget
 	topologyUpdates atomic.Uint64
-	writableParts   prefixSet
 }
 
 // memberList is what a session needs of Members.
@@ -114,8 +113,10 @@ func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 	req := &kvdv1.OpenSessionRequest{LayoutVersion: layout.Version, ClientName: c.cfg.ClientName, Topology: true}
 	ns := c.Namespace()
 	req.Timeline = c.cfg.Timeline
+	req.Writable = c.cfg.Writable
 	if ns != nil {
 		req.Timeline = ns.Timeline
+		req.Prefix = ns.Prefix
 	}
 	switch {
 	case !objecturl.Is(c.cfg.Namespace):
@@ -124,7 +125,6 @@ func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 		req.Namespace = ns.Name
 	default:
 		req.Url = c.cfg.Namespace
-		req.Writable = c.cfg.Writable
 	}
 	return req
 }
@@ -181,7 +181,6 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		return err
 	}
 	c.lineage.note(o)
-	c.writableParts.add(o.GetWritableParts().GetPrefixes())
 	k := &Namespace{
 		ID:         o.GetNamespaceId(),
 		Name:       o.GetNamespace(),

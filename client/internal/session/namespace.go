@@ -20,7 +20,7 @@ type Namespace struct {
 	Prefix     string          // of the keys under the URL that the client has asked for, if any
 	Directory  []byte          // what the client declares as a writer: Prefix, or nothing if its URL is derived
 	Origin     string          // empty for a replicated namespace
-	WritesBack bool            // has an origin and is writable
+	WritesBack bool            // has an origin, to which this client writes
 	Unconfined bool            // reads follow symbolic links that leave the origin
 	Timeline   *kvdv1.Timeline // of the client's first session; sent with every change and flush
 	Immutable  bool
@@ -65,7 +65,7 @@ func (ns *Namespace) HashKey(key []byte) (layout.KeyHash, *Shard) {
 
 // StoredKey returns the key under which a write to key is stored.
 func (ns *Namespace) StoredKey(key []byte) []byte {
-	if ns.WritesBack {
+	if ns.Origin != "" {
 		return layout.WriteBackKey(ns.ID, key)
 	}
 	return key

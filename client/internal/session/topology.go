@@ -24,7 +24,6 @@ func (st *stream) listen(s *Session) {
 			if t := e.GetTopology(); t != nil {
 				s.c.applyTopology(s, t)
 			}
-			s.c.writableParts.add(e.GetWritableParts().GetPrefixes())
 		}
 	})
 }

@@ -79,6 +79,7 @@ func TestURLMountInsideANamespace(t *testing.T) {
 	}
 	writeFile(t, c.origin+"/set/train/0", "old")
 	writeFile(t, c.origin+"/set/val/0", "old")
+	kvctl("namespace", "create", url+"/train")
 	kvctl("warm", url+"/train")
 	writeFile(t, c.origin+"/set/train/0", "newer")
 	require.Contains(t, kvctl("refresh", url), "also refreshed "+url+"/train/")
@@ -113,10 +114,11 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 	around := start(t, tempDir(t), nil, "file://"+c.origin)
 	require.FileExists(t, around.path("README"))
 	require.DirExists(t, around.dir)
-	_, err = os.ReadFile(around.path("runs/1/config"))
-	require.ErrorIs(t, err, syscall.EREMOTE)
-	require.Contains(t, around.log(), url+"/ is writable")
-	require.Contains(t, around.log(), "reads in "+url+"/ fail", "the mount has not warned when it started")
+	require.Equal(t, "old", readFile(t, around.path("runs/1/config")))
+	require.NoFileExists(t, around.path("runs/1/next"))
+	writeFile(t, all.path("1/next"), "weights")
+	require.Equal(t, "weights", readFile(t, around.path("runs/1/next")))
+	require.Equal(t, "config\nmodel\nnext\n", shell(t, around.dir, "ls runs/1"))
 	require.NoError(t, c.Kill())
 	require.Contains(t, refused(url), "check the endpoints")
 }

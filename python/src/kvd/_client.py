@@ -77,7 +77,7 @@ class Client:
             of a namespace. A cluster serves a URL through the namespace that covers it, and creates
             one if the token allows that. Without endpoints or a cluster's credentials, the client
             reads a URL through this host's local cache, and each write waits for the bucket.
-        writable: Fail unless the URL can be written, and create its namespace as writable.
+        writable: Allow writes under the URL. Fail unless the token and the bucket permit them.
         endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS). With a namespace's name or a
             cluster's credentials, the default is 127.0.0.1:7400.
         consistency: The guarantee of reads that do not specify one. By default they are
@@ -619,7 +619,7 @@ class Client:
         """Wait until the origin has every write and delete under `prefix` that has returned.
 
         That includes those of other clients. The nodes upload them whether or not anybody waits,
-        and keep them if this call fails. Except in a writable cache namespace, it returns at once.
+        and keep them if this call fails. It also covers what other clients have written.
 
         Args:
             prefix: The keys to wait for.

@@ -291,7 +291,6 @@ class Pool:
         self.timeout_ns: int = settings["timeout"]
         self.cluster = ""  # the cluster's ID
         self.origin = ""  # the URL that the namespace caches, if any
-        self.writable_urls: list[str] = []  # those that overlap a read-only namespace
         self.writes_back = False
         self._closed = False
         self._idle: list[Connection] = []
@@ -408,7 +407,6 @@ class Pool:
             raise LockLostError("lock lost: the kvd-agent helper process exited; release the lock")
         self.cluster = trailer["result"]["cluster"]
         self.origin = trailer["result"]["origin"]
-        self.writable_urls = trailer["result"]["writable_urls"] or []
         self.writes_back = trailer["result"]["writes_back"]
         # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
         self._settings["timeline"] = trailer["result"]["timeline"]

@@ -13,11 +13,7 @@ import threading
 from collections.abc import Callable
 
 from ._client import Client
-from ._errors import DeniedError, InvalidError, NotFoundError, OriginError
-
-# A job that opens files in many directories, without listing their parent, would otherwise make a
-# namespace for each.
-_MAX_SIBLINGS = 8
+from ._errors import InvalidError, NotFoundError, OriginError
 
 
 def to_path(url: str) -> str:
@@ -41,37 +37,28 @@ def _contains(directory: str, path: str) -> bool:
 class Roots:
     """Finds the *root* of a path: the directory whose client serves it.
 
-    A root is the URL of a whole namespace where possible, so that files can be renamed anywhere in
-    it. It is safe for concurrent use.
+    That is the writable directory, or else the widest one that shares the path's cache, so that few
+    clients are needed. Without `widen` it is the path's own, as a tag is unknown above its URL.
+    It is safe for concurrent use.
     """
 
-    def __init__(self, connect: Callable[[str], Client], writable: str | None) -> None:
+    def __init__(self, connect: Callable[[str], Client], writable: str | None, widen: bool) -> None:
         self._connect = connect
+        self._widen = widen
         self._lock = threading.Lock()
-        self._read_only: list[str] = []
-        self._writable = {writable} if writable else set()
+        self._roots = [writable] if writable else []
 
     def find(self, path: str) -> str:
         with self._lock:
-            # A writable root has the latest files, even if a read-only one is narrower.
-            for root in (*self._writable, *self._read_only):
+            for root in self._roots:
                 if _contains(root, path):
                     return root
-            return self._discover(path)
-
-    def forget(self, root: str) -> None:
-        """Ask the cluster again about the paths under a read-only root."""
-        with self._lock:
-            self._read_only = [other for other in self._read_only if other != root]
+            self._roots.append(self._discover(path))
+            return self._roots[-1]
 
     def _discover(self, path: str) -> str:
         if not path.startswith("file:") and "?" in path:  # it would start the URL's parameters
             return self._open_or_missing(posixpath.dirname(path.partition("?")[0]))
-        if len(self._read_only) >= _MAX_SIBLINGS:
-            common = posixpath.commonpath([path, *self._read_only[-_MAX_SIBLINGS:]])
-            if "/" in common:
-                with contextlib.suppress(DeniedError, InvalidError, OriginError):
-                    self._open(common)
         parent = posixpath.dirname(path)
         if "/" not in parent and parent != "file:":  # a bucket
             return self._open_or_missing(path)
@@ -91,13 +78,8 @@ class Roots:
         with self._connect(to_url(directory)) as client:
             assert client.origin is not None  # it was opened by URL
             root = to_path(client.origin)
-            if not _contains(root, directory):  # it is behind a symbolic link
-                if not any(client.list(delimiter="/", limit=1)):
-                    raise NotFoundError(f"{to_url(directory)} is not a directory with files")
-                root = directory
-            if client._pool.writes_back:
-                self._writable.add(root)
-            else:
-                self._read_only.append(root)
-                self._writable.update(map(to_path, client._pool.writable_urls))
-            return root
+            if self._widen and _contains(root, directory):  # not so behind a symbolic link
+                return root
+            if not any(client.list(delimiter="/", limit=1)):
+                raise NotFoundError(f"{to_url(directory)} is not a directory with files")
+            return directory

@@ -80,8 +80,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         batch_size: The number of files that bulk operations transfer at the same time.
         default_block_size, default_cache_type: Defaults for `open`. By default there is no fsspec
             cache, because kvd reads ahead itself.
-        writable: The URL of a directory to open as writable, such as "s3://bucket/runs". It is not
-            needed for one that a cluster already has as writable.
+        writable: The URL of a directory to open as writable, such as "s3://bucket/runs". Other
+            URLs are read-only.
         options: Keyword arguments of `kvd.Client`.
     """
 
@@ -109,7 +109,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._options = {name: options[name] for name in options.keys() - _IGNORED_OPTIONS}
         inspect.signature(Client).bind("namespace", **self._options)  # reject misspelled options
         self._clients: dict[str, Client] = {}
-        self._roots = Roots(self._probe, self._writable)
+        self._roots = Roots(self._probe, self._writable, widen=not options.get("revision"))
         cluster = str(options.get("endpoints") or os.getenv("KVD_ENDPOINTS"))
         self._empty_directories = _empty_directories.setdefault(cluster, set())
         self._timelines = _timelines.setdefault(cluster, {})
@@ -148,9 +148,6 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             yield self._client(root), key
         except (NotFoundError, UnknownNamespaceError) as error:
             raise FileNotFoundError(errno.ENOENT, str(error), path) from error
-        except InvalidError:
-            self._roots.forget(root)  # the path may have become writable
-            raise
 
     def _client(self, root: str) -> Client:
         if root not in self._clients:

@@ -97,6 +97,8 @@ type SessionsConfig struct {
 	RoutesChanged syncutil.Signal
 	Cache         session.Cache
 	Creator       locate.Creator
+	State         locate.State
+	Ownership     session.Ownership
 	Timelines     session.Timelines
 }
 
@@ -113,15 +115,21 @@ func (a *Access) OpenSessions(cfg SessionsConfig) {
 		Stores:         cfg.Stores,
 		Arena:          cfg.Arena,
 		Cache:          cfg.Cache,
-		Watcher:        c.Namespaces,
+		Ownership:      cfg.Ownership,
 		Members:        c.Members,
 		Namespaces:     c.Meta,
 		Timelines:      cfg.Timelines,
-		URLs:           &locate.Finder{Stores: cfg.Stores, Namespaces: c.Meta, Creator: cfg.Creator},
-		Exporter:       a.Exporter,
-		Topology:       a.Topology,
-		Life:           a.cfg.Life,
-		Logger:         a.cfg.Logger,
+		URLs: &locate.Finder{
+			Stores:     cfg.Stores,
+			Namespaces: c.Meta,
+			Grants:     c.Tokens,
+			State:      cfg.State,
+			Creator:    cfg.Creator,
+		},
+		Exporter: a.Exporter,
+		Topology: a.Topology,
+		Life:     a.cfg.Life,
+		Logger:   a.cfg.Logger,
 	})
 	c.Members.OnConflict(func() { a.Sessions.EvictAll("another process has this node's identity") })
 	a.cfg.Metrics.MustRegister(a.Sessions)

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/ownership"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
 	"github.com/kvd-io/kvd/server/internal/cluster"
@@ -24,6 +25,9 @@ import (
 // it stored while it was a member of another cluster.
 const leftoverInterval = time.Minute
 
+// reconcileInterval is how often a node checks that overlapping namespaces know of each other's writes.
+const reconcileInterval = 5 * time.Second
+
 // Config configures Components. All fields except WriteBufferBytes are required.
 type Config struct {
 	Cluster *cluster.Cluster
@@ -31,6 +35,7 @@ type Config struct {
 	Store   *store.Store
 	Cache   *cache.Cache
 	Permits writeback.Permits
+	State   ownership.State
 	// Drives must be open. The caller closes them after the Components.
 	Drives *holder.Drives
 
@@ -67,6 +72,7 @@ type Components struct {
 	Holder    *holder.Service
 	WriteBack *writeback.Service
 	Manager   *pieces.Manager
+	Ownership *ownership.Service
 }
 
 // Open returns the Components, which the caller must close.
@@ -75,6 +81,19 @@ func Open(cfg Config) *Components {
 	c.openPieces()
 	c.openWriteBack()
 	c.openManager()
+	c.Ownership = ownership.New(ownership.Config{
+		Meta:     cfg.Cluster.Meta,
+		Members:  cfg.Cluster.Members,
+		Router:   cfg.Cluster.Router,
+		Dialer:   cfg.Cluster.Peers,
+		Shards:   cfg.Store.Shards,
+		Catalogs: cfg.Cache.Catalogs,
+		Queues:   c.WriteBack,
+		Origins:  cfg.Cache.ReadThrough,
+		Sessions: cfg.Access.Sessions,
+		State:    cfg.State,
+		Logger:   cfg.Logger,
+	})
 	return c
 }
 
@@ -177,6 +196,9 @@ func (c *Components) Start() {
 	c.cfg.Life.Go(c.sweepLeftovers)
 	c.cfg.Life.Go(c.Holder.RunScrubber)
 	c.cfg.Life.Go(c.WriteBack.Run)
+	c.cfg.Life.Go(func(ctx context.Context) {
+		clock.Every(ctx, c.cfg.Clock, reconcileInterval, func() { c.Ownership.Reconcile(ctx) })
+	})
 }
 
 // Tick performs the periodic tasks that never wait for another node. Call it every second.

@@ -1,5 +1,5 @@
-// Package checkpoint keeps the writes to a writable namespace safe until its origin has them, and
-// uploads them. A writable namespace is a write-back cache of a bucket or directory, its origin. A
+// Package checkpoint keeps the writes to a cache namespace safe until its origin has them, and
+// uploads them. A namespace is called writable here once a client has opened it for writing. A
 // training job stalls while it saves a checkpoint, so kvd acknowledges a write as soon as it is
 // durable in the cluster, and uploads it afterwards.
 //
@@ -8,6 +8,7 @@
 //   - Package writeback uploads the queued changes to the origin, in order.
 //   - Package fsm, in the store group, is the Raft state machine that holds the records of all
 //     three.
+//   - Package ownership tells readers where clients write, and keeps overlapping namespaces apart.
 //
 // No other group touches the files of pieces while a node runs.
 //

@@ -121,7 +121,7 @@ func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv
 			continue
 		}
 		u := s.backend().usage(ns)
-		if ns.GetWritable() && p.Allows(meta.RightAdmin, ns) {
+		if ns.HasQueue() && p.Allows(meta.RightAdmin, ns) {
 			u.FencedClients = s.backend().Sessions.FencedClients(ctx, ns)
 		}
 		resp.Namespaces = append(resp.Namespaces, u)
@@ -207,17 +207,33 @@ func (s clusterService) CreateNamespace(
 ) (*kvdv1.CreateNamespaceResponse, error) {
 	origins := newOrigins{backend: s.backend()}
 	create := func(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
-		return s.backend().Meta.CreateNamespace(ctx, req, origins)
+		resp, err := s.backend().Meta.CreateNamespace(ctx, req, origins)
+		if err == nil && !meta.IsForwarded(ctx) {
+			s.backend().Ownership.Inherit(ctx, resp.GetNamespace())
+		}
+		return resp, err
 	}
 	return applyChange(ctx, s.Server, req.GetOrigin() != "", req, create)
 }
 
 // CreateNamespace implements locate.Creator. It creates a namespace while another request is being
 // served, and does not check that the caller is an operator.
-func (s *Server) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRequest) error {
+func (s *Server) CreateNamespace(ctx context.Context, root, url string, writable bool) error {
+	if err := s.backend().State.CheckOrigin(&kvdv1.NamespaceInfo{Origin: root}); err != nil {
+		return err
+	}
+	if err := s.backend().Cache.CheckURL(ctx, root, url, writable); err != nil {
+		return err
+	}
+	req := &kvdv1.CreateNamespaceRequest{Origin: root, OriginChecked: true}
 	_, err := clusterService{Server: s}.CreateNamespace(ctx, req)
 	s.audit(ctx, auth.FromContext(ctx), kvdv1.Cluster_CreateNamespace_FullMethodName, req, err)
 	return err
+}
+
+// AcquirePrefix implements session.Ownership.
+func (s *Server) AcquirePrefix(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error {
+	return s.backend().Ownership.Acquire(ctx, ns, dir)
 }
 
 func (s clusterService) UpdateNamespace(

@@ -109,6 +109,10 @@ var rules = map[string]rule{
 	kvdv1.WriteBack_GetLosses_FullMethodName:       {audience: peers},
 	kvdv1.WriteBack_RestoreLosses_FullMethodName:   {audience: peers},
 
+	kvdv1.Ownership_Change_FullMethodName:      {audience: peers},
+	kvdv1.Ownership_Release_FullMethodName:     {audience: peers},
+	kvdv1.Ownership_FindWriters_FullMethodName: {audience: peers},
+
 	kvdv1.State_Permit_FullMethodName:    {audience: peers},
 	kvdv1.State_Recall_FullMethodName:    {audience: peers},
 	kvdv1.State_MarkClean_FullMethodName: {audience: peers},

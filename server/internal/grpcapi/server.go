@@ -43,6 +43,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cache/revision"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/ownership"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
 	"github.com/kvd-io/kvd/server/internal/cluster/controller"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
@@ -114,6 +115,7 @@ type Backend struct {
 	Cache      *readthrough.Server
 	Revisions  *revision.Service
 	WriteBack  *writeback.Service
+	Ownership  *ownership.Service
 	Pieces     kvdv1.PiecesServer
 	Holder     *holder.Service
 	State      *state.Service
@@ -245,6 +247,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
 	s.registerBackend(r, &kvdv1.WriteBack_ServiceDesc, func(b *Backend) any { return b.WriteBack })
+	s.registerBackend(r, &kvdv1.Ownership_ServiceDesc, func(b *Backend) any { return b.Ownership })
 	s.registerBackend(r, &kvdv1.State_ServiceDesc, func(b *Backend) any { return b.State })
 	s.registerBackend(r, &kvdv1.Access_ServiceDesc, func(b *Backend) any { return b.Sessions })
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})

@@ -228,7 +228,7 @@ func (w *writeStream) start(
 	// batch.
 	put := frame.GetPut()
 	ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId())
-	if ns == nil || ns.GetStorageQuotaBytes() != 0 || ns.GetWritable() {
+	if ns == nil || ns.GetStorageQuotaBytes() != 0 || ns.GetOrigin() != "" {
 		life.Go(func(context.Context) {
 			var resp *kvdv1.WriteResponse
 			err := w.srv.recoverPanic(kvdv1.KV_Write_FullMethodName, func() (err error) {

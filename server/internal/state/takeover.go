@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -10,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
 // skippedIDs is the number of namespace IDs that a cluster leaves unused when it takes over another
@@ -113,7 +115,7 @@ func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) e
 // writes to upload.
 func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 	for _, ns := range t.cfg.Meta.Namespaces.List() {
-		if ns.GetWritable() {
+		if ns.HasQueue() {
 			ids = append(ids, ns.GetId())
 		}
 	}
@@ -230,7 +232,7 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 		// still uploading. The load just before the takeover (final) therefore uses a higher order,
 		// which discards that outdated listing even if the snapshot is unchanged.
 		order := 2 * r.GetSnapshotNumber()
-		if final && ns.GetWritable() {
+		if final && meta.IsOwned(namespaces, ns, "") {
 			order = 2*r.GetNumber() + 1
 		}
 		if err := t.restoreCatalog(ctx, t.store, snapshot, ns, order); err != nil {
@@ -260,6 +262,7 @@ func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.Namesp
 		if t.recovered() && have != nil {
 			ns.PossibleLoss = have.GetPossibleLoss()
 			ns.RolledBack = ns.RolledBack || have.GetRolledBack()
+			ns.Ownership = cmp.Or(have.GetOwnership(), ns.GetOwnership())
 		}
 		queueSurvives := have != nil && r.GetClusterId() == t.cfg.Spec.GetRecoveredFrom()
 		if slices.Contains(r.GetDirty(), ns.GetId()) && !queueSurvives {
@@ -294,7 +297,8 @@ func (t *leaderTerm) restoreCatalog(
 	putIndex := func(id uint64) error {
 		return t.cfg.Catalogs.PutIndex(ctx, ns.GetId(), id, segments.open(ctx, snapshot.GetIndexes()[id]))
 	}
-	if err := t.cfg.Catalogs.Restore(ctx, ns, saved, order, putIndex); err != nil {
+	isWritten := func(prefix string) bool { return meta.IsOwned(snapshot.GetCluster().GetNamespaces(), ns, prefix) }
+	if err := t.cfg.Catalogs.Restore(ctx, ns, saved, order, isWritten, putIndex); err != nil {
 		return fmt.Errorf("load namespace %s: %w", ns.GetName(), err)
 	}
 	return nil
@@ -334,7 +338,8 @@ func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 		return source.supersededIfCollected(ctx, r, err)
 	}
 	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
-	op.Namespaces = slices.DeleteFunc(snapshot.GetCluster().GetNamespaces(), (*kvdv1.NamespaceInfo).GetWritable)
+	namespaces := slices.Clone(snapshot.GetCluster().GetNamespaces())
+	op.Namespaces = slices.DeleteFunc(namespaces, (*kvdv1.NamespaceInfo).GetWritable)
 	if err := t.checkNoOverlap(op.Namespaces); err != nil {
 		return err
 	}
@@ -345,6 +350,12 @@ func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 		if err := t.restoreCatalog(ctx, source, snapshot, ns, 1); err != nil {
 			return source.supersededIfCollected(ctx, r, err)
 		}
+	}
+	// The source's writes, and their losses, remain its own.
+	for _, ns := range op.Namespaces {
+		ns.Ownership = nil
+		ns.PossibleLoss = ""
+		ns.RolledBack = false
 	}
 	return nil
 }

@@ -281,6 +281,7 @@ type KVConfig struct {
 	Limiter   *admission.Limiter
 	Permits   kv.Permits
 	WriteBack kv.WriteBack
+	Ownership kv.Ownership
 	Pieces    kv.Pieces
 	Cache     quota.Cache
 }
@@ -299,6 +300,7 @@ func (s *Store) OpenKV(cfg KVConfig) {
 		Quotas:         s.Quotas,
 		Permits:        cfg.Permits,
 		WriteBack:      cfg.WriteBack,
+		Ownership:      cfg.Ownership,
 		Pieces:         cfg.Pieces,
 		Logger:         s.cfg.Logger,
 		Metrics:        s.cfg.Metrics,

@@ -94,7 +94,7 @@ func (b writableBucket) Delete(ctx context.Context, key, version string) error {
 
 func (b writableBucket) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
 	return b.receipt(ctx, func() (string, error) {
-		return b.writer.createUpload(ctx, b.absolute(w), b.prefix+origin.UploadDir+"/")
+		return b.writer.createUpload(ctx, b.absolute(w), b.prefix+w.TempDir+origin.UploadDir+"/")
 	})
 }
 

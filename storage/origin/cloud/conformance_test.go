@@ -380,7 +380,7 @@ func testHistory(t *testing.T, f fixture) {
 	ctx := t.Context()
 	o := f.open()
 	old := f.changeAll(o)
-	keeps, err := o.KeepsVersions(ctx)
+	keeps, err := o.KeepsVersions(ctx, "")
 	require.NoError(t, err)
 	require.Equal(t, f.versioned, keeps)
 	for _, obj := range old {

@@ -238,7 +238,7 @@ func TestS3VersionPermissions(t *testing.T) {
 		"versionId":  {"s3:GetObjectVersion", origin.ErrDenied},
 	} {
 		server.SetFaults(s3test.Faults{DenyParameter: parameter})
-		_, err := o.KeepsVersions(ctx)
+		_, err := o.KeepsVersions(ctx, "")
 		require.ErrorContains(t, err, c.permission)
 		require.NotContains(t, err.Error(), "changed")
 		got, err := f.readNoncurrent(o, first)

@@ -82,7 +82,7 @@ func (d Dir) Lock(ctx context.Context, role string, log *slog.Logger) (io.Closer
 
 // A Spec says what a mount shows.
 type Spec struct {
-	Namespace string `json:"namespace"`
+	Namespace string `json:"namespace"`          // a name, or a URL without its final slash
 	Prefix    string `json:"prefix,omitempty"`   // empty, or ends in a slash
 	Revision  string `json:"revision,omitempty"` // an ID, never a tag
 	ReadOnly  bool   `json:"read_only,omitempty"`

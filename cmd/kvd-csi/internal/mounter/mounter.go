@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -240,6 +241,8 @@ func (m *mounter) args(e *entry) []string {
 	}
 	if e.spec.ReadOnly {
 		args = append(args, "--read-only")
+	} else if objecturl.Is(e.spec.Namespace) {
+		args = append(args, "--writable")
 	}
 	return append(args, "--", e.spec.Namespace+"/"+e.spec.Prefix, m.cfg.Dir.Point(e.id))
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -59,9 +60,12 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error)
 		empty = false
 	}
 	spec.Namespace = c.Namespace()
-	spec.Prefix = c.Prefix() + spec.Prefix
+	if v.URL != "" {
+		spec.Namespace = strings.TrimSuffix(c.Origin(), "/")
+		spec.Prefix = c.Prefix()
+	}
 	// A job would take a misspelled prefix for an empty dataset. Where kvd takes writes, files may yet come.
-	if empty && spec.Prefix != "" && (spec.Revision != "" || !c.Writable()) {
+	if empty && (v.URL != "" || spec.Prefix != "") && (spec.Revision != "" || !c.Writable()) {
 		return spec, fmt.Errorf("%w %q", errEmptyPrefix, spec.Prefix)
 	}
 	spec.ReadOnly = spec.ReadOnly || !c.Writable()

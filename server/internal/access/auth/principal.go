@@ -90,6 +90,23 @@ func (p Principal) Allows(want meta.Right, ns *kvdv1.NamespaceInfo) bool {
 	return p.Peer || p.Unrestricted || (p.Token != nil && p.Token.AllowsIn(want, ns))
 }
 
+// MayWriteBack reports whether p may change the objects of a namespace's origin. Unless an operator has made the
+// namespace writable, write permission on its name or on all namespaces covers only tags and refreshes.
+func (p Principal) MayWriteBack(ns *kvdv1.NamespaceInfo) bool {
+	if ns.GetWritable() {
+		return p.Allows(meta.RightWrite, ns)
+	}
+	return p.IsOperator() || p.Token.GrantedURL(meta.RightWrite, ns.GetOrigin()) != ""
+}
+
+// RequireWriteBack is like MayWriteBack, but fails with REASON_DENIED.
+func (p Principal) RequireWriteBack(ns *kvdv1.NamespaceInfo) error {
+	if p.MayWriteBack(ns) {
+		return nil
+	}
+	return denied("%v may not write to %s; ask an operator for the grant %[2]s:read,write", p, ns.GetOrigin())
+}
+
 // allowsOn is like Allows for a name or meta.AnyNamespace.
 func (p Principal) allowsOn(want meta.Right, scope string) bool {
 	return p.Peer || p.Unrestricted || (p.Token != nil && p.Token.Allows(want, scope))

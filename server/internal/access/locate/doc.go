@@ -1,39 +1,22 @@
 // Package locate finds the namespace through which a client reads or writes a URL, so that users
 // can name data by its URL in a bucket without creating a namespace first.
 //
-// A cache namespace caches the objects under one URL, its origin. A writable one also accepts
-// writes, and uploads them later. Until then only that namespace shows them, so a job that reached
-// the same objects in another way could resume from an old checkpoint.
+// A cache namespace caches the objects under one URL, its origin. A client can read all of its
+// namespace's memory, so it needs one that lies within its rights. Where that begins, the root of the
+// client's URL, follows from the configuration, and not from who has opened what before:
 //
-// A node resolves a URL when a client opens its first session. That needs no quorum unless a
-// namespace has to be created. [Finder.Find] takes these steps:
+//   - For a caller with a grant on a URL, it is that of its widest such grant, and preferably of one to
+//     write. All of a team's clients thus share a namespace, and see each other's writes at once.
+//   - For an operator, it is the narrowest URL that anyone was granted, so that a warm-up fills the
+//     cache that jobs will read. Without one, it is the bucket or store (Finder.defaultRoot).
+//   - A narrower namespace that an operator has configured takes precedence, if the caller may use it.
+//   - Of the namespaces that these rules consider, one that owns the URL for writing (see package
+//     ownership) comes first, because only it has the writes that are not uploaded yet.
 //
-//  1. If the URL leads through symbolic links, choose between it and its target
-//     (Finder.resolveLinks).
-//  2. Of the namespaces that contain the URL and that the caller may use, choose the writable one,
-//     or else the narrowest (request.choose).
-//  3. If there is none, create one: at the URL for an operator, and at the URL of its grant for any
-//     other caller (Finder.create).
+// A node resolves a URL when a client opens its first session, and creates the root's namespace if
+// necessary. Only that needs a quorum. The client stays in its namespace, so a change of the
+// configuration cannot split a job.
 //
-// The client stays in that namespace, so a narrower one that is created later cannot split a job.
-//
-// A read-only namespace can overlap a writable one, as when checkpoints are saved beside a dataset.
-// Every session of the former is told which of its keys the latter covers ([WritableParts]), when it
-// opens and whenever a namespace is created. The client then refuses to look up or list those keys,
-// except in a revision that its caller has chosen. The notice takes one message from the moment that
-// the session's node learns of the new namespace, whose first write needs several. A node that is cut
-// off from the meta group sends it late, but its clients usually have sessions with other nodes too.
-//
-// # Invariants
-//
-//   - Writable namespaces never overlap. Otherwise two clients could disagree about the latest
-//     version of an object.
-//   - A URL is the origin of at most one read-only and one writable namespace. When all ranks of a
-//     job race to create one on different nodes, one succeeds and the others find its result.
-//
-// Overlap is checked twice when a writable namespace is created. [Overlaps] compares the origins'
-// URLs, in the order of the meta group's log, which settles races. URLs do not reveal links or a
-// bucket's other name, so a node also writes a hidden object through one origin and looks for it
-// through the other. Two creations at the same moment can still overlap if they use different names
-// for one place.
+// A URL is the origin of at most one namespace. When all ranks of a job race to create it on different
+// nodes, one succeeds and the others find its result.
 package locate

@@ -1,14 +1,16 @@
 package locate
 
 import (
+	"cmp"
 	"context"
-	"slices"
+	"fmt"
 	"strings"
 	"time"
 
 	"golang.org/x/sync/singleflight"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -20,6 +22,8 @@ const (
 	// createTimeout limits the creation of a namespace, which continues even if the client stops
 	// waiting.
 	createTimeout = 20 * time.Second
+	// linkTimeout is how long a file system that hangs can keep a client from cached data.
+	linkTimeout = time.Second
 )
 
 // A Location names the namespace that has the objects under a URL, and the prefix of their keys
@@ -27,20 +31,29 @@ const (
 type Location struct {
 	Namespace string
 	Prefix    string // empty or ends in a slash
-	// WritableParts is as [WritableParts] returns it for the list of namespaces that Find has used,
-	// which can be newer than the node's own.
-	WritableParts []string
 }
 
 // Namespaces lists the cluster's namespaces. meta.Client implements it.
 type Namespaces interface {
-	// LatestList returns all namespaces in order of creation. It does not need a quorum.
-	LatestList(context.Context) []*kvdv1.NamespaceInfo
+	// ConfirmedList returns all namespaces in order of creation, and whether a quorum has confirmed them.
+	ConfirmedList(context.Context) ([]*kvdv1.NamespaceInfo, bool)
 }
 
-// A Creator creates a namespace on behalf of the principal in the context. grpcapi.Server implements it.
+// Grants lists the URLs in the cluster's grants. meta.Tokens implements it.
+type Grants interface {
+	GrantedURLs(meta.Right) []string
+}
+
+// State protects the cluster's saved state. state.Service implements it.
+type State interface {
+	// CheckOrigin returns an error if a namespace would overlap the state.
+	CheckOrigin(*kvdv1.NamespaceInfo) error
+}
+
+// A Creator creates namespaces on behalf of the principal in the context. grpcapi.Server implements it.
 type Creator interface {
-	CreateNamespace(context.Context, *kvdv1.CreateNamespaceRequest) error
+	// CreateNamespace creates the namespace at root for a client that opens url, and accesses nothing above that.
+	CreateNamespace(ctx context.Context, root, url string, writable bool) error
 }
 
 // A Finder resolves URLs to namespaces. It is safe for concurrent use. Its errors are gRPC status
@@ -48,9 +61,11 @@ type Creator interface {
 type Finder struct {
 	Stores     []origin.Store
 	Namespaces Namespaces
+	Grants     Grants
+	State      State
 	Creator    Creator
 
-	creating  singleflight.Group // merges concurrent creations of a namespace, by name
+	creating  singleflight.Group // merges concurrent creations of a namespace, by URL
 	resolving singleflight.Group // merges concurrent resolutions of symbolic links, by URL
 }
 
@@ -68,66 +83,125 @@ func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Locati
 	if err := origin.CheckInStores(f.Stores, url); err != nil {
 		return Location{}, rpcerr.Invalid("%v", err)
 	}
-	r := request{caller: auth.FromContext(ctx), writable: writable}
-	all := f.Namespaces.LatestList(ctx)
-	target, err := f.resolveLinks(ctx, all, url, r)
+	all, confirmed := f.Namespaces.ConfirmedList(ctx)
+	r := request{caller: auth.FromContext(ctx), writable: writable, all: all}
+	url, err = f.resolveLinks(ctx, r, url)
 	if err != nil {
 		return Location{}, err
 	}
-	if ns := r.choose(all, target); ns != nil {
-		return locationIn(all, ns, target), nil
-	}
-	if r.caller.IsOperator() {
-		return f.create(ctx, target, target, r)
-	}
-	// Only an operator chooses where a namespace begins. A tenant could otherwise use up the cluster's
-	// namespaces, or begin one at a directory that it then replaces with a link to another tenant's.
-	root := r.grantedURL(url)
+	root := f.root(ctx, r, url)
 	if root == "" {
 		return Location{}, r.errNoGrant(url)
 	}
-	if inWritable(all, target) {
-		return Location{}, r.errNotApart(url)
+	// A reader is better served by a wider namespace than by waiting for a quorum to create its own.
+	ns := r.choose(url, root)
+	if ns.GetOrigin() == root || (ns != nil && !confirmed && !writable) {
+		return Location{Namespace: ns.GetName(), Prefix: url[len(ns.GetOrigin()):]}, nil
 	}
-	return f.create(ctx, root, url, r)
+	return f.create(ctx, r, root, url)
 }
 
-// A request says who looks for a namespace, and what for.
+// A request says who looks for a namespace, what for, and among which.
 type request struct {
 	caller   auth.Principal
 	writable bool
+	all      []*kvdv1.NamespaceInfo
 }
 
-// right returns the rights of which the caller needs one. Checking the right to write at once keeps a job
-// from failing only at its first checkpoint.
-func (r request) right() meta.Right {
+// mayUse reports whether the caller has the rights that it needs in ns. Checking the right to write at once
+// keeps a job from failing only at its first checkpoint.
+func (r request) mayUse(ns *kvdv1.NamespaceInfo) bool {
 	if r.writable {
-		return meta.RightWrite
+		return r.caller.MayWriteBack(ns)
 	}
-	return meta.RightRead | meta.RightWrite
+	return r.caller.Allows(meta.RightRead|meta.RightWrite, ns)
 }
 
-// choose returns the namespace that serves url, or nil. Of those that contain url and suit the request,
-// that is the writable one, or else the narrowest.
-func (r request) choose(all []*kvdv1.NamespaceInfo, url string) *kvdv1.NamespaceInfo {
+// grantedURL returns the URL of the caller's grant that decides the root of url, or "".
+func (r request) grantedURL(url string) string {
+	toWrite := r.caller.Token.GrantedURL(meta.RightWrite, url)
+	if r.writable {
+		return toWrite
+	}
+	return cmp.Or(toWrite, r.caller.Token.GrantedURL(meta.RightRead, url))
+}
+
+// root returns the origin of the namespace that serves url, which may not exist yet, or "" if the caller has no
+// right to any. A tenant never chooses where a namespace begins. It could otherwise use up the cluster's
+// namespaces, or begin one at a directory that it then replaces with a link to another tenant's.
+func (f *Finder) root(ctx context.Context, r request, url string) string {
+	granted := r.grantedURL(url)
+	if r.caller.IsOperator() {
+		granted = f.narrowestGrant(url)
+	} else if granted == "" {
+		return r.choose(url, "").GetOrigin()
+	}
+	root := granted
+	if !f.canBeginAt(granted) {
+		root = narrower(granted, f.defaultRoot(ctx, url))
+	}
+	ns := r.choose(url, root)
+	if ns != nil && (owns(ns, url) || len(ns.GetOrigin()) >= len(root) || (granted == "" && isConfigured(ns))) {
+		return ns.GetOrigin()
+	}
+	return root
+}
+
+func (f *Finder) narrowestGrant(url string) (narrowest string) {
+	for _, granted := range f.Grants.GrantedURLs(meta.RightRead | meta.RightWrite) {
+		if strings.HasPrefix(url, granted) {
+			narrowest = narrower(narrowest, granted)
+		}
+	}
+	return narrowest
+}
+
+// canBeginAt reports whether a URL lies within one bucket and store, and apart from the cluster's state.
+func (f *Finder) canBeginAt(url string) bool {
+	return url != "" && !strings.HasSuffix(url, "://") && origin.CheckInStores(f.Stores, url) == nil &&
+		f.State.CheckOrigin(&kvdv1.NamespaceInfo{Origin: url}) == nil
+}
+
+// defaultRoot returns the widest URL at which a namespace for url can begin: its bucket or store, or, if that has
+// the cluster's state, the widest directory in it that does not.
+func (f *Finder) defaultRoot(ctx context.Context, url string) string {
+	top := origin.Root(ctx, f.Stores, url)
+	for _, dir := range dirset.Ancestors(url[len(top):]) {
+		if f.canBeginAt(top + dir) {
+			return top + dir
+		}
+	}
+	return url // its creation reports the overlap
+}
+
+// narrower returns the narrower of two URLs of which one contains the other. Either may be empty.
+func narrower(a, b string) string { return max(a, b) }
+
+// choose returns the existing namespace that suits url best, or nil. own is the root that the caller's rights
+// give to url, if any.
+func (r request) choose(url, own string) *kvdv1.NamespaceInfo {
+	isTenant := own != "" && !r.caller.IsOperator()
 	var best *kvdv1.NamespaceInfo
-	for _, ns := range all {
+	for _, ns := range r.all {
 		switch {
-		case !contains(ns, url) || !r.caller.Allows(r.right(), ns):
-		case ns.GetWritable():
+		case !contains(ns, url) || !r.mayUse(ns):
+		case isTenant && ns.GetOrigin() != own && !isConfigured(ns): // it serves another grant
+		case owns(ns, url):
 			return ns
-		case !r.writable && len(ns.GetOrigin()) > len(best.GetOrigin()):
+		case len(ns.GetOrigin()) > len(best.GetOrigin()):
 			best = ns
 		}
 	}
 	return best
 }
 
-func (r request) grantedURL(url string) string {
-	if r.caller.Token == nil {
-		return ""
-	}
-	return r.caller.Token.GrantedURL(r.right(), url)
+// isConfigured reports whether ns has a name or a setting that only an operator's creation gives.
+func isConfigured(ns *kvdv1.NamespaceInfo) bool {
+	return !meta.IsUnnamed(ns) || ns.GetWritable() || ns.GetRequireTls() || !ns.GetOneSided()
+}
+
+func owns(ns *kvdv1.NamespaceInfo, url string) bool {
+	return meta.OwnsKey(ns, url[len(ns.GetOrigin()):])
 }
 
 func (r request) errNoGrant(url string) error {
@@ -139,78 +213,43 @@ func (r request) errNoGrant(url string) error {
 		"%v may not %s %s; ask an operator for the grant %[3]s:%s", r.caller, verb, url, rights)
 }
 
-// errNotApart is for a tenant whose grant cannot have a namespace of its own. It does not say what is in
-// the way, which may belong to another tenant.
-func (r request) errNotApart(url string) error {
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-		"%v has a grant for %s, but the grant's URL overlaps one that is reserved for other use; "+
-			"ask an operator for a grant on another URL", r.caller, url)
-}
-
 func contains(ns *kvdv1.NamespaceInfo, url string) bool {
 	return ns.GetOrigin() != "" && strings.HasPrefix(url, ns.GetOrigin())
 }
 
-// inWritable reports whether a writable namespace contains url.
-func inWritable(all []*kvdv1.NamespaceInfo, url string) bool {
-	return slices.ContainsFunc(all, func(ns *kvdv1.NamespaceInfo) bool { return ns.GetWritable() && contains(ns, url) })
-}
-
-// overlapsWritable reports whether a writable namespace contains url or lies inside it.
-func overlapsWritable(all []*kvdv1.NamespaceInfo, url string) bool {
-	return slices.ContainsFunc(all, func(ns *kvdv1.NamespaceInfo) bool {
-		return ns.GetWritable() && objecturl.Overlap(ns.GetOrigin(), url)
-	})
-}
-
-func locationIn(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, url string) Location {
-	return Location{
-		Namespace:     ns.GetName(),
-		Prefix:        strings.TrimPrefix(url, ns.GetOrigin()),
-		WritableParts: WritableParts(all, ns),
-	}
-}
-
-// resolveLinks decides whether to look up a directory under url or under the target of url's
-// symbolic links, and returns the chosen URL. It prefers a URL that overlaps a writable namespace,
-// because only under that spelling are the writes seen that are not yet uploaded. Next it prefers url,
-// if a namespace serves it. Otherwise it returns the target, so that all paths to a directory lead to
-// the same namespace.
-func (f *Finder) resolveLinks(
-	ctx context.Context, all []*kvdv1.NamespaceInfo, url string, r request,
-) (string, error) {
-	if overlapsWritable(all, url) {
-		return url, nil
-	}
-	served := r.choose(all, url) != nil
-	// Unless the links could lead to a writable namespace, cached data is served without asking a file
-	// system that may hang.
-	if served && !overlapsWritable(all, "file:///") {
-		return url, nil
+// resolveLinks returns the target of url's symbolic links, so that all paths to a directory mean the same. It
+// returns url if the caller has no right to the target, or if a grant or a namespace has chosen that spelling.
+func (f *Finder) resolveLinks(ctx context.Context, r request, url string) (string, error) {
+	root := f.root(ctx, r, url)
+	var timeout <-chan time.Time
+	if !r.writable && r.choose(url, root) != nil {
+		timeout = time.After(linkTimeout)
 	}
 	var target string
 	select {
 	case result := <-f.resolving.DoChan(url, func() (any, error) { return origin.FollowLinks(f.Stores, url), nil }):
 		target = result.Val.(string)
+	case <-timeout:
+		return url, nil
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}
-	if served && !overlapsWritable(all, target) {
+	isChosen := !strings.HasPrefix(target, root) && root != f.defaultRoot(ctx, url)
+	if target == url || isChosen || f.root(ctx, r, target) == "" {
 		return url, nil
 	}
 	return target, nil
 }
 
-// create creates a namespace whose origin is root, and returns the location of url in it. If another
-// client has just created a suitable one, it uses that.
-func (f *Finder) create(ctx context.Context, root, url string, r request) (Location, error) {
-	name := meta.DerivedName(root, r.writable)
-	// A creation checks the origin with its requester's credentials, so others cannot share its outcome.
-	key := name + " " + origin.RequesterOf(ctx).ID()
+// create creates the namespace whose origin is root, unless another client has just done so, and returns the
+// location of url in it.
+func (f *Finder) create(ctx context.Context, r request, root, url string) (Location, error) {
+	// A creation checks the URL with its requester's credentials, so others cannot share its outcome.
+	key := fmt.Sprintln(root, url, r.writable, origin.RequesterOf(ctx).ID())
 	result := f.creating.DoChan(key, func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), createTimeout)
 		defer cancel()
-		return nil, f.Creator.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Origin: root, Writable: r.writable})
+		return nil, f.Creator.CreateNamespace(ctx, root, url, r.writable)
 	})
 	var err error
 	select {
@@ -219,30 +258,14 @@ func (f *Finder) create(ctx context.Context, root, url string, r request) (Locat
 	case <-ctx.Done():
 		return Location{}, ctx.Err()
 	}
-	if err != nil && !mayHaveLostRace(err) {
-		return Location{}, err
-	}
-	all := f.Namespaces.LatestList(ctx)
 	if err == nil {
-		return locationIn(all, &kvdv1.NamespaceInfo{Name: name, Origin: root, Writable: r.writable}, url), nil
+		return Location{Namespace: meta.DerivedName(root), Prefix: url[len(root):]}, nil
 	}
-	if ns := r.choose(all, url); ns != nil {
-		return locationIn(all, ns, url), nil
-	}
-	if !r.caller.IsOperator() && rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT {
-		return Location{}, r.errNotApart(url)
+	all, _ := f.Namespaces.ConfirmedList(ctx)
+	for _, ns := range all {
+		if ns.GetOrigin() == root {
+			return Location{Namespace: ns.GetName(), Prefix: url[len(root):]}, nil
+		}
 	}
 	return Location{}, err
-}
-
-// mayHaveLostRace reports whether the creation of a namespace may have failed with err because
-// another client has created the same namespace or an overlapping one.
-func mayHaveLostRace(err error) bool {
-	switch rpcerr.ReasonOf(err) {
-	case kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
-		kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:
-		return true
-	default:
-		return false
-	}
 }

@@ -2,34 +2,70 @@ package locate
 
 import (
 	"context"
+	"errors"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// racedCluster is a cluster in which another client creates a writable namespace first.
+// racedCluster is a cluster in which another client always creates a namespace first.
 type racedCluster struct {
-	Overlaps
 	namespaces []*kvdv1.NamespaceInfo
 }
 
-func (c *racedCluster) LatestList(context.Context) []*kvdv1.NamespaceInfo { return c.namespaces }
-
-func (c *racedCluster) CreateNamespace(_ context.Context, req *kvdv1.CreateNamespaceRequest) error {
-	c.namespaces = []*kvdv1.NamespaceInfo{{Name: "runs", Origin: "s3://b/runs/", Writable: true}}
-	return c.CheckApart(c.namespaces, &kvdv1.NamespaceInfo{Name: "new", Origin: req.GetOrigin(), Writable: true})
+func (c *racedCluster) ConfirmedList(context.Context) ([]*kvdv1.NamespaceInfo, bool) {
+	return c.namespaces, true
 }
 
-func TestFindUsesTheNamespaceThatWonTheRace(t *testing.T) {
-	stores := []origin.Store{{URL: "s3://"}}
-	c := &racedCluster{}
-	f := &Finder{Stores: stores, Namespaces: c, Creator: c}
-	operator := auth.NewContext(t.Context(), auth.Principal{Unrestricted: true})
-	location, err := f.Find(operator, "s3://b/runs/1", true)
-	require.NoError(t, err)
-	require.Equal(t, Location{Namespace: "runs", Prefix: "1/"}, location)
+func (*racedCluster) GrantedURLs(meta.Right) []string {
+	return []string{"s3://b/team/", "s3://b/team/guest/"}
+}
+
+func (*racedCluster) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
+	if objecturl.Overlap(ns.GetOrigin(), "s3://ops/kvd/state/") {
+		return errors.New("overlaps the state")
+	}
+	return nil
+}
+
+func (c *racedCluster) CreateNamespace(_ context.Context, root, _ string, _ bool) error {
+	c.namespaces = append(c.namespaces, &kvdv1.NamespaceInfo{Name: meta.DerivedName(root), Origin: root, OneSided: true})
+	return errors.New("exists")
+}
+
+func TestRootDoesNotDependOnWhoCameFirst(t *testing.T) {
+	operator := auth.Principal{Unrestricted: true}
+	tenant := func(url string) auth.Principal {
+		info := &kvdv1.TokenInfo{Grants: []*kvdv1.Grant{{Namespace: url, Read: true}}}
+		return auth.Principal{Token: &meta.Token{Record: &kvdv1.TokenRecord{Info: info}}}
+	}
+	cases := []struct {
+		caller       auth.Principal
+		root, prefix string
+	}{
+		{operator, "s3://b/", "runs/1/"},
+		{operator, "s3://b/team/", "data/"},
+		{operator, "s3://b/team/guest/", "data/"},
+		{tenant("s3://b/team/"), "s3://b/team/", "guest/data/"},
+		{tenant("s3://b/team/guest/"), "s3://b/team/guest/", "data/"},
+		{tenant("s3://"), "s3://b/", "team/data/"},
+		{operator, "s3://ops/data/", "train/"},
+		{tenant("s3://ops/"), "s3://ops/kvd/logs/", "1/"},
+	}
+	for first := range cases {
+		c := &racedCluster{}
+		f := &Finder{Stores: []origin.Store{{URL: "s3://"}}, Namespaces: c, Grants: c, State: c, Creator: c}
+		for _, want := range slices.Concat(cases[first:], cases) {
+			location, err := f.Find(auth.NewContext(t.Context(), want.caller), want.root+want.prefix, false)
+			require.NoError(t, err)
+			require.Equal(t, Location{Namespace: meta.DerivedName(want.root), Prefix: want.prefix}, location)
+		}
+	}
 }

@@ -1,10 +1,10 @@
 package session
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -32,10 +33,10 @@ type Cache interface {
 	Table(namespace uint32) *kvdv1.IndexTable
 }
 
-// A NamespaceWatcher reports new namespaces. meta.Namespaces implements it.
-type NamespaceWatcher interface {
-	// Watch returns all namespaces, and a channel that is closed when one is created.
-	Watch() ([]*kvdv1.NamespaceInfo, <-chan struct{})
+// Ownership decides which namespace may write where. grpcapi.Server implements it.
+type Ownership interface {
+	// AcquirePrefix makes a namespace the owner of a directory, or returns a status error.
+	AcquirePrefix(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error
 }
 
 // Timelines says which clients of writable namespaces are fenced. state.Service implements it.
@@ -62,7 +63,7 @@ type Config struct {
 
 	Arena      *arena.Arena
 	Cache      Cache
-	Watcher    NamespaceWatcher
+	Ownership  Ownership
 	Members    Membership
 	Namespaces auth.Namespaces
 	Timelines  Timelines
@@ -95,6 +96,13 @@ func (m *Manager) Count() int { return m.sessions.count() }
 // OpenNamespaces returns the IDs of the writable namespaces in which a client that may write has a
 // session.
 func (m *Manager) OpenNamespaces() []uint32 { return m.sessions.openNamespaces() }
+
+// HasWriter reports whether a client has opened any key with a prefix for writing.
+func (m *Manager) HasWriter(namespace uint32, prefix string) bool {
+	return slices.ContainsFunc(m.sessions.all(), func(s *session) bool {
+		return s.namespace.GetId() == namespace && s.writer.Load() && objecturl.Overlap(s.directory, prefix)
+	})
+}
 
 // EvictAll ends all sessions and sends the given reason to their clients. It does not wait for them
 // to close.
@@ -139,7 +147,11 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 
 func (m *Manager) locationOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Location, error) {
 	if req.GetUrl() == "" {
-		return locate.Location{Namespace: req.GetNamespace()}, nil
+		prefix := req.GetPrefix()
+		if len(prefix) > meta.MaxURLBytes || prefix != dirset.Dir(prefix) {
+			return locate.Location{}, rpcerr.Invalid("the prefix is not one that a node has issued")
+		}
+		return locate.Location{Namespace: req.GetNamespace(), Prefix: prefix}, nil
 	}
 	return m.cfg.URLs.Find(ctx, req.GetUrl(), req.GetWritable())
 }
@@ -173,9 +185,16 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if err != nil {
 		return err
 	}
+	asksToWrite := req.GetWritable() && ns.GetOrigin() != ""
+	if asksToWrite {
+		if err := p.RequireWriteBack(ns); err != nil {
+			return err
+		}
+	}
+	writable := asksToWrite || ns.GetWritable()
 	timeline := req.GetTimeline()
 	// Another node opens a session only to read this one's memory.
-	if timeline == nil && ns.GetWritable() && !auth.ClaimsPeer(ctx) {
+	if timeline == nil && writable && !auth.ClaimsPeer(ctx) {
 		if timeline, err = m.cfg.Timelines.NewTimeline(ctx, ns); err != nil {
 			return err
 		}
@@ -185,9 +204,16 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return err
 	}
 	defer m.sessions.close(s)
-	s.writer.Store(ns.GetWritable() && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns))
-	s.directory = cmp.Or(location.Prefix, req.GetPrefix())
+	s.directory = location.Prefix
+	s.writer.Store(writable && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns))
 	s.timeline.Store(timeline)
+	// The session must count as a writer first, or another namespace could take the prefix back at once. Later
+	// sessions name no URL, so that a client that has lost its prefix can still read.
+	if asksToWrite && req.GetUrl() != "" {
+		if err := m.cfg.Ownership.AcquirePrefix(ctx, ns, location.Prefix); err != nil {
+			return err
+		}
+	}
 	// If another process is running with this node's identity, no session may stay open. Detecting
 	// such a process ends the sessions in m.sessions (see EvictAll), so this check must come after
 	// the session is added. In the opposite order, a detection between the two steps would leave
@@ -210,7 +236,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		Namespace:      meta.PreferredName(ns),
 		Prefix:         location.Prefix,
 		Origin:         ns.GetOrigin(),
-		Writable:       ns.GetWritable(),
+		Writable:       writable,
 		Immutable:      ns.GetImmutable(),
 		OneSided:       ns.GetOneSided() && s.canRead,
 		Shards:         spec.GetShards(),
@@ -226,12 +252,10 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		MembersVersion: version,
 	}
 	opened.Timeline = timeline
-	parts, namespaceCreated := m.writableParts(ns)
-	opened.WritableParts = &kvdv1.WritableParts{Prefixes: append(parts, location.WritableParts...)}
 	opened.Unconfined = origin.IsUnconfined(m.cfg.Stores, ns.GetOrigin())
 	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()
-	if ns.GetWritable() {
+	if writable {
 		opened.MaxNameBytes = uint32(origin.Locate(m.cfg.Stores, ns.GetOrigin()).MaxNameSize())
 	}
 	if m.cfg.Cache != nil && opened.GetOneSided() {
@@ -240,7 +264,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Opened{Opened: opened}}); err != nil {
 		return err
 	}
-	reason := m.serve(s, req.GetTopology(), sent, namespaceCreated, stream)
+	reason := m.serve(s, req.GetTopology(), sent, stream)
 	if reason == "" {
 		return nil
 	}
@@ -424,22 +448,10 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	return resp, nil
 }
 
-// writableParts returns the prefixes of ns that writable namespaces cover, and a channel that is closed
-// when there may be more.
-func (m *Manager) writableParts(ns *kvdv1.NamespaceInfo) ([]string, <-chan struct{}) {
-	if ns.GetOrigin() == "" || ns.GetWritable() {
-		return nil, nil
-	}
-	all, created := m.cfg.Watcher.Watch()
-	return locate.WritableParts(all, ns), created
-}
-
 // serve blocks until the session ends. If the client has subscribed to topology changes, it streams
 // those after the given sequence number. It returns the node's reason for ending the session, or ""
 // if the stream ended first.
-func (m *Manager) serve(
-	s *session, subscribed bool, sent uint64, namespaceCreated <-chan struct{}, stream kvdv1.Access_OpenSessionServer,
-) string {
+func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.Access_OpenSessionServer) string {
 	ended := stream.Context().Done()
 	if subscribed {
 		// Sending an event blocks if the client stops reading the stream, and this function then
@@ -475,13 +487,6 @@ func (m *Manager) serve(
 			return s.evictReason
 		case <-m.cfg.Life.Stopping():
 			return "the node is shutting down"
-		case <-namespaceCreated:
-			var parts []string
-			parts, namespaceCreated = m.writableParts(s.namespace)
-			event := &kvdv1.SessionEvent_WritableParts{WritableParts: &kvdv1.WritableParts{Prefixes: parts}}
-			if len(parts) > 0 && stream.Send(&kvdv1.SessionEvent{Event: event}) != nil {
-				return ""
-			}
 		case <-more:
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
@@ -53,6 +54,11 @@ func (c Catalog) Next() uint64 {
 // Invalidate makes nodes forget the sizes and versions that they have cached for objects outside
 // any listed prefix, and ask the origin again.
 func (c Catalog) Invalidate() { c.Head.Invalidations++ }
+
+// IsExternal reports whether a key lies in a directory that another namespace writes to.
+func (c Catalog) IsExternal(key []byte) bool {
+	return dirset.Set(c.GetHead().GetExternal()).Contains(string(key))
+}
 
 // Revision returns the revision with an ID, or nil.
 func (c Catalog) Revision(id string) *kvdv1.Revision {

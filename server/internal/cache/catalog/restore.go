@@ -39,7 +39,8 @@ func (c Catalog) Portable() *kvdv1.Catalog {
 // order makes restores idempotent: Restore does nothing if one with the same or a higher order has
 // completed.
 func (s *Store) Restore(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, saved *kvdv1.Catalog, order uint64, putIndex func(id uint64) error,
+	ctx context.Context, ns *kvdv1.NamespaceInfo, saved *kvdv1.Catalog, order uint64,
+	isWritten func(prefix string) bool, putIndex func(id uint64) error,
 ) error {
 	from := New()
 	if saved != nil {
@@ -73,7 +74,7 @@ func (s *Store) Restore(
 		if c.Restored < order {
 			c.Restored = order
 			c.IncomingIndexes = nil
-			c.restore(from, ns.GetWritable(), time.Now())
+			c.restore(from, isWritten, time.Now())
 		}
 		return nil
 	})
@@ -85,7 +86,7 @@ func (s *Store) Restore(
 // A writable namespace is left with nothing listed. Its saved listings lack the objects that were
 // uploaded later, and the replicated records of those writes were lost with the old cluster. A
 // training job that trusted the listings would resume from an old checkpoint.
-func (c Catalog) restore(saved Catalog, writable bool, now time.Time) {
+func (c Catalog) restore(saved Catalog, isWritten func(prefix string) bool, now time.Time) {
 	c.Sequence = max(c.Sequence, saved.Sequence)
 	c.PeriodicRefreshUnixMs = saved.PeriodicRefreshUnixMs
 	c.Head.Invalidations = max(c.Head.Invalidations, saved.Head.Invalidations) + restoredInvalidations
@@ -107,7 +108,8 @@ func (c Catalog) restore(saved Catalog, writable bool, now time.Time) {
 	}
 	c.Tags = maps.Clone(saved.Tags)
 	c.Listings = nil
-	if head := saved.Current(); head != nil && !writable {
+	outdated := slices.ContainsFunc(saved.Listings, func(l *kvdv1.Listing) bool { return isWritten(string(l.Prefix)) })
+	if head := saved.Current(); head != nil && !outdated {
 		c.Publish(head, saved.PartsOf(head), now)
 		c.Listings = proto.CloneOf(saved.Catalog).Listings
 	}

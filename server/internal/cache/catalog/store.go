@@ -193,7 +193,7 @@ func (c Catalog) CheckSize() error {
 // Watermark returns the Raft log index up to which a namespace's writes have been uploaded to its
 // origin, or zero if the namespace is not writable.
 func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64, error) {
-	if !ns.GetWritable() {
+	if !ns.HasQueue() {
 		return 0, nil
 	}
 	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: layout.WatermarkKey(ns.GetId())})

@@ -46,7 +46,8 @@ import (
 //     count where necessary; see the callers of catalog.Catalog.Invalidate.
 //   - A client reports that the described version is gone from the origin, and the node confirms
 //     that the cluster does not have all of its chunks either (isUnreadable).
-//   - The node is configured to follow its origins, and the client asks it to revalidate.
+//   - The node is configured to follow its origins, or another namespace writes to the key's
+//     directory, and the client asks it to revalidate.
 //
 // Suppose that the count is 7 when a lookup begins, and that the origin's answer is delayed.
 // Meanwhile a user overwrites the object and runs a refresh, which raises the count to 8. The
@@ -91,7 +92,6 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	for i := range positions {
 		positions[i] = i
 	}
-	opts := describeOptions{read: req.GetRead(), revalidate: req.GetRevalidate() && s.cfg.FollowsOrigins}
 	WithHeartbeats(stream, nil, func() {
 		if err = s.syncInvalidations(ctx, st, req.GetInvalidations()); err != nil {
 			return
@@ -102,6 +102,8 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 				resp.Results[i] = st.attributes(ctx, key.GetKey(), key.GetAttributes())
 				return
 			}
+			opts := describeOptions{read: req.GetRead()}
+			opts.revalidate = req.GetRevalidate() && s.mayRevalidate(ctx, st.namespace, key.GetKey())
 			d, err := s.describe(ctx, st, key, opts)
 			result := &kvdv1.DescribeResponse_Result{
 				Found:          err == nil,
@@ -119,6 +121,16 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 		return err
 	}
 	return stream.Send(resp)
+}
+
+// mayRevalidate reports whether a client may replace the description that all others read. In doubt it may,
+// because it would otherwise miss a flushed write.
+func (s *Service) mayRevalidate(ctx context.Context, namespace uint32, key []byte) bool {
+	if s.cfg.FollowsOrigins {
+		return true
+	}
+	c, err := s.cfg.Catalogs.Search(ctx, namespace, func(c catalog.Catalog) bool { return c.IsExternal(key) })
+	return err != nil || c.IsExternal(key)
 }
 
 // syncInvalidations brings st.invalidations up to date. That counter rises whenever the namespace's

@@ -262,7 +262,7 @@ func (s *Service) GetVersioning(req *kvdv1.GetVersioningRequest, stream kvdv1.Ca
 	ctx, cancel := context.WithTimeout(stream.Context(), versioningTimeout)
 	defer cancel()
 	resp := &kvdv1.GetVersioningResponse{Done: true}
-	WithHeartbeats(stream, nil, func() { resp.Enabled, err = st.origin.raw.For(ctx).KeepsVersions(ctx) })
+	WithHeartbeats(stream, nil, func() { resp.Enabled, err = st.origin.raw.For(ctx).KeepsVersions(ctx, req.GetPrefix()) })
 	if err != nil {
 		resp.Doubt = ItemError(err).GetMessage()
 	}

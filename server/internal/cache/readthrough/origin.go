@@ -11,6 +11,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -130,6 +132,55 @@ func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) erro
 		}
 		return o.Check(ctx)
 	})
+}
+
+// CheckURL returns a status error unless this node can read url through a new namespace at root. The URL may
+// have no objects, and for a writer, the root may be a directory that does not exist yet.
+func (s *Service) CheckURL(ctx context.Context, root, url string, writable bool) error {
+	return s.check(ctx, &kvdv1.NamespaceInfo{Origin: root}, func(ctx context.Context, o *origin.Origin) error {
+		err := o.CheckPrefix(ctx, url[len(root):])
+		if errors.Is(err, origin.ErrEmpty) || (writable && errors.Is(err, origin.ErrNoDir)) {
+			return nil
+		}
+		return err
+	})
+}
+
+// PrepareDir implements ownership.Origins.
+func (s *Service) PrepareDir(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, dir string, all []*kvdv1.NamespaceInfo,
+) error {
+	part := writablePart(ns, dir)
+	// The directory is opened by its own URL below, which confines links only to the store.
+	err := s.check(ctx, ns, func(ctx context.Context, o *origin.Origin) error {
+		if err := o.CheckLinks(ctx, dir, origin.PutChange); err != nil {
+			return fmt.Errorf("%w: write to %s: %w", origin.ErrDenied, part.GetOrigin(), err)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if err := s.CheckOrigin(ctx, part); err != nil {
+		return err
+	}
+	alias, err := s.FindAlias(ctx, part, all)
+	if err != nil {
+		return err
+	}
+	if alias != nil {
+		return rpcerr.Invalid("%s is already written under another URL, such as through a symbolic link, "+
+			"and neither would see the other's writes; use that URL", part.GetOrigin())
+	}
+	return s.check(ctx, part, func(ctx context.Context, o *origin.Origin) error { return o.Mark(ctx, s.MarkID(ns)) })
+}
+
+// writablePart describes a directory of ns as a writable namespace with the same mark.
+func writablePart(ns *kvdv1.NamespaceInfo, dir string) *kvdv1.NamespaceInfo {
+	part := proto.CloneOf(ns)
+	part.Origin += dir
+	part.Writable = true
+	return part
 }
 
 // check calls f with the origin of a new namespace, limits its time, and converts its error to a

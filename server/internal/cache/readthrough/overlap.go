@@ -9,6 +9,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -31,8 +32,13 @@ func (s *Service) FindAlias(
 		// A bucket has no symbolic links, so two origins in the same bucket overlap only if their
 		// names show it.
 		sameBucket := bucket != "" && bucket == origin.Locate(s.cfg.Stores, other.GetOrigin()).Bucket
-		if other.GetWritable() && other.GetOrigin() != ns.GetOrigin() && !sameBucket {
-			candidates = append(candidates, other)
+		if sameBucket || other.GetId() == ns.GetId() {
+			continue
+		}
+		for _, dir := range other.GetOwnership().GetMarked() {
+			if !objecturl.Overlap(other.GetOrigin()+dir, ns.GetOrigin()) {
+				candidates = append(candidates, writablePart(other, dir))
+			}
 		}
 	}
 	if len(candidates) == 0 {

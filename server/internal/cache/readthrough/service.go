@@ -183,7 +183,7 @@ func (s *Service) OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 // the given memory limit instead of the one that the cache's reads share.
 func (s *Service) OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error) {
 	open := origin.Open
-	if ns.GetWritable() {
+	if ns.HasQueue() || meta.IsUnnamed(ns) { // a grant's URL may be empty until its first write
 		open = origin.OpenWritable
 	}
 	o, err := open(s.cfg.Stores, ns.GetOrigin(), memory)

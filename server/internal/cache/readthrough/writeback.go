@@ -73,7 +73,7 @@ func (w writeBackChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bo
 	c.index = wanted.GetIndex()
 	c.size = int(wanted.GetSize())
 	c.key = layout.MakeCacheKey(c.upload, c.index)
-	return c.written() && c.index >= 0 && w.store.info.GetWritable()
+	return c.written() && c.index >= 0 && w.store.info.GetOrigin() != ""
 }
 
 func (w writeBackChunks) copyOf(c *chunk) Copy {

@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -195,9 +196,9 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 	}
 	current := c.PartsOf(c.Current())
 	// An empty listing of a prefix that was never listed is normally not published. The exception
-	// is a refresh of a writable namespace. Its origin usually starts empty, and the listing lets
+	// is a refresh of a prefix that is opened for writing. It usually starts empty, and the listing lets
 	// clients learn that a key does not exist even while the origin is down.
-	keepEmpty := job.Kind == kvdv1.Job_KIND_REFRESH && p.run.ns.GetWritable()
+	keepEmpty := job.Kind == kvdv1.Job_KIND_REFRESH && meta.OwnsAll(p.run.ns, string(job.Prefix))
 	isEmpty := listed.Objects == 0 && listed.Skipped == 0
 	if isEmpty && !keepEmpty && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
 		// The user may not have put the dataset in the origin yet. If the empty listing were
@@ -277,7 +278,7 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 		progress.Changed = n.changed
 		progress.Removed = n.removed
 	})
-	if 2*n.removed > n.before && p.run.ns.GetWritable() {
+	if 2*n.removed > n.before && p.run.ns.HasQueue() {
 		deleted, err := p.countDeleted(ctx, before, after)
 		if err != nil && !errors.Is(err, index.ErrDamaged) {
 			return err

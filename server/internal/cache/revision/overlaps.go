@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
-// FindOverlaps implements kvdv1.RevisionsServer. It returns the other, read-only namespaces that
+// FindOverlaps implements kvdv1.RevisionsServer. It returns the other namespaces that
 // cache objects under the requested prefix of a namespace's origin, so that a client can refresh
 // them too.
 //
@@ -28,7 +28,7 @@ func (s *Service) FindOverlaps(
 	caller := auth.FromContext(ctx)
 	resp := &kvdv1.FindOverlapsResponse{}
 	for _, other := range all {
-		if other.GetId() == ns.GetId() || other.GetOrigin() == "" || other.GetWritable() {
+		if other.GetId() == ns.GetId() || other.GetOrigin() == "" {
 			continue
 		}
 		prefix, overlaps := objecturl.Intersect(ns.GetOrigin()+string(req.GetPrefix()), other.GetOrigin())

@@ -39,7 +39,7 @@ const maxPrefault = 64 << 20
 func (s *Service) Prefault(namespaces []*kvdv1.NamespaceInfo) {
 	var newest *kvdv1.NamespaceInfo
 	for _, ns := range namespaces {
-		if ns.GetWritable() && ns.GetId() > newest.GetId() {
+		if ns.HasQueue() && ns.GetId() > newest.GetId() {
 			newest = ns
 		}
 	}

@@ -11,7 +11,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
@@ -29,13 +28,11 @@ const (
 	listedDirectories = 1000
 )
 
-// GetBacklog implements kvdv1.WriteBackServer. It describes a namespace's backlog, which is the
+// ownBacklog describes a namespace's backlog, which is the
 // part of its upload queue that the request selects. It refuses the flush of a fenced client.
-func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
-	ns, err := s.authorize(ctx, meta.RightRead|meta.RightWrite, req.GetNamespaceId())
-	if err != nil {
-		return nil, err
-	}
+func (s *Service) ownBacklog(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
+) (*kvdv1.Backlog, error) {
 	if ns.GetPossibleLoss() != "" {
 		// The cached record of the namespace may be outdated. Reading the latest one lets a flush
 		// succeed right after an operator has acknowledged a possible loss of writes.

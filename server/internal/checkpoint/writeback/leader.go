@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -9,6 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -75,6 +77,13 @@ func (l *leader) Describe(ctx context.Context, key string) (layout.Description, 
 	c, err := l.cfg.Catalogs.Read(ctx, l.ns.GetId())
 	if err != nil {
 		return layout.Description{}, err
+	}
+	if c.IsExternal([]byte(key)) {
+		obj, err := l.origin.Stat(ctx, key)
+		if errors.Is(err, origin.ErrNotFound) {
+			return layout.Description{}, nil
+		}
+		return layout.Description{Size: obj.Size, ModTime: readthrough.ModTime(obj), Version: obj.Version}, err
 	}
 	view := l.viewOf(c)
 	if !view.Covers(key) {

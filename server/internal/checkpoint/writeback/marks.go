@@ -64,7 +64,7 @@ func (s *Service) watchMarks(ctx context.Context) {
 	seen := map[uint32]time.Time{}
 	for {
 		for _, ns := range s.cfg.Namespaces.List() {
-			due := ns.GetWritable() && time.Since(seen[ns.GetId()]) >= markCheckInterval
+			due := ns.HasQueue() && time.Since(seen[ns.GetId()]) >= markCheckInterval
 			// An error is ignored here, because an upload to the origin makes the same check, and
 			// reports its failure.
 			if due && s.checkMark(ctx, ns) == nil {

@@ -6,7 +6,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/kv"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -39,10 +38,6 @@ func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv
 		}
 		return rpcerr.Invalid("unknown resolution %d; overwrite or discard", req.GetResolution())
 	})
-}
-
-func (s *Service) authorizeWriter(ctx context.Context, namespace uint32) (*kvdv1.NamespaceInfo, error) {
-	return s.authorize(ctx, meta.RightWrite, namespace)
 }
 
 // Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of the lost
@@ -119,7 +114,7 @@ func unacknowledgedError(ns *kvdv1.NamespaceInfo, unresolved []*kvdv1.Loss) erro
 //
 // A rollback empties the queue as uploads do, so b must have been read before.
 func (s *Service) addLosses(ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest, b *kvdv1.Backlog) error {
-	r := s.localReplica(ns)
+	r := s.cfg.Replicas.Get(s.shardOf(ns))
 	if r == nil || r.ServedTerm() == 0 {
 		return rpcerr.NoReplica(s.shardOf(ns))
 	}
@@ -140,7 +135,7 @@ func (s *Service) addLosses(ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest, 
 	}
 	known := req.GetTimeline().GetLastRollback()
 	switch {
-	case !req.GetFlush():
+	case !req.GetFlush(), req.GetTimeline() == nil: // a client that only reads has none
 		return nil
 	case known > losses.GetLastRollback():
 		return rpcerr.Fenced("its namespace was dropped")

@@ -78,6 +78,10 @@ type Meta interface {
 	// unavailable.
 	Latest(context.Context, *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo
 	UpdateNamespace(context.Context, *kvdv1.UpdateNamespaceRequest) (*kvdv1.UpdateNamespaceResponse, error)
+	// ConfirmedList returns all namespaces, and whether a quorum has confirmed them.
+	ConfirmedList(context.Context) ([]*kvdv1.NamespaceInfo, bool)
+	// Await waits briefly until this node's metadata meets a condition.
+	Await(ctx context.Context, done func() bool) error
 }
 
 // Members describes the other nodes. membership.Manager implements it.
@@ -391,6 +395,7 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 		return nil, err
 	}
 	o.RequireMark(s.cfg.Cache.MarkID(ns), s.cfg.SeenMarks)
+	o.SetMarkedDirs(func() []string { return s.cfg.Namespaces.ByID(ns.GetId()).GetOwnership().GetMarked() })
 	o.RequirePermit(func(ctx context.Context) error { return s.cfg.Permits.AwaitUploadable(ctx, ns.GetId()) })
 	s.mu.origins[ns.GetId()] = o
 	return o, nil
@@ -412,7 +417,7 @@ func (s *Service) shardOf(ns *kvdv1.NamespaceInfo) uint32 {
 // localReplica returns this node's replica of the shard with a namespace's upload queue, or nil if
 // it has none.
 func (s *Service) localReplica(ns *kvdv1.NamespaceInfo) *replica.Replica {
-	if !ns.GetWritable() {
+	if !ns.HasQueue() {
 		return nil
 	}
 	return s.cfg.Replicas.Get(s.shardOf(ns))
@@ -421,7 +426,7 @@ func (s *Service) localReplica(ns *kvdv1.NamespaceInfo) *replica.Replica {
 // makeRoom asks the leader of each writable namespace to evict uploaded values, until those that
 // are stored on this node take no more space than the node has free.
 func (s *Service) makeRoom(ctx context.Context) {
-	writable := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return !ns.GetWritable() })
+	writable := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return !ns.HasQueue() })
 	for _, ns := range writable {
 		available := s.cfg.Drives.Available()
 		local := s.localReplica(ns)
@@ -450,12 +455,27 @@ func (s *Service) makeRoom(ctx context.Context) {
 	}
 }
 
-func (s *Service) authorize(ctx context.Context, want meta.Right, namespace uint32) (*kvdv1.NamespaceInfo, error) {
-	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Meta, want, namespace)
-	if err == nil && !ns.GetWritable() {
-		return nil, rpcerr.Invalid("namespace %s does not write to an origin", ns.GetName())
+func (s *Service) authorizeCache(ctx context.Context, want meta.Right, id uint32) (*kvdv1.NamespaceInfo, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Meta, want, id)
+	if err == nil && ns.GetOrigin() == "" {
+		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
 	}
 	return ns, err
+}
+
+// authorizeWriter returns a namespace whose queue the caller may change.
+func (s *Service) authorizeWriter(ctx context.Context, namespace uint32) (*kvdv1.NamespaceInfo, error) {
+	ns, err := s.authorizeCache(ctx, meta.RightWrite, namespace)
+	if err != nil {
+		return nil, err
+	}
+	if !ns.HasQueue() {
+		ns = s.cfg.Meta.Latest(ctx, ns)
+	}
+	if !ns.HasQueue() {
+		return nil, rpcerr.Invalid("nothing has been written to %s through this cluster", ns.GetOrigin())
+	}
+	return ns, auth.FromContext(ctx).RequireWriteBack(ns)
 }
 
 // asLeader calls f if this node leads a namespace's queue, with a context that ends with the term.
@@ -481,9 +501,9 @@ func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(
 // Prune implements kvdv1.WriteBackServer. It removes the cluster's records of the uploaded keys
 // under a prefix that reads no longer need.
 func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.PruneResponse, error) {
-	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
-	if err != nil {
-		return nil, err
+	ns, err := s.authorizeCache(ctx, meta.RightWrite, req.GetNamespaceId())
+	if err != nil || !ns.HasQueue() {
+		return &kvdv1.PruneResponse{}, err
 	}
 	return &kvdv1.PruneResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
 		return l.prune(ctx, req.GetPrefix())

@@ -255,7 +255,7 @@ func (s *Service) collectBacklogs(f func(*kvdv1.NamespaceInfo) *kvdv1.Backlog) [
 	backlogs := make([]*kvdv1.Backlog, len(namespaces))
 	var wg sync.WaitGroup
 	for i, ns := range namespaces {
-		if ns.GetWritable() {
+		if ns.HasQueue() {
 			wg.Go(func() { backlogs[i] = f(ns) })
 		}
 	}

@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -67,6 +68,12 @@ func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeOriginRequest) (*kv
 		return nil, err
 	}
 	if req.GetMarkOnly() {
+		// The announcement of a mark can overtake the metadata that says where it is.
+		marked := s.cfg.Meta.Latest(ctx, ns).GetOwnership().GetMarked()
+		isKnown := func() bool { return slices.Equal(s.cfg.Namespaces.ByID(ns.GetId()).GetOwnership().GetMarked(), marked) }
+		if err := s.cfg.Meta.Await(ctx, isKnown); err != nil {
+			return nil, err
+		}
 		return &kvdv1.ProbeOriginResponse{}, readthrough.ToStatus(s.checkMark(ctx, ns))
 	}
 	return &kvdv1.ProbeOriginResponse{}, readthrough.ToStatus(s.probe(ctx, ns))

@@ -102,6 +102,7 @@ func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
 	a = withoutLimits(a)
 	b = withoutLimits(b)
 	a.Id, b.Id = 0, 0
+	a.Ownership, b.Ownership = nil, nil
 	a.CreatedUnixMs, b.CreatedUnixMs = 0, 0
 	return proto.Equal(a, b)
 }
@@ -147,11 +148,13 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 }
 
 func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
-	if ns.GetWritable() {
+	if ns.HasQueue() {
 		// A backup omits the writes that were still waiting to be uploaded to the origin, so mark the
 		// namespace as having possibly lost some.
 		ns = withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new("a restore from a backup")})
 		ns.RolledBack = false // a backup has no record of losses
+		// This cluster has a mark of its own, which the first acquisition writes.
+		ns.Ownership = &kvdv1.WriteOwnership{}
 	}
 	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	if err == nil && !sameNamespace(r.Info, ns) {

@@ -52,7 +52,7 @@ func (c *Client) CreateNamespace(
 			return nil, rpcerr.Invalid("%v", err)
 		}
 		ns.Origin = url
-		ns.Name = cmp.Or(ns.GetName(), DerivedName(url, ns.GetWritable()))
+		ns.Name = cmp.Or(ns.GetName(), DerivedName(url))
 	}
 	if err := c.validateNamespace(ns); err != nil {
 		return nil, err
@@ -61,7 +61,7 @@ func (c *Client) CreateNamespace(
 	// which also runs when a backup is restored and must then succeed even if the origin is
 	// unreachable.
 	exists := c.Namespaces.ByName(ns.GetName()) != nil || c.Namespaces.withSameOrigin(ns) != nil
-	if ns.GetOrigin() != "" && !exists {
+	if ns.GetOrigin() != "" && !exists && !req.GetOriginChecked() {
 		if err := origins.Check(ctx, ns); err != nil {
 			return nil, err
 		}
@@ -124,13 +124,13 @@ func validateLimits(ns *kvdv1.NamespaceInfo) error {
 	case ns.GetWritable() && ns.GetOrigin() == "":
 		return rpcerr.Invalid("namespace %s: --writable requires an origin; a namespace without one always accepts writes",
 			ns.GetName())
-	case ns.GetDirtyLimitBytes() > 0 && !ns.GetWritable():
-		return rpcerr.Invalid("namespace %s: --dirty-limit requires --writable", ns.GetName())
+	case ns.GetDirtyLimitBytes() > 0 && ns.GetOrigin() == "":
+		return rpcerr.Invalid("namespace %s: --dirty-limit requires an origin", ns.GetName())
 	case ns.GetDirtyLimitBytes() > 0 && ns.GetDirtyLimitBytes() < minQuotaBytes:
 		return rpcerr.Invalid("namespace %s: a dirty limit of %d bytes is too small; use at least 1MiB, or 0 for the default",
 			ns.GetName(), ns.GetDirtyLimitBytes())
-	case ns.GetRollbackAfterMs() > 0 && !ns.GetWritable():
-		return rpcerr.Invalid("namespace %s: --rollback-after requires --writable", ns.GetName())
+	case ns.GetRollbackAfterMs() > 0 && ns.GetOrigin() == "":
+		return rpcerr.Invalid("namespace %s: --rollback-after requires an origin", ns.GetName())
 	case ns.GetRollbackAfterMs() > 0 && (ns.GetRollbackAfterMs() < 1000 || ns.GetRollbackAfterMs() > 1<<40):
 		return rpcerr.Invalid("namespace %s: --rollback-after must be between 1s and 30 years, or 0 for never", ns.GetName())
 	case ns.GetRefreshEveryMs() > 0 && ns.GetOrigin() == "":
@@ -269,13 +269,19 @@ func (c *Client) ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, er
 // LatestList returns all namespaces as the meta group's leader knows them. If the leader does not
 // respond within a second, it returns this node's own list, which may be stale.
 func (c *Client) LatestList(ctx context.Context) []*kvdv1.NamespaceInfo {
+	all, _ := c.ConfirmedList(ctx)
+	return all
+}
+
+// ConfirmedList is like LatestList, and reports whether the result is the leader's.
+func (c *Client) ConfirmedList(ctx context.Context) (all []*kvdv1.NamespaceInfo, confirmed bool) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	all, err := c.ListNamespaces(ctx)
 	if err != nil {
-		return c.Namespaces.List()
+		return c.Namespaces.List(), false
 	}
-	return all
+	return all, true
 }
 
 // Latest returns the current settings of ns, as found by [Client.LatestList]. It returns ns itself

@@ -22,27 +22,27 @@ var notInName = regexp.MustCompile(`[^a-z0-9]+`)
 
 // DerivedName returns the name of an unnamed namespace. It is deterministic, so that clients that race
 // on different nodes create only one.
-func DerivedName(url string, writable bool) string {
+func DerivedName(url string) string {
 	last := notInName.ReplaceAllString(strings.ToLower(path.Base(url)), "-")
-	sum := sha256.Sum256(fmt.Append(nil, url, writable))
+	sum := sha256.Sum256([]byte(url))
 	return strings.TrimLeft(fmt.Sprintf("%.40s-%x", last, sum[:4]), "-")
 }
 
 // IsUnnamed reports whether ns has only the name that is derived from its origin.
 func IsUnnamed(ns *kvdv1.NamespaceInfo) bool {
-	return ns.GetAlias() == "" && ns.GetName() == DerivedName(ns.GetOrigin(), ns.GetWritable())
+	return ns.GetAlias() == "" && ns.GetName() == DerivedName(ns.GetOrigin())
 }
 
 // PreferredName returns the name by which users know ns.
 func PreferredName(ns *kvdv1.NamespaceInfo) string { return cmp.Or(ns.GetAlias(), ns.GetName()) }
 
-// withSameOrigin returns a namespace that has the origin of ns and is writable if ns is, or nil.
+// withSameOrigin returns a namespace that has the origin of ns, or nil.
 func (n *Namespaces) withSameOrigin(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	if ns.GetOrigin() == "" {
 		return nil
 	}
 	for _, other := range n.List() {
-		if other.GetOrigin() == ns.GetOrigin() && other.GetWritable() == ns.GetWritable() {
+		if other.GetOrigin() == ns.GetOrigin() {
 			return other
 		}
 	}
@@ -51,7 +51,8 @@ func (n *Namespaces) withSameOrigin(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInf
 
 // canName reports whether have can take the name and the settings of want.
 func canName(have, want *kvdv1.NamespaceInfo) bool {
-	return IsUnnamed(have) && !IsUnnamed(want) && have.GetOneSided() == want.GetOneSided() &&
+	isNews := !IsUnnamed(want) || (want.GetWritable() && !have.GetWritable())
+	return IsUnnamed(have) && isNews && have.GetOneSided() == want.GetOneSided() &&
 		have.GetRequireTls() == want.GetRequireTls() && have.GetPlaintextReads() == want.GetPlaintextReads()
 }
 
@@ -61,7 +62,9 @@ func withName(have, want *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	proto.Merge(named, want)
 	named.Id = have.GetId()
 	named.Name = have.GetName()
-	named.Alias = want.GetName()
+	if !IsUnnamed(want) {
+		named.Alias = want.GetName()
+	}
 	named.CreatedUnixMs = have.GetCreatedUnixMs()
 	return named
 }

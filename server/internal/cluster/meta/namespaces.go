@@ -107,14 +107,13 @@ type Namespaces struct {
 type namespaceSet struct {
 	byID   map[uint32]*kvdv1.NamespaceInfo
 	byName map[string]*kvdv1.NamespaceInfo
-	lastID uint32        // the highest namespace ID ever issued
-	grown  chan struct{} // closed when a namespace is created
+	lastID uint32 // the highest namespace ID ever issued
 }
 
 // NewNamespaces returns an empty set of namespaces whose memory comes from the given arena.
 func NewNamespaces(a *arena.Arena) *Namespaces {
 	n := &Namespaces{arena: a}
-	n.known.Store(&namespaceSet{grown: make(chan struct{})})
+	n.known.Store(&namespaceSet{})
 	return n
 }
 
@@ -146,12 +145,6 @@ func (n *Namespaces) List() []*kvdv1.NamespaceInfo {
 	return all
 }
 
-// Watch is like List, and also returns a channel that is closed when a namespace is created.
-func (n *Namespaces) Watch() ([]*kvdv1.NamespaceInfo, <-chan struct{}) {
-	grown := n.known.Load().grown
-	return n.List(), grown
-}
-
 func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
 	for _, ns := range all {
 		id = max(id, ns.GetId())
@@ -171,12 +164,6 @@ func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
 		n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
 	}
 	next.lastID = max(lastID, highestID(all))
-	previous := n.known.Load()
-	next.grown = previous.grown
-	if next.lastID != previous.lastID {
-		next.grown = make(chan struct{})
-		defer close(previous.grown)
-	}
 	n.known.Store(next)
 }
 
@@ -188,6 +175,8 @@ type NamespaceResult struct {
 	// created after the proposer had checked for overlapping origins. The proposer must check
 	// again.
 	Unchecked bool
+	// Refused means that a change of ownership had no effect.
+	Refused bool
 }
 
 func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) {
@@ -196,6 +185,8 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 		return n.create(b, op)
 	case op.GetUpdate() != nil:
 		return n.update(b, op.GetUpdate())
+	case op.GetOwnership() != nil:
+		return n.changeOwnership(b, op.GetOwnership())
 	case op.GetDrop() != 0:
 		return n.drop(b, op.GetDrop())
 	case op.GetShardLoss() != nil:
@@ -206,7 +197,7 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 
 func (n *Namespaces) create(b *engine.Batch, op *kvdv1.NamespaceOp) (NamespaceResult, error) {
 	want := op.GetCreate()
-	if have := n.ByName(want.GetName()); have != nil {
+	if have := n.ByName(want.GetName()); have != nil && !IsUnnamed(want) {
 		return NamespaceResult{Info: have, Existed: true}, nil
 	}
 	if have := n.withSameOrigin(want); have != nil && (IsUnnamed(have) || IsUnnamed(want)) {
@@ -223,6 +214,9 @@ func (n *Namespaces) create(b *engine.Batch, op *kvdv1.NamespaceOp) (NamespaceRe
 	}
 	info := proto.CloneOf(want)
 	info.Id = n.known.Load().lastID + 1
+	if info.GetWritable() && info.Ownership == nil {
+		info.Ownership = initialOwnership(n.List(), info)
+	}
 	return NamespaceResult{Info: info}, n.store(b, info)
 }
 
@@ -256,7 +250,7 @@ func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvd
 func (n *Namespaces) recordLoss(b *engine.Batch, loss *kvdv1.ShardLoss) error {
 	for _, ns := range n.List() {
 		shard := layout.HashKey(loss.GetHashSeed(), layout.WatermarkKey(ns.GetId())).Shard(loss.GetShardCount())
-		if !ns.GetWritable() || !slices.Contains(loss.GetShards(), shard) {
+		if !ns.HasQueue() || !slices.Contains(loss.GetShards(), shard) {
 			continue
 		}
 		if err := n.store(b, withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: &loss.Cause})); err != nil {

@@ -139,17 +139,36 @@ func (t *Token) AllowsIn(want Right, ns *kvdv1.NamespaceInfo) bool {
 	return t.Allows(want, ns.GetName()) || t.Allows(want, ns.GetAlias()) || t.Allows(want, ns.GetOrigin())
 }
 
-// GrantedURL returns the narrowest URL that contains url and on which the token has a grant with any of
-// the given rights, or "".
+// GrantedURL returns the widest URL that contains url and on which the token has a grant with any of
+// the given rights, or "". The token may be nil.
 func (t *Token) GrantedURL(want Right, url string) string {
-	narrowest := ""
-	for _, g := range t.Record.GetInfo().GetGrants() {
-		granted := g.GetNamespace()
-		if containsURL(granted, url) && rightsOf(g)&want != 0 && len(granted) > len(narrowest) {
-			narrowest = granted
+	widest := ""
+	for _, granted := range t.grantedURLs(want) {
+		if strings.HasPrefix(url, granted) && (widest == "" || len(granted) < len(widest)) {
+			widest = granted
 		}
 	}
-	return narrowest
+	return widest
+}
+
+func (t *Token) grantedURLs(want Right) (urls []string) {
+	if t == nil {
+		return nil
+	}
+	for _, g := range t.Record.GetInfo().GetGrants() {
+		if strings.HasSuffix(g.GetNamespace(), "/") && rightsOf(g)&want != 0 {
+			urls = append(urls, g.GetNamespace())
+		}
+	}
+	return urls
+}
+
+// GrantedURLs returns the URLs on which some token has any of the given rights, in no order.
+func (t *Tokens) GrantedURLs(want Right) (urls []string) {
+	for _, token := range *t.known.Load() {
+		urls = append(urls, token.grantedURLs(want)...)
+	}
+	return urls
 }
 
 // AllowsAnywhere reports whether the token grants any of the given rights in some namespace.

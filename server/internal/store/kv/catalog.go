@@ -114,7 +114,8 @@ func (s *Service) importCatalog(ctx context.Context, it *kvdv1.BackupItem, count
 		counts.Identical++
 		return nil
 	}
-	if proto.Unmarshal(stored.GetValue(), &current) != nil || current.GetSequence() > 0 {
+	if proto.Unmarshal(stored.GetValue(), &current) != nil || current.GetSequence() > 0 ||
+		len(current.GetHead().GetWritten()) > 0 {
 		counts.Conflicting++
 		return nil
 	}

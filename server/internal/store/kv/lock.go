@@ -45,6 +45,11 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	if err != nil {
 		return nil, err
 	}
+	if ns.GetOrigin() != "" {
+		if err := p.RequireWriteBack(ns); err != nil {
+			return nil, err
+		}
+	}
 	if err := s.checkLockRequest(ns, req); err != nil {
 		return nil, err
 	}
@@ -90,9 +95,6 @@ func (s *Service) lockShard(namespace uint32) uint32 {
 
 // checkLockRequest returns an error unless req has the fields that its action needs, and no others.
 func (s *Service) checkLockRequest(ns *kvdv1.NamespaceInfo, req *kvdv1.LockRequest) error {
-	if ns.GetOrigin() != "" && !ns.GetWritable() {
-		return errReadOnlyCache(ns)
-	}
 	allowed := &kvdv1.LockRequest{NamespaceId: req.GetNamespaceId(), Action: req.GetAction()}
 	switch req.GetAction() {
 	case kvdv1.LockRequest_ACTION_OPEN:

@@ -36,7 +36,7 @@ func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE {
 		return nil
 	}
-	if err != nil || !ns.GetWritable() {
+	if err != nil || !ns.HasQueue() {
 		return err
 	}
 	b, err := q.backlog(ctx, namespace)

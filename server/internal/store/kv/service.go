@@ -32,6 +32,7 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"sync/atomic"
@@ -90,6 +91,13 @@ type WriteBack interface {
 	ClaimRoom(ns *kvdv1.NamespaceInfo, queue *replica.Replica, c Claim) (bytes int64, release func(), err error)
 }
 
+// Ownership prepares a cache namespace and its readers for a change. ownership.Service implements it.
+type Ownership interface {
+	// Admit returns once this node may propose a change of the object with the given name, or a status error.
+	// The caller calls done when the proposal has ended.
+	Admit(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) (done func(), err error)
+}
+
 // Pieces knows which nodes have the large values of writable namespaces. pieces.Directory
 // implements it.
 type Pieces interface {
@@ -120,6 +128,7 @@ type Config struct {
 	Quotas     Quotas
 	Permits    Permits
 	WriteBack  WriteBack
+	Ownership  Ownership
 	Pieces     Pieces
 	Logger     *slog.Logger
 	Metrics    prometheus.Registerer
@@ -180,7 +189,7 @@ func (s *Service) checkKey(
 			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
 	}
 	if want == meta.RightWrite && layout.IsWriteBackKey(req.GetKey()) {
-		if err := checkWriteBackKey(ns, req.GetKey()); err != nil {
+		if err := cmp.Or(checkWriteBackKey(ns, req.GetKey()), p.RequireWriteBack(ns)); err != nil {
 			return nil, err
 		}
 		return ns, s.checkWritable(ctx, ns)
@@ -188,7 +197,7 @@ func (s *Service) checkKey(
 	_, isIndex := layout.ParseIndexKey(ns.GetId(), req.GetKey())
 	restoresIndex := isIndex && p.IsOperator()
 	if want == meta.RightWrite && ns.GetOrigin() != "" && !restoresIndex {
-		return nil, errReadOnlyCache(ns)
+		return nil, errNeedsSDK(ns)
 	}
 	if want == meta.RightWrite && layout.IsChunkKey(req.GetKey()) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
@@ -197,16 +206,9 @@ func (s *Service) checkKey(
 	return ns, nil
 }
 
-// errReadOnlyCache returns the error for a write that a namespace with an origin does not accept.
-// Either the namespace is read-only, or the key lacks the form of a layout.WriteBackKey.
-func errReadOnlyCache(ns *kvdv1.NamespaceInfo) error {
-	if ns.GetWritable() {
-		return rpcerr.Invalid("namespace %s writes to %s, which needs the keys that the SDK derives; use the SDK",
-			ns.GetName(), ns.GetOrigin())
-	}
-	return rpcerr.Invalid(
-		"namespace %s is a read-only cache of %s; change the object in the origin, then run kvctl refresh",
-		ns.GetName(), ns.GetOrigin())
+// errNeedsSDK refuses a write to a cache namespace whose key is not a layout.WriteBackKey.
+func errNeedsSDK(ns *kvdv1.NamespaceInfo) error {
+	return rpcerr.Invalid("a write to %s needs the keys that the SDK derives; use the SDK", ns.GetOrigin())
 }
 
 func (s *Service) expired(expiryMs int64) bool { return expiryMs != 0 && expiryMs <= s.nowMs() }

@@ -183,7 +183,7 @@ func (s *Service) PutChunk(
 	// Operators are exempt, because they use the call to restore the namespace's stored listing of
 	// the origin from a backup.
 	if ns.GetOrigin() != "" && !p.IsOperator() {
-		return nil, errReadOnlyCache(ns)
+		return nil, errNeedsSDK(ns)
 	}
 	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
 		return nil, err

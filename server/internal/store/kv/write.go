@@ -170,9 +170,9 @@ func (s *Service) put(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64,
 ) (*kvdv1.WriteResponse, error) {
 	size := len(op.GetValue())
-	resp, err := s.write(ctx, op.GetKey(), putCommand(op, nowMs))
+	resp, err := s.change(ctx, ns, op, putCommand(op, nowMs))
 	s.countPut(ns, size, resp)
-	return s.acknowledge(ctx, ns, op, resp, err)
+	return resp, err
 }
 
 func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteResponse) {
@@ -229,8 +229,7 @@ func (s *Service) Delete(
 		op.Directory = req.GetDirectory()
 		cmd.Format = fsm.WriteBackFormat
 	}
-	resp, err := s.write(ctx, req.GetKey(), cmd)
-	return s.acknowledge(ctx, ns, op, resp, err)
+	return s.change(ctx, ns, op, cmd)
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal

@@ -31,15 +31,32 @@ const (
 	maxSourceVersionBytes = 1 << 10
 )
 
+// change commits a client's put or delete of a key.
+func (s *Service) change(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, op fsm.TimelineWrite, cmd *kvdv1.Command,
+) (*kvdv1.WriteResponse, error) {
+	key := op.GetKey()
+	if !layout.IsWriteBackKey(key) {
+		return s.write(ctx, key, cmd)
+	}
+	done, err := s.cfg.Ownership.Admit(ctx, ns, string(layout.WriteBackName(key)))
+	if err != nil {
+		return nil, err
+	}
+	resp, err := s.write(ctx, key, cmd)
+	done()
+	return s.acknowledge(ctx, ns, op, resp, err)
+}
+
 // acknowledge returns the response for the client, given the result (resp, err) of proposing its
-// write. For a writable namespace, it first checks again that this cluster may write to the origin.
+// write. It first checks again that this cluster may write to the origin.
 // Another cluster may have taken the origin over before the write committed, without knowing of the
 // write, which might then never be uploaded. If the check fails, acknowledge reports the write's
 // outcome as unknown.
 func (s *Service) acknowledge(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, op fsm.TimelineWrite, resp *kvdv1.WriteResponse, err error,
 ) (*kvdv1.WriteResponse, error) {
-	if err != nil || !ns.GetWritable() {
+	if err != nil {
 		return resp, err
 	}
 	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_ROLLED_BACK {
@@ -78,7 +95,7 @@ func (s *Service) awaitWritable(ctx context.Context, ns *kvdv1.NamespaceInfo) er
 // checkWriteBackKey validates a key that a client wants to put or delete, and that has the prefix
 // reserved for writes to an origin (see layout.WriteBackKey).
 func checkWriteBackKey(ns *kvdv1.NamespaceInfo, key []byte) error {
-	if !ns.GetWritable() || !bytes.HasPrefix(key, layout.WriteBackKey(ns.GetId(), nil)) {
+	if ns.GetOrigin() == "" || !bytes.HasPrefix(key, layout.WriteBackKey(ns.GetId(), nil)) {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"keys that start with %q are reserved", layout.WriteBackPrefix)
 	}

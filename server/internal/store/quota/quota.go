@@ -111,7 +111,7 @@ func limit(ns *kvdv1.NamespaceInfo) int64 {
 // neededChunkBytes returns the most bytes of chunks that the values of ns may legitimately occupy,
 // or 0 if there is no limit.
 func (m *Manager) neededChunkBytes(ns *kvdv1.NamespaceInfo) int64 {
-	if ns.GetWritable() {
+	if ns.HasQueue() {
 		return m.cfg.Members.WriteLimits(ns).Hard
 	}
 	return limit(ns)

@@ -1,0 +1,169 @@
+package ownership
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+)
+
+// recordedDirs holds the directories that a leader has found in all the heads that need them. It counts for
+// one term, because another leader may since have begun a release of which this node does not know yet.
+type recordedDirs struct {
+	replica *replica.Replica
+	term    uint64
+	written dirset.Set
+}
+
+func (r *recordedDirs) contains(key string) bool {
+	return r != nil && !r.replica.Retired() && r.replica.ServedTerm() == r.term && r.written.Contains(key)
+}
+
+func mayWrite(ns *kvdv1.NamespaceInfo, key string) bool {
+	return meta.OwnsKey(ns, key) && !meta.IsReleasing(ns, key)
+}
+
+// Admit returns once this node may propose a change of a key. The caller calls done when the proposal has ended.
+func (s *Service) Admit(ctx context.Context, ns *kvdv1.NamespaceInfo, key string) (done func(), err error) {
+	g := s.gateOf(ns.GetId())
+	isReady := func() bool {
+		return g.recorded.Load().contains(key) && mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key)
+	}
+	if !isReady() {
+		if err := s.prepare(ctx, g, ns, key); err != nil {
+			return nil, notProposed(err)
+		}
+	}
+	if err := g.writes.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	if !isReady() {
+		g.writes.Release(1)
+		return nil, errChanging
+	}
+	return func() { g.writes.Release(1) }, nil
+}
+
+// notProposed keeps the unknown outcome of a preparation from passing for that of the client's change.
+func notProposed(err error) error {
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
+		return errChanging
+	}
+	return err
+}
+
+// prepare makes the namespace the owner of a key, and records the key's directory.
+func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo, key string) error {
+	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns.GetId()))
+	if err != nil {
+		return err
+	}
+	term := r.ServedTerm()
+	if term == 0 {
+		return rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	if !mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) {
+		if err := s.Acquire(ctx, ns, dirset.Dir(key)); err != nil {
+			return err
+		}
+	}
+	if err := g.recording.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer g.recording.Release(1)
+	if g.recorded.Load().contains(key) {
+		return nil
+	}
+	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), func(c catalog.Catalog) error {
+		c.Head.Written = dirset.Set(c.Head.Written).Union(dirset.Set{dirset.Dir(key)})
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	// A namespace that is too new for this list finds the directory in Inherit.
+	all := s.cfg.Meta.LatestList(ctx)
+	if !proto.Equal(current(all, ns).GetOwnership(), s.cfg.Meta.Namespaces.ByID(ns.GetId()).GetOwnership()) {
+		return errChanging
+	}
+	if err := s.announce(ctx, all, ns, c.Head.Written); err != nil {
+		return err
+	}
+	g.recorded.Store(&recordedDirs{replica: r, term: term, written: c.Head.Written})
+	return nil
+}
+
+func overlap(a, b *kvdv1.NamespaceInfo) bool {
+	areCaches := a.GetOrigin() != "" && b.GetOrigin() != ""
+	return areCaches && a.GetId() != b.GetId() && objecturl.Overlap(a.GetOrigin(), b.GetOrigin())
+}
+
+// announce makes the written directories of ns external in the namespaces that overlap it.
+func (s *Service) announce(
+	ctx context.Context, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, written dirset.Set,
+) error {
+	for _, other := range all {
+		if !overlap(ns, other) {
+			continue
+		}
+		if err := s.addExternal(ctx, other.GetId(), written.Rebase(ns.GetOrigin(), other.GetOrigin())); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Service) addExternal(ctx context.Context, namespace uint32, dirs dirset.Set) error {
+	known, _ := s.cfg.Catalogs.Mirror.Get(namespace)
+	if dirset.Set(known.GetHead().GetExternal()).ContainsAll(dirs) {
+		return nil
+	}
+	_, err := s.cfg.Catalogs.Update(ctx, namespace, func(c catalog.Catalog) error {
+		c.Head.External = dirset.Set(c.Head.External).Union(dirs)
+		return nil
+	})
+	return err
+}
+
+// Inherit gives a new namespace its external directories. If that fails, Reconcile does it later. A writable
+// namespace also takes over its origin if that is idle, so that its settings apply to the next writer.
+func (s *Service) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo) {
+	for _, other := range s.cfg.Meta.Namespaces.List() {
+		if !overlap(ns, other) || !other.HasQueue() {
+			continue
+		}
+		c, err := s.cfg.Catalogs.Read(ctx, other.GetId())
+		if err == nil {
+			err = s.announce(ctx, []*kvdv1.NamespaceInfo{ns}, other, c.Head.Written)
+		}
+		s.logUnannounced(other, err)
+	}
+	if ns.GetWritable() && !holds(ns, "") {
+		_ = s.Acquire(ctx, ns, "") // its first writer tries again, and reports a failure
+	}
+}
+
+// Reconcile repeats the announcement of the written directories of the namespaces that this node leads. Call it
+// periodically.
+func (s *Service) Reconcile(ctx context.Context) {
+	all := s.cfg.Meta.Namespaces.List()
+	for _, ns := range all {
+		if c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId()); ok && ns.HasQueue() && s.cfg.Catalogs.Leads(ns.GetId()) {
+			s.logUnannounced(ns, s.announce(ctx, all, ns, c.GetHead().GetWritten()))
+		}
+	}
+}
+
+func (s *Service) logUnannounced(ns *kvdv1.NamespaceInfo, err error) {
+	if err != nil && !errors.Is(err, context.Canceled) {
+		s.cfg.Logger.Info("failed to announce written directories; will retry", "namespace", ns.GetName(), "err", err)
+	}
+}

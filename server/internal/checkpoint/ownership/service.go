@@ -1,0 +1,134 @@
+package ownership
+
+import (
+	"context"
+	"log/slog"
+	"math"
+	"sync"
+	"sync/atomic"
+
+	"golang.org/x/sync/semaphore"
+	"golang.org/x/sync/singleflight"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Shards maps keys to shards. kv.Shards implements it.
+type Shards interface {
+	ShardOf(key []byte) uint32
+	// Barrier returns the replica of a shard that this node leads.
+	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+}
+
+// Queues gives access to the upload queues that this node leads. writeback.Service implements it.
+type Queues interface {
+	// IsClean reports whether a prefix has neither dirty changes nor unacknowledged losses.
+	IsClean(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
+	// Forget removes the records of the uploaded keys under a prefix, and reports whether none is left.
+	Forget(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
+	// AnnounceMark has all live nodes look for a namespace's newest mark.
+	AnnounceMark(context.Context, *kvdv1.NamespaceInfo)
+}
+
+// Origins prepares origins for writing. readthrough.Service implements it.
+type Origins interface {
+	// PrepareDir checks that a directory of a namespace's origin is writable, and is not written by any of the
+	// given namespaces under another URL. It then writes the namespace's mark there.
+	PrepareDir(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string, all []*kvdv1.NamespaceInfo) error
+}
+
+// Sessions knows this node's clients. session.Manager implements it.
+type Sessions interface {
+	// HasWriter reports whether a client has opened any key with a prefix for writing.
+	HasWriter(namespace uint32, prefix string) bool
+}
+
+// State saves namespaces for the cluster's successor. state.Service implements it.
+type State interface {
+	// CheckChange returns an error unless the cluster may change namespaces.
+	CheckChange() error
+	// AwaitSaved waits until all namespaces are saved, and the catalog of the given one unless that is zero.
+	AwaitSaved(ctx context.Context, namespace uint32) error
+}
+
+// Members describes the other nodes. membership.Manager implements it.
+type Members interface {
+	LivePeers() []uint64
+}
+
+// Config configures a Service. All fields are required.
+type Config struct {
+	Meta     *meta.Client
+	Members  Members
+	Router   *router.Router
+	Dialer   peer.Dialer
+	Shards   Shards
+	Catalogs *catalog.Store
+	Queues   Queues
+	Origins  Origins
+	Sessions Sessions
+	State    State
+	Logger   *slog.Logger
+}
+
+// A Service implements kvdv1.OwnershipServer. It is safe for concurrent use, and returns status errors.
+type Service struct {
+	kvdv1.UnimplementedOwnershipServer
+	cfg       Config
+	acquiring singleflight.Group // by namespace and prefix
+
+	mu    sync.Mutex
+	gates map[uint32]*gate // by namespace ID
+}
+
+// allWrites is the size of gate.writes.
+const allWrites = math.MaxInt32
+
+// A gate admits the writes of one namespace while this node leads its queue.
+type gate struct {
+	writes    *semaphore.Weighted // each write in flight holds one unit
+	releasing *semaphore.Weighted // held during a release
+	recording *semaphore.Weighted // held while recorded is being replaced
+	recorded  atomic.Pointer[recordedDirs]
+}
+
+// New returns a Service.
+func New(cfg Config) *Service { return &Service{cfg: cfg, gates: map[uint32]*gate{}} }
+
+func (s *Service) gateOf(namespace uint32) *gate {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.gates[namespace] == nil {
+		s.gates[namespace] = &gate{
+			writes:    semaphore.NewWeighted(allWrites),
+			releasing: semaphore.NewWeighted(1),
+			recording: semaphore.NewWeighted(1),
+		}
+	}
+	return s.gates[namespace]
+}
+
+func (s *Service) shardOf(namespace uint32) uint32 {
+	return s.cfg.Shards.ShardOf(layout.WatermarkKey(namespace))
+}
+
+// Change implements kvdv1.OwnershipServer.
+func (s *Service) Change(ctx context.Context, op *kvdv1.OwnershipOp) (*kvdv1.ChangeOwnershipResponse, error) {
+	return s.cfg.Meta.ChangeOwnership(ctx, op)
+}
+
+// current returns the version of ns that is in a list, or ns itself if it has been dropped.
+func current(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
+	for _, listed := range all {
+		if listed.GetId() == ns.GetId() {
+			return listed
+		}
+	}
+	return ns
+}

@@ -1,0 +1,171 @@
+package server
+
+import (
+	"fmt"
+	"os"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func (u urlFixture) grant(path string) admin.Grant {
+	return admin.Grant{Namespace: u.url(path), Read: true, Write: true}
+}
+
+// team opens a path with a new token that may read and write the granted one.
+func (u urlFixture) team(granted, path string, writable bool) *client.Client {
+	u.t.Helper()
+	c, err := u.job(path, writable, u.grant(granted))
+	require.NoError(u.t, err)
+	return c
+}
+
+func (u urlFixture) write(c *client.Client, key, value string) {
+	u.t.Helper()
+	_, err := c.Put(u.ctx, []byte(key), []byte(value))
+	require.NoError(u.t, err)
+}
+
+func (u urlFixture) read(c *client.Client, key string) string {
+	u.t.Helper()
+	v, err := c.Get(u.ctx, []byte(key))
+	require.NoError(u.t, err)
+	return string(v.Data)
+}
+
+func (u urlFixture) names(c *client.Client, opts ...client.ListOption) (keys []string) {
+	u.t.Helper()
+	for item, err := range c.List(u.ctx, nil, append(opts, client.KeysOnly())...) {
+		require.NoError(u.t, err)
+		keys = append(keys, string(item.Key))
+	}
+	return keys
+}
+
+func TestReadersSeeWritesInsideTheirURL(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		readers := []*client.Client{u.team("out", "out", false), u.team("", "out", false)}
+		for _, c := range readers {
+			require.Equal(t, []string{"a/0", "b/0"}, u.names(c))
+		}
+		require.NoError(t, os.WriteFile(u.root+"/out/b/unlisted", nil, 0o600))
+		for _, path := range []string{"out/a", "out/aa/new", "out/z"} {
+			u.write(u.team("out", path, true), "0", "new")
+		}
+		for _, c := range readers {
+			require.Equal(t, "new", u.read(c, "a/0"))
+			require.Equal(t, []string{"a/0", "aa/new/0", "b/0", "z/0"}, u.names(c))
+			dirs := client.Delimiter([]byte("/"))
+			want := []string{"a/", "aa/", "b/", "z/"}
+			for n := 1; n <= len(want); n++ {
+				require.Equal(t, want[:n], u.names(c, dirs, client.Limit(n)))
+				require.ElementsMatch(t, want[n:], u.names(c, dirs, client.StartAfter([]byte(want[n-1]))))
+			}
+			require.NoError(t, readers[1].Flush(u.ctx, nil, nil), "the other team waits for the bucket")
+		}
+	})
+}
+
+func recordReads(c *client.Client) (total uint64) {
+	for _, gets := range c.Stats().Gets {
+		total += gets.Count
+	}
+	return total
+}
+
+func TestWriterLeavesOtherDirectoriesAlone(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		reader := u.team("out", "out/b", false)
+		require.Equal(t, []string{"0"}, u.names(reader))
+		u.read(reader, "0")
+		lookups := func() uint64 {
+			before := recordReads(reader)
+			u.read(reader, "0")
+			return recordReads(reader) - before
+		}
+		alone := lookups()
+		require.NotZero(t, alone)
+		writer := u.team("out", "out", true)
+		u.write(writer, "notes", "")
+		u.write(writer, "a/model", "weights")
+		require.Equal(t, alone, lookups())
+
+		require.NoError(t, writer.Flush(u.ctx, nil, nil))
+		require.NoError(t, u.nodes[1].Stop(u.ctx))
+		require.NoError(t, u.nodes[2].Stop(u.ctx))
+		require.Equal(t, []string{"0"}, u.names(reader))
+		require.Equal(t, "out/b/0", u.read(reader, "0"))
+		require.Equal(t, "out/b/0", u.read(writer, "b/0"))
+		_, err := writer.Get(u.ctx, []byte("a/model"))
+		require.ErrorIs(t, err, client.ErrUnavailable)
+	})
+}
+
+func TestNestedGrantsTakeTurnsAtWriting(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		grants := []string{"out", "out/a"}
+		readers := []*client.Client{u.team(grants[0], "out/a", false), u.team(grants[1], "out/a", false)}
+		require.NoError(t, u.team("out", "out", true).Close())
+		beside := u.team("out", "out/b", true)
+		for turn := range 4 {
+			other := (turn + 1) % 2
+			writer := u.team(grants[turn%2], "out/a", true)
+			_, err := u.job("out/a", true, u.grant(grants[other]))
+			require.ErrorIs(t, err, client.ErrDenied, "there is a writer")
+			// The upload of a log waits for a flush.
+			value := fmt.Sprint("turn ", turn)
+			_, err = writer.Put(u.ctx, []byte("0"), []byte(value), client.AsLog(true))
+			require.NoError(t, err)
+			require.NoError(t, writer.Close())
+			_, err = u.job("out/a", true, u.grant(grants[other]))
+			require.ErrorIs(t, err, client.ErrDenied, "there is a dirty change")
+
+			require.NoError(t, readers[other].Flush(u.ctx, nil, nil))
+			for _, c := range readers {
+				require.Equal(t, []string{"0"}, u.names(c))
+				require.Equal(t, value, u.read(c, "0"))
+			}
+			u.write(beside, "0", value)
+		}
+	})
+}
+
+func TestGrantOnANameDoesNotWriteToTheBucket(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		require.NoError(t, u.define("out", "out", false))
+		u.write(u.team("out", "out", true), "model", "weights")
+		ns := u.nodes[0].cluster.Namespaces.ByName("out")
+		for _, grant := range []*kvdv1.Grant{{Namespace: "out", Admin: true}, {Namespace: "*", Write: true}} {
+			_, err := u.job("out", true, admin.Grant{Namespace: grant.Namespace, Write: grant.Write, Admin: grant.Admin})
+			require.ErrorIs(t, err, client.ErrDenied)
+
+			record := &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Grants: []*kvdv1.Grant{grant}}}
+			req := &kvdv1.DeleteRequest{NamespaceId: ns.GetId(), Key: layout.WriteBackKey(ns.GetId(), []byte("model"))}
+			_, err = u.nodes[0].store.KV.Delete(u.ctx, auth.Principal{Token: &meta.Token{Record: record}}, req)
+			require.Equal(t, kvdv1.ErrorDetail_REASON_DENIED, rpcerr.ReasonOf(err))
+		}
+	})
+}
+
+func TestOpeningURLsCreatesOneNamespaceAndWritesNothingAboveThem(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		for _, path := range []string{"data/train", "data2", "new/1"} {
+			c, err := u.open(path, true)
+			require.NoError(t, err)
+			require.Equal(t, u.url(""), c.Origin())
+			u.write(c, "model", "weights")
+			require.NoError(t, c.Flush(u.ctx, nil, nil))
+		}
+		require.NoDirExists(t, u.root+"/"+origin.MarkDir)
+		require.NoDirExists(t, u.root+"/"+origin.UploadDir)
+	})
+}
