@@ -5,6 +5,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/lock"
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
@@ -23,8 +24,9 @@ type Client struct {
 	chunks  *chunk.Reader
 	direct  *directState // nil if there is a cluster
 
-	prefix   []byte // see Prefix
-	revision string // set in a view from At
+	prefix   []byte               // see Prefix
+	revision *revision.Snapshot   // nil unless the Client is a view of one
+	files    []*revision.Snapshot // the revisions that AtFile has read for a view
 	// mayNameObject is set if checkNotObject timed out in Dial, which must work during an outage of the
 	// origin. Flush, whose success depends on that check, then repeats it.
 	mayNameObject bool
@@ -33,7 +35,7 @@ type Client struct {
 // Close releases all locks and closes all connections. In-flight calls fail with [ErrClosed],
 // [ErrUnavailable] or, for writes already sent, [ErrOutcomeUnknown].
 func (c *Client) Close() error {
-	if c.revision != "" {
+	if c.revision != nil {
 		return nil // a view does not own the connections
 	}
 	if c.direct != nil {

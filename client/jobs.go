@@ -18,13 +18,13 @@ import (
 // that started it therefore only stops the wait; see [Client.CancelJob].
 type Job struct {
 	ID       string    `json:"id"`
-	Kind     string    `json:"kind"` // list, refresh, warm, measure or evict
+	Kind     string    `json:"kind"` // list, refresh, warm, measure, evict or find
 	Prefix   string    `json:"prefix"`
 	Node     uint64    `json:"node"`
 	Started  time.Time `json:"started"`
 	Finished time.Time `json:"finished,omitzero"` // zero while the job is running
 	Err      error     `json:"-"`
-	// Revision is the revision that the job left as the current one or, for a warm-up, that it used.
+	// Revision is the ID of the revision of Prefix that the job has listed, warmed or looked for.
 	Revision string `json:"revision"`
 
 	// Objects and Bytes count what has been listed, warmed or evicted so far.
@@ -164,21 +164,31 @@ func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job
 	if opts.MeasureOnly {
 		want.Kind = kvdv1.Job_KIND_MEASURE
 	}
-	if c.revision != "" {
-		if _, err := c.Listing(ctx, prefix); err != nil {
+	if c.revision != nil {
+		listing, err := c.Listing(ctx, prefix)
+		if err == nil {
+			err = c.requireInCache(ctx, listing.origin, listing.snapshot)
+		}
+		if err != nil {
 			return Job{}, fmt.Errorf("warm: %w", err)
 		}
-		want.Progress = &kvdv1.JobProgress{Revision: c.revision}
+		want.Progress = &kvdv1.JobProgress{Revision: listing.Revision()}
 	}
 	return c.runJob(ctx, "warm", want, opts.Progress)
 }
 
-// Jobs returns the running jobs of a cache namespace and those that finished last.
+// Jobs returns the running jobs that overlap the Client's URL, and those that finished last.
 func (c *Client) Jobs(ctx context.Context) ([]Job, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
 	catalog, err := c.catalog(ctx, "list jobs", read.Linearizable)
 	var jobs []Job
 	for _, j := range catalog.GetJobs() {
-		jobs = append(jobs, jobOf(j))
+		if c.overlaps(j.GetPrefix()) {
+			jobs = append(jobs, jobOf(j))
+		}
 	}
 	return jobs, err
 }

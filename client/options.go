@@ -32,6 +32,7 @@ type Result struct {
 type ReadOption struct {
 	consistency Consistency
 	attributes  bool
+	prefix      string
 }
 
 // WithAttributes makes [Client.Stat] return the attributes of an origin object too. Listings do not have

@@ -5,23 +5,16 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/object"
-	"github.com/kvd-io/kvd/client/internal/read"
-	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
-const (
-	// maxOverlapJobs limits the listings that one refresh of a wide URL runs at once, and so the nodes' memory.
-	maxOverlapJobs = 16
-	// revisionSearchTimeout bounds a request that only improves an error message.
-	revisionSearchTimeout = time.Second
-)
+// maxOverlapJobs limits the listings that one refresh of a wide URL runs at once, and so the nodes' memory.
+const maxOverlapJobs = 16
 
 // An Overlap is another read-only namespace whose origin contains, or lies inside, a part of the Client's
 // URL. It has its own revisions and cached data, which clients with other URLs or permissions read.
@@ -43,7 +36,7 @@ func (c *Client) runJobEverywhere(ctx context.Context, op string, want *kvdv1.Jo
 	if err != nil {
 		return Job{}, err
 	}
-	overlaps, err := origin.Overlaps(ctx, op, want.GetPrefix(), "")
+	overlaps, err := origin.Overlaps(ctx, op, want.GetPrefix())
 	if err != nil {
 		return Job{}, err
 	}
@@ -88,27 +81,4 @@ func runInOverlaps(
 		done = append(done, Overlap{Namespace: o.GetNamespace(), URL: o.GetUrl(), Job: jobOf(jobs[i])})
 	}
 	return done, errors.Join(failures...)
-}
-
-// openRevision opens the revision with an ID or a tag. If there is none, it tells a Client of a URL where to
-// look, since its user may not know that nested URLs can have different namespaces.
-func (c *Client) openRevision(
-	ctx context.Context, origin object.Origin, name string, consistency read.Consistency,
-) (*revision.Snapshot, error) {
-	snapshot, err := origin.Open(ctx, name, consistency)
-	if !errors.Is(err, ErrUnknownRevision) || name == "" || !objecturl.Is(c.cfg.Namespace) {
-		return snapshot, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, revisionSearchTimeout)
-	defer cancel()
-	overlaps, _ := origin.Overlaps(ctx, "find revision", c.prefix, name) // without them, the hint is general
-	for _, o := range overlaps {
-		if o.GetHasRevision() {
-			return nil, fmt.Errorf("%w %.80q: it belongs to %s (namespace %s), but %s is served by namespace %s, "+
-				"which has its own revisions; use the former URL or namespace",
-				ErrUnknownRevision, name, o.GetUrl(), o.GetNamespace(), c.cfg.Namespace, c.Namespace())
-		}
-	}
-	return nil, fmt.Errorf("%w %.80q: it does not exist, has been collected, or was made for another URL",
-		ErrUnknownRevision, name)
 }

@@ -1,9 +1,11 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"iter"
 	"slices"
 	"strings"
@@ -13,23 +15,35 @@ import (
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/revision"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/index"
 )
 
-// At returns a view of a cache namespace that reads exactly one revision: an immutable listing of
-// some prefixes of the origin. The name is a revision's ID or tag, or empty for the current one. At
-// returns [ErrUnknownRevision] if there is no such revision.
+// ForPrefix tells [Client.At] that the dataset is a prefix under the Client's URL, and not all of it.
+func ForPrefix(prefix []byte) ReadOption { return ReadOption{prefix: string(prefix)} }
+
+// At returns a view that reads exactly one revision: the keys and versions that a dataset had when it
+// was listed. The dataset is the Client's URL, or the prefix given to [ForPrefix]. The name is one of:
+//
+//   - Empty, for the dataset's current revision. At lists the origin if nobody has yet.
+//   - A tag of the dataset, or of a URL that contains it. If two of them have the tag, At returns
+//     [ErrInvalidTag].
+//   - An ID. That is a hash of a URL and its objects, and so is the same on every host and cluster. If
+//     the cache does not know it, At lists the origin, and succeeds if nothing has changed there.
+//
+// At returns [ErrUnknownRevision] if there is no such revision. If the revision is of a wider URL, the
+// view has the ID of the part under the Client's.
 //
 // Gets, listings and readers of the view see the revision's keys and versions, whatever happens to
 // the origin. An object that was replaced or deleted, and is not cached, is [ErrChanged], unless the
 // revision has a tag and the origin has kept that version; see [Client.Versioning].
-// A key outside the listed prefixes is [ErrNotListed], and so is a prefix of which the revision lists
+// A key outside the revision's prefix is [ErrNotListed], and so is a prefix of which the revision lists
 // only a part. A revision does not fix attributes: if the same bytes were written to a key more than
 // once, the view may report the content type and metadata of any of those writes.
 //
 // The view shares c's connections and caches. It is valid until c is closed, and its own Close does
-// nothing. Using it keeps the revision from being collected. It needs no quorum. At needs one only for
-// a tag or the current revision if the consistency is Linearizable, and by default for the current
+// nothing. Using it keeps the revision from being collected. It needs no quorum. At needs one only to
+// list the origin, for a tag or the current revision if the consistency is Linearizable, and by default for the current
 // revision of a writable namespace.
 func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Client, error) {
 	c, err := c.connect(ctx)
@@ -44,19 +58,102 @@ func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Clie
 	if name == "" {
 		consistency = c.readOptions(opts).Consistency
 	}
-	snapshot, err := c.openRevision(ctx, origin, name, consistency)
+	prefix := ""
+	for _, o := range opts {
+		prefix = cmp.Or(o.prefix, prefix)
+	}
+	snapshot, err := c.openRevision(ctx, origin, name, string(c.prefix)+prefix, consistency)
 	if err != nil {
 		return nil, err
 	}
+	return c.viewOf(origin, snapshot), nil
+}
+
+// AtFile is like [Client.At] for the revision in a file that [Listing.Save] has written, on any host or
+// cluster. It needs neither a quorum nor a listing of the origin. It reads all of the file, and keeps an
+// index of about 35 bytes per object in the directory for temporary files. It returns [ErrInvalid] if
+// the file is damaged or its URL does not overlap the Client's.
+//
+// Only the view, and views made from it, learn the revision. The file thus affects no other reader and
+// grants no access. [Client.Tag] and [Client.Warm] work only if the cache can find the revision by its ID.
+func (c *Client) AtFile(ctx context.Context, file io.Reader) (*Client, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	origin, err := c.objects.Origin("open revision")
+	if err != nil {
+		return nil, err
+	}
+	snapshot, err := origin.OpenFile(ctx, file, string(c.prefix))
+	if errors.Is(err, index.ErrInvalidFile) || errors.Is(err, index.ErrInvalidEntry) {
+		return nil, fmt.Errorf("%w: %w; copy or save it again", ErrInvalid, err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	view := c.viewOf(origin, snapshot)
+	view.files = append(slices.Clip(c.files), snapshot)
+	return view, nil
+}
+
+func (c *Client) viewOf(origin object.Origin, snapshot *revision.Snapshot) *Client {
 	view := *c
 	view.objects = origin.At(snapshot)
-	view.revision = snapshot.ID
-	return &view, nil
+	view.revision = snapshot
+	return &view
+}
+
+// openRevision opens a revision, which is named as for At, of the dataset with the full prefix scope.
+func (c *Client) openRevision(
+	ctx context.Context, origin object.Origin, name, scope string, consistency read.Consistency,
+) (*revision.Snapshot, error) {
+	if name == "" {
+		current, err := origin.Current(ctx, []byte(scope), consistency)
+		if err != nil {
+			return nil, err
+		}
+		if current.ID == "" {
+			return nil, fmt.Errorf("%w: %s%s has no objects", ErrUnknownRevision, c.Origin(), scope)
+		}
+		return current.Narrow(ctx, scope)
+	}
+	if name == c.Revision() {
+		return c.revision, nil
+	}
+	for _, file := range c.files {
+		if found, err := file.Find(ctx, name, scope); found != nil || err != nil {
+			return found, err
+		}
+	}
+	snapshot, err := origin.Open(ctx, name, scope, consistency)
+	if err != nil {
+		return nil, err
+	}
+	if !c.overlaps([]byte(snapshot.Prefix)) {
+		return nil, fmt.Errorf("%w %q: it is not a revision of %s%s", ErrUnknownRevision, name, c.Origin(), scope)
+	}
+	return snapshot.Narrow(ctx, string(c.prefix))
+}
+
+// overlaps reports whether a full prefix contains the Client's URL or lies under it.
+func (c *Client) overlaps(prefix []byte) bool {
+	return objecturl.Overlap(string(prefix), string(c.prefix))
+}
+
+// ownPrefix returns the part of an overlapping full prefix that lies under the Client's URL.
+func (c *Client) ownPrefix(prefix []byte) string {
+	return string(prefix[min(len(prefix), len(c.prefix)):])
 }
 
 // Revision returns the ID of the revision that a view from [Client.At] reads. It returns "" for a
 // Client from [Dial], which follows the current revision.
-func (c *Client) Revision() string { return c.revision }
+func (c *Client) Revision() string {
+	if c.revision == nil {
+		return ""
+	}
+	return c.revision.ID
+}
 
 // Listing numbers the objects with one prefix in one revision, from zero and in key order. It reads
 // the revision's index as needed, so its size and the time to open it do not depend on the number of
@@ -65,15 +162,14 @@ type Listing struct {
 	client   *Client
 	origin   object.Origin
 	snapshot *revision.Snapshot
-	prefix   string
-	summary  index.Summary
+	listed   index.Revision
 }
 
 // Listing opens the listing of a prefix in a cache namespace. Like [Client.List], it first lists the
 // origin if the current revision does not cover the prefix. If c is a view of one revision, Listing
 // instead returns [ErrNotListed], even if that revision lists a part of the prefix.
 //
-// To open the same listing in another process, pass its Revision to [Client.At].
+// To open the same listing in another process, pass its Revision to [Client.At], with [ForPrefix].
 func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption) (*Listing, error) {
 	c, err := c.connect(ctx)
 	if err != nil {
@@ -88,41 +184,43 @@ func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption)
 	if err != nil {
 		return nil, err
 	}
-	l := &Listing{client: c, origin: origin, snapshot: snapshot, prefix: string(prefix)}
-	err = l.read(ctx, func(view index.View) error {
-		array, err := view.Array(ctx)
-		l.summary = array.Summary
-		return err
-	})
+	snapshot.Hold()
+	snapshot, err = snapshot.Narrow(ctx, string(prefix))
 	if err != nil {
 		return nil, err
 	}
-	return l, nil
+	listed, err := snapshot.Describe(ctx, string(prefix))
+	if err != nil {
+		return nil, err
+	}
+	return &Listing{client: c, origin: origin, snapshot: snapshot, listed: listed}, nil
 }
 
 func (l *Listing) read(ctx context.Context, f func(index.View) error) error {
 	l.snapshot.Hold()
-	return l.snapshot.Read(ctx, func(view index.View) error { return f(view.Prefix(l.prefix)) })
+	return l.snapshot.Read(ctx, f)
 }
 
-// Revision returns the ID of the listing's revision. It is empty if the prefix has no objects and
-// nothing else is listed.
+// Revision returns the ID of the listing's revision, which depends only on the objects under its prefix.
+// It may be empty if there are none.
 func (l *Listing) Revision() string { return l.snapshot.ID }
 
 // Len returns the number of objects.
-func (l *Listing) Len() int64 { return l.summary.Objects }
+func (l *Listing) Len() int64 { return l.listed.Summary.Objects }
 
 // Size returns the total size of the objects in bytes.
-func (l *Listing) Size() int64 { return l.summary.Bytes }
+func (l *Listing) Size() int64 { return l.listed.Summary.Bytes }
 
-// Digest returns a hash of the objects' keys, sizes and versions. Unlike Revision, it does not
-// depend on other prefixes, so it is what two readers compare to check that they have one dataset.
-func (l *Listing) Digest() string { return l.summary.Digest() }
+// Save writes the listing's revision to w, as a file for [Client.AtFile].
+func (l *Listing) Save(ctx context.Context, w io.Writer) error { return l.listed.Save(ctx, w) }
+
+// Digest returns a hash of the objects' URLs, sizes and versions. It is longer than the ID of a revision.
+func (l *Listing) Digest() string { return l.listed.Summary.Digest() }
 
 // Skipped describes the names with the prefix that the origin had, but that the listing lacks. Unless its
 // Count is zero, the listing is not the whole dataset.
 func (l *Listing) Skipped(ctx context.Context) (Skipped, error) {
-	skipped := Skipped{Count: l.summary.Skipped}
+	skipped := Skipped{Count: l.listed.Summary.Skipped}
 	if skipped.Count == 0 {
 		return skipped, nil
 	}
@@ -178,7 +276,8 @@ type Change struct {
 
 // Diff iterates over the objects with the prefix that differ between two revisions, in key order,
 // stopping after the first error. The revisions are named as for [Client.At]. Its cost depends on
-// the number of changes rather than on the size of the revisions.
+// the number of changes rather than on the size of the revisions. If one revision is of a longer prefix,
+// only the objects under that are compared.
 func (c *Client) Diff(ctx context.Context, from, to string, prefix []byte) iter.Seq2[Change, error] {
 	return func(yield func(Change, error) bool) {
 		if err := c.diff(ctx, from, to, string(prefix), yield); err != nil {
@@ -198,12 +297,18 @@ func (c *Client) diff(ctx context.Context, from, to, prefix string, yield func(C
 		return err
 	}
 	consistency := c.readOptions(nil).Consistency
-	older, err := c.openRevision(ctx, origin, from, consistency)
+	older, err := c.openRevision(ctx, origin, from, prefix, consistency)
 	if err != nil {
 		return err
 	}
-	newer, err := c.openRevision(ctx, origin, to, consistency)
+	if prefix, err = c.intersect(prefix, older); err != nil {
+		return err
+	}
+	newer, err := c.openRevision(ctx, origin, to, prefix, consistency)
 	if err != nil {
+		return err
+	}
+	if prefix, err = c.intersect(prefix, newer); err != nil {
 		return err
 	}
 	item := func(e index.Entry) *Item {
@@ -230,68 +335,151 @@ func (c *Client) diff(ctx context.Context, from, to, prefix string, yield func(C
 	})
 }
 
+// intersect returns the longer of a full prefix and that of a revision, or an error if they are disjoint.
+func (c *Client) intersect(prefix string, s *revision.Snapshot) (string, error) {
+	if !objecturl.Overlap(prefix, s.Prefix) {
+		return "", fmt.Errorf("diff %s%s: %w in revision %s", c.Origin(), prefix, ErrNotListed, s.ID)
+	}
+	return max(prefix, s.Prefix), nil
+}
+
 // RevisionInfo describes a revision.
 type RevisionInfo struct {
-	ID       string    `json:"id"`
-	Current  bool      `json:"current"`
-	Tags     []string  `json:"tags"`
-	Prefixes []string  `json:"prefixes"` // the listed ones, except those inside another
-	Created  time.Time `json:"created"`
-	Objects  int64     `json:"objects"`
-	Bytes    int64     `json:"bytes"`
+	ID      string    `json:"id"`
+	Current bool      `json:"current"`
+	Tags    []string  `json:"tags"`
+	Prefix  string    `json:"prefix"` // relative to the Client's URL
+	Created time.Time `json:"created"`
+	Objects int64     `json:"objects"`
+	Bytes   int64     `json:"bytes"`
 	// IndexBytes is the size of one replica of the revision's indexes, which it may share with others.
 	IndexBytes int64 `json:"index_bytes"`
 }
 
-// Revisions returns the revisions of a cache namespace, starting with the one that was current last.
+// Revisions returns the revisions of the Client's URL and of the prefixes under it, starting with the
+// one that was listed last. Of a revision of a wider URL, it describes the part under the Client's.
 func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionInfo, error) {
-	catalog, err := c.catalog(ctx, "list revisions", c.readOptions(opts).Consistency)
-	var infos []RevisionInfo
-	for _, r := range slices.Backward(catalog.GetRevisions()) {
-		infos = append(infos, describeRevision(catalog, r))
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
 	}
-	return infos, err
+	origin, err := c.objects.Origin("list revisions")
+	if err != nil {
+		return nil, err
+	}
+	consistency := c.readOptions(opts).Consistency
+	catalog, err := origin.Catalog(ctx, consistency)
+	if err != nil {
+		return nil, err
+	}
+	tags, _, err := origin.Tags(ctx, "", string(c.prefix), consistency)
+	if err != nil {
+		return nil, err
+	}
+	records := slices.Clone(catalog.GetRevisions())
+	slices.Reverse(records)
+	names := map[string][]string{} // of the tags, by revision
+	for _, tag := range catalog.GetUrlTags() {
+		names[tag.GetRevision()] = append(names[tag.GetRevision()], tag.GetName())
+	}
+	for _, tag := range tags {
+		id := tag.GetRevision().GetId()
+		names[id] = append(names[id], tag.GetName())
+		if revision.Find(catalog, id) == nil {
+			records = append(records, tag.GetRevision())
+		}
+	}
+	var infos []RevisionInfo
+	for _, r := range records {
+		if !c.overlaps(r.GetPrefix()) {
+			continue
+		}
+		info, err := c.describeRevision(ctx, origin, catalog, r)
+		if err != nil {
+			return nil, err
+		}
+		info.Tags = append([]string{}, names[r.GetId()]...)
+		infos = mergeRevision(infos, info)
+	}
+	return infos, nil
 }
 
-func describeRevision(catalog *kvdv1.Catalog, r *kvdv1.Revision) RevisionInfo {
+// describeRevision describes as much of r as lies under the Client's URL, or all of it if its indexes
+// cannot be read in this namespace.
+func (c *Client) describeRevision(
+	ctx context.Context, origin object.Origin, catalog *kvdv1.Catalog, r *kvdv1.Revision,
+) (RevisionInfo, error) {
+	parts := revision.PartsOf(catalog, r)
 	info := RevisionInfo{
-		ID: r.GetId(), Current: r.GetId() == catalog.GetHead().GetRevision(), Tags: []string{},
-		Created: object.Time(r.GetCreatedUnixMs()), Objects: r.GetObjects(), Bytes: r.GetBytes(),
+		ID:      r.GetId(),
+		Current: len(parts) > 0 && r.GetRetiredUnixMs() == 0,
+		Prefix:  c.ownPrefix(r.GetPrefix()),
+		Created: object.Time(r.GetCreatedUnixMs()),
+		Objects: r.GetObjects(),
+		Bytes:   r.GetBytes(),
 	}
-	for name, id := range catalog.GetTags() {
-		if id == r.GetId() {
-			info.Tags = append(info.Tags, name)
-		}
-	}
-	slices.Sort(info.Tags)
 	counted := map[uint64]bool{}
-	for _, p := range revision.PartsOf(catalog, r) {
-		prefix := string(p.GetPrefix())
-		if len(info.Prefixes) == 0 || !strings.HasPrefix(prefix, info.Prefixes[len(info.Prefixes)-1]) {
-			info.Prefixes = append(info.Prefixes, prefix)
-		}
+	for _, p := range parts {
 		if !counted[p.GetIndex()] {
 			counted[p.GetIndex()] = true
 			info.IndexBytes += p.GetIndexBytes()
 		}
 	}
-	return info
+	if len(parts) == 0 || len(r.GetPrefix()) >= len(c.prefix) {
+		return info, nil
+	}
+	narrowed, err := origin.Snapshot(catalog, r).Describe(ctx, string(c.prefix))
+	if revision.Unreadable(err) {
+		return info, nil
+	}
+	info.ID = narrowed.ID
+	info.Objects = narrowed.Summary.Objects
+	info.Bytes = narrowed.Summary.Bytes
+	return info, err
+}
+
+// mergeRevision appends info to infos, or combines it with the element that has the same ID.
+func mergeRevision(infos []RevisionInfo, info RevisionInfo) []RevisionInfo {
+	i := slices.IndexFunc(infos, func(other RevisionInfo) bool { return other.ID == info.ID })
+	if i < 0 {
+		i = len(infos)
+		infos = append(infos, info)
+	}
+	merged := &infos[i]
+	merged.Current = merged.Current || info.Current
+	if info.Created.Before(merged.Created) {
+		merged.Created = info.Created
+	}
+	merged.Tags = append(merged.Tags, info.Tags...)
+	slices.Sort(merged.Tags)
+	merged.Tags = slices.Compact(merged.Tags)
+	return infos
 }
 
 // ListingInfo describes the latest listing of a prefix, whether or not it found a change.
 type ListingInfo struct {
-	Prefix  string    `json:"prefix"`
+	Prefix  string    `json:"prefix"`  // relative to the Client's URL
 	Listed  time.Time `json:"listed"`  // when it began
 	Skipped int64     `json:"skipped"` // names in the origin that are not valid keys
 }
 
-// Listings returns the listings that make up the current revision, in order of their prefixes.
+// Listings returns the listings that reads under the Client's URL use, in order of their prefixes.
 func (c *Client) Listings(ctx context.Context, opts ...ReadOption) ([]ListingInfo, error) {
+	c, err := c.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
 	catalog, err := c.catalog(ctx, "list prefixes", c.readOptions(opts).Consistency)
 	var infos []ListingInfo
 	for _, l := range catalog.GetListings() {
-		infos = append(infos,
-			ListingInfo{Prefix: string(l.GetPrefix()), Listed: object.Time(l.GetStartedUnixMs()), Skipped: l.GetSkipped()})
+		if !c.overlaps(l.GetPrefix()) {
+			continue
+		}
+		prefix := c.ownPrefix(l.GetPrefix())
+		if prefix == "" {
+			infos = nil // of the listings that contain the URL, only the narrowest is used
+		}
+		infos = append(infos, ListingInfo{Prefix: prefix, Listed: object.Time(l.GetStartedUnixMs()), Skipped: l.GetSkipped()})
 	}
 	return infos, err
 }
@@ -300,6 +488,9 @@ func (c *Client) Listings(ctx context.Context, opts ...ReadOption) ([]ListingInf
 // revision is never collected. A tag does not move: Tag returns [ErrAlreadyExists] if the name
 // belongs to another revision, and [ErrInvalidTag] if it is not valid. It requires write permission.
 //
+// The tag belongs to the Client's URL. Everyone in the cluster who may read that URL, or a part of it,
+// can use the tag there.
+//
 // A Client of a URL returns [ErrNotListed] unless the revision lists all of that URL, because jobs could
 // not read the tag. The name of a namespace does not say what jobs will read, so any revision will do.
 func (c *Client) Tag(ctx context.Context, name, revision string) (string, error) {
@@ -307,33 +498,43 @@ func (c *Client) Tag(ctx context.Context, name, revision string) (string, error)
 	if err != nil {
 		return "", err
 	}
-	revision, err = c.revisionToTag(ctx, revision)
+	origin, err := c.objects.Origin("tag")
+	if err != nil {
+		return "", err
+	}
+	snapshot, err := c.openRevision(ctx, origin, revision, string(c.prefix), read.Linearizable)
 	if err != nil {
 		return "", fmt.Errorf("tag: %w", err)
 	}
+	if IsURL(c.cfg.Namespace) && snapshot.Prefix != string(c.prefix) {
+		return "", fmt.Errorf("tag: %s%s is %w in full in revision %s, which is of %[1]s%[5]s",
+			c.Origin(), c.prefix, ErrNotListed, snapshot.ID, snapshot.Prefix)
+	}
+	if err := c.requireInCache(ctx, origin, snapshot); err != nil {
+		return "", fmt.Errorf("tag: %w", err)
+	}
+	req := c.tagRequest(name)
+	req.Revision = snapshot.ID
+	req.RevisionPrefix = []byte(snapshot.Prefix)
 	var resp *kvdv1.TagResponse
-	err = c.changeCatalog(ctx, "tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) (err error) {
-		resp, err = rpc.Tag(ctx, c.tagRequest(name, revision))
+	err = origin.Call(ctx, "tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) (err error) {
+		resp, err = rpc.Tag(ctx, req)
 		return err
 	})
 	return resp.GetRevision(), err
 }
 
-// revisionToTag checks that a revision lists all of the Client's URL, if it has one, and returns its ID or name.
-func (c *Client) revisionToTag(ctx context.Context, revision string) (string, error) {
-	if !IsURL(c.cfg.Namespace) {
-		return revision, nil
+// requireInCache makes sure that the nodes have a revision, which they may not if it comes from a file.
+func (c *Client) requireInCache(ctx context.Context, origin object.Origin, s *revision.Snapshot) error {
+	if len(c.files) == 0 {
+		return nil
 	}
-	view, err := c.At(ctx, revision, WithConsistency(Linearizable))
-	if err != nil {
-		return "", err
+	_, err := origin.Open(ctx, s.ID, s.Prefix, read.Newest)
+	if errors.Is(err, ErrUnknownRevision) {
+		return fmt.Errorf("%w %q: %s%s has changed since, and only the readers of a revision file know its contents; "+
+			"use the current revision for this operation", ErrUnknownRevision, s.ID, c.Origin(), s.Prefix)
 	}
-	_, err = view.Listing(ctx, nil)
-	if errors.Is(err, ErrNotListed) {
-		return "", fmt.Errorf("%s%s is %w in full in revision %s",
-			c.Origin(), c.prefix, ErrNotListed, view.Revision())
-	}
-	return view.Revision(), err
+	return err
 }
 
 // Versioning says whether tagged revisions stay readable after their objects are replaced or deleted.
@@ -370,32 +571,28 @@ func (c *Client) Versioning(ctx context.Context) (Versioning, error) {
 	return Versioning{Enabled: resp.GetEnabled(), Doubt: resp.GetDoubt()}, err
 }
 
-// DeleteTag removes a tag, or returns [ErrUnknownRevision]. It requires write permission.
+// DeleteTag removes a tag of the Client's URL, or returns [ErrUnknownRevision]. It requires write permission.
 func (c *Client) DeleteTag(ctx context.Context, name string) error {
 	c, err := c.connect(ctx)
 	if err != nil {
 		return err
 	}
 	return c.changeCatalog(ctx, "delete tag", func(ctx context.Context, rpc kvdv1.RevisionsClient) error {
-		_, err := rpc.DeleteTag(ctx, c.tagRequest(name, ""))
+		_, err := rpc.DeleteTag(ctx, c.tagRequest(name))
 		return err
 	})
 }
 
 // tagRequest replaces invalid UTF-8, which gRPC cannot send, so that the node rejects the name.
-func (c *Client) tagRequest(name, revision string) *kvdv1.TagRequest {
+func (c *Client) tagRequest(name string) *kvdv1.TagRequest {
 	return &kvdv1.TagRequest{
 		NamespaceId: c.cluster.Namespace().ID,
 		Name:        strings.ToValidUTF8(name, "?"),
-		Revision:    strings.ToValidUTF8(revision, "?"),
+		Prefix:      c.prefix,
 	}
 }
 
 func (c *Client) catalog(ctx context.Context, op string, consistency read.Consistency) (*kvdv1.Catalog, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
 	origin, err := c.objects.Origin(op)
 	if err != nil {
 		return nil, err

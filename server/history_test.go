@@ -286,7 +286,7 @@ func TestWarmTaggedRevision(t *testing.T) {
 			require.NoError(t, err)
 		}
 		refresh()
-		view, err := sdk.At(ctx, "")
+		view, err := sdk.At(ctx, "", client.ForPrefix([]byte("k")))
 		require.NoError(t, err)
 		for _, key := range keys {
 			d.retire(t, key)
@@ -296,7 +296,9 @@ func TestWarmTaggedRevision(t *testing.T) {
 			t.Helper()
 			job, err := c.Warm(ctx, []byte(key), client.WarmOptions{})
 			require.NoError(t, err)
-			require.Equal(t, view.Revision(), job.Revision)
+			listing, err := view.Listing(ctx, []byte(key))
+			require.NoError(t, err)
+			require.Equal(t, listing.Revision(), job.Revision)
 			require.EqualValues(t, 10, job.FetchedBytes)
 			require.EqualValues(t, 10, job.CachedBytes)
 		}
@@ -304,7 +306,7 @@ func TestWarmTaggedRevision(t *testing.T) {
 		_, err = sdk.Warm(ctx, []byte("k"), client.WarmOptions{})
 		require.ErrorIs(t, err, client.ErrChanged, "the revision has no tag")
 		require.ErrorContains(t, err, "kvctl refresh")
-		_, err = sdk.Tag(ctx, "v1", "")
+		_, err = sdk.Tag(ctx, "v1", view.Revision())
 		require.NoError(t, err)
 		requireWarms(sdk, "k-current")
 		refresh()

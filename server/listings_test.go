@@ -63,7 +63,8 @@ func (c *cacheFixture) publish(l inventedListing) {
 	require.NoError(c.t, err)
 	defer f.Close()
 	buffered := bufio.NewWriterSize(f, 1<<20)
-	w := index.NewWriter(buffered)
+	ns := c.nodes[0].cluster.Namespaces.ByName("data")
+	w := index.NewWriter(buffered, ns.GetOrigin())
 	for position := range l.objects {
 		if err := w.Add(l.entry(position)); err != nil {
 			c.t.Fatal(err)
@@ -76,8 +77,8 @@ func (c *cacheFixture) publish(l inventedListing) {
 	store := c.nodes[0].cache.Catalogs
 	require.NoError(c.t, store.PutIndex(c.ctx, c.namespaceID(), part.Index, io.NewSectionReader(f, 0, w.Size())))
 	_, err = store.Update(c.ctx, c.namespaceID(), func(current catalog.Catalog) error {
-		current.Publish(&kvdv1.Revision{Id: "0123456789abcdef"}, []*kvdv1.IndexPart{part}, time.Now())
-		return nil
+		update := current.Overlay(&kvdv1.Listing{Prefix: part.Prefix, Order: current.Next()}, part, true)
+		return current.Publish(c.ctx, store.NewReader(ns), update, time.Now())
 	})
 	require.NoError(c.t, err)
 }

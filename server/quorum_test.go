@@ -40,7 +40,7 @@ func (l *clientLog) count(message string) int {
 }
 
 func (c *cacheFixture) tag(name string) string {
-	id, err := c.sdk.Tag(c.ctx, name, "")
+	id, err := c.sdk.Tag(c.ctx, name, c.current(c.sdk, "t/"))
 	require.NoError(c.t, err)
 	return id
 }
@@ -68,7 +68,7 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		requireNames(t, job, "t/", "t/first t/second")
 		requireNames(t, job, "u/", "u/unlisted")
 		for name, want := range map[string]string{"": current, "v1": tagged, tagged: tagged} {
-			view, err := job.At(c.ctx, name)
+			view, err := job.At(c.ctx, name, client.ForPrefix([]byte("t/")))
 			require.NoError(t, err)
 			require.Equal(t, want, view.Revision())
 			c.epoch(view, first)
@@ -153,9 +153,7 @@ func TestReadsWithoutQuorumNeverGoBackward(t *testing.T) {
 // requireCurrent checks the revision that a client takes for the current one.
 func (c *cacheFixture) requireCurrent(cl *client.Client, want string) {
 	c.t.Helper()
-	view, err := cl.At(c.ctx, "")
-	require.NoError(c.t, err)
-	require.Equal(c.t, want, view.Revision())
+	require.Equal(c.t, want, c.current(cl, "t/"))
 }
 
 func TestCacheNodeGetsCatalogsFromItsPeers(t *testing.T) {

@@ -41,6 +41,14 @@ func (c *cacheFixture) at(revision string) *client.Client {
 	return view
 }
 
+// current returns the ID of the revision that a client takes for the current one of a prefix.
+func (c *cacheFixture) current(cl *client.Client, prefix string) string {
+	c.t.Helper()
+	view, err := cl.At(c.ctx, "", client.ForPrefix([]byte(prefix)))
+	require.NoError(c.t, err)
+	return view.Revision()
+}
+
 func (c *cacheFixture) remove(key string) {
 	require.NoError(c.t, os.RemoveAll(filepath.Join(c.dir, key)))
 }
@@ -105,12 +113,12 @@ func requireNames(t *testing.T, c *client.Client, prefix, want string) {
 
 func TestRevisionsAndTags(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
-		_, err := c.sdk.Tag(c.ctx, "early", "")
-		require.ErrorIs(t, err, client.ErrUnknownRevision)
 		keys := [][]byte{c.write("t/cached", 1), c.write("t/changed", 2), c.write("t/same", 3)}
 		c.write("t/removed", 4)
+		_, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte("empty/")))
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
 		first := c.refresh("t/").Revision
-		id, err := c.sdk.Tag(c.ctx, "run-1", "")
+		id, err := c.sdk.Tag(c.ctx, "run-1", first)
 		require.NoError(t, err)
 		require.Equal(t, first, id)
 		c.epoch(c.sdk, keys[0], keys[2])
@@ -188,13 +196,17 @@ func TestRevisionIDDependsOnlyOnTheOrigin(t *testing.T) {
 		c.write("t/b/1", 2)
 		before := c.refresh("t/").Revision
 		c.write("t/a/2", 3)
-		layered := c.refresh("t/a/").Revision
+		c.refresh("t/a/")
+		layered := c.current(c.sdk, "t/")
 		require.NotEqual(t, before, layered)
 		requireNames(t, c.sdk, "t/", "t/a/1 t/a/2 t/b/1")
 
-		other := newCacheFixture(t, 1)
-		other.driver.Driver = c.driver.Driver
-		require.Equal(t, layered, other.refresh("t/").Revision)
+		_, err := c.sdk.Evict(c.ctx, nil)
+		require.NoError(t, err)
+		c.write("v/1", 4)
+		c.refresh("")
+		require.Equal(t, layered, c.current(c.sdk, "t/"))
+		require.Equal(t, layered, c.refresh("t/").Revision)
 	})
 }
 
@@ -472,18 +484,24 @@ func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
 	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.write("v/a", 1)
-		for i := range 70 {
-			prefix := fmt.Sprintf("t/%d/", i)
-			c.write(prefix+"a", 1000)
-			c.write(prefix+"b", 1000)
+		c.write("v/b", 1000)
+		c.refresh("v/")
+		resumed := make(chan struct{})
+		defer close(resumed)
+		c.onOrigin(func(string) error { <-resumed; return nil })
+		for i := range int64(70) {
 			ctx, cancel := context.WithTimeout(c.ctx, 100*time.Millisecond)
-			_, err := c.sdk.Warm(ctx, []byte(prefix), client.WarmOptions{BytesPerSecond: 1})
+			_, err := c.sdk.Warm(ctx, []byte("v/"), client.WarmOptions{BytesPerSecond: i + 1})
 			cancel()
 			require.Error(t, err)
 		}
 		ctx, cancel := context.WithTimeout(c.ctx, 5*time.Second)
 		defer cancel()
-		_, err := c.sdk.Refresh(ctx, []byte("v/"), client.RefreshOptions{})
+		c.failOrigin(nil)
+		c.write("other/a", 1)
+		_, err := c.sdk.Listing(ctx, []byte("other/"))
+		require.NoError(t, err)
+		_, err = c.sdk.Refresh(ctx, []byte("v/"), client.RefreshOptions{})
 		require.NoError(t, err)
 	})
 }
@@ -644,21 +662,27 @@ func TestRefreshesOfAChildDoNotDelayAListing(t *testing.T) {
 	})
 }
 
-func TestListContinuesWhenTheCatalogIsFull(t *testing.T) {
+func TestDatasetsWorkWhenTheHeadIsFull(t *testing.T) {
 	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		for i := range catalog.MaxFirstListedParts + 1 {
+		for i := range catalog.MaxRoots + 1 {
 			key := c.write(fmt.Sprintf("t/%d/a", i), 1)
 			require.Equal(t, string(key), c.names(fmt.Sprintf("t/%d/", i)))
 		}
-		_, err := c.sdk.Listing(c.ctx, fmt.Appendf(nil, "t/%d/", catalog.MaxFirstListedParts))
-		require.ErrorIs(t, err, client.ErrQuotaExceeded)
-		c.write("v/a", 1)
-		c.refresh("v/") // readers cannot take the room for that
-		require.EqualValues(t, catalog.MaxFirstListedParts+1, c.refresh("t/").Objects)
-		c.write("w/a", 1)
-		_, err = c.sdk.Listing(c.ctx, []byte("w/"))
+		key := c.write("v/a", 1)
+		first := c.current(c.sdk, "v/")
+		require.Equal(t, first, c.refresh("v/").Revision)
+		warmed, err := c.sdk.Warm(c.ctx, []byte("v/"), client.WarmOptions{})
 		require.NoError(t, err)
+		require.EqualValues(t, 1, warmed.CachedBytes)
+		c.epoch(c.sdk, key)
+
+		c.write("v/a", 2)
+		c.write("v/b", 1)
+		require.NotEqual(t, first, c.refresh("v/").Revision)
+		c.epoch(c.sdk, key)
+		requireNames(t, c.sdk, "v/", "v/a v/b")
+		requireNames(t, c.at(first), "v/", "v/a")
 	})
 }
 

@@ -41,7 +41,15 @@ type settings struct {
 	AllowPlaintextReads bool            `json:"allow_plaintext_reads"`
 }
 
-func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (_ *client.Client, err error) {
+func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*client.Client, error) {
+	cfg, err := s.config(name, log)
+	if err != nil {
+		return nil, err
+	}
+	return client.Dial(ctx, cfg)
+}
+
+func (s settings) config(name string, log *slog.Logger) (_ client.Config, err error) {
 	cfg := client.Config{
 		Endpoints: strings.Split(s.Endpoints, ","), Namespace: s.Namespace, Writable: s.Writable,
 		ClusterID: s.ClusterID, Timeline: s.Timeline,
@@ -55,11 +63,9 @@ func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (_ *c
 	tuning.Of(&cfg).DerivedURL = !s.Writable
 	files := client.TLSFiles{CA: s.CA, Cert: s.Cert, Key: s.Key, ServerName: s.ServerName}
 	if s.TLS || files != (client.TLSFiles{}) {
-		if cfg.TLS, err = client.LoadTLS(files); err != nil {
-			return nil, err
-		}
+		cfg.TLS, err = client.LoadTLS(files)
 	}
-	return client.Dial(ctx, cfg)
+	return cfg, err
 }
 
 // backend is an SDK client shared by all connections with the same settings.
@@ -71,8 +77,7 @@ type backend struct {
 	pinWarn  sync.Once
 	readers  readerTables
 	meters   *meterSet
-
-	lostPrefixes [][]byte // see openRevision
+	files    revisionFiles
 
 	cancel context.CancelFunc // cancels the dial and ends the reports
 	done   chan struct{}      // closed once the reports have ended
@@ -99,7 +104,7 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.key == s && !b.lost() })
 	if i < 0 {
 		i = len(set.backends)
-		set.backends = append(set.backends, startBackend(s, name, set.lostPrefixes(s)))
+		set.backends = append(set.backends, startBackend(s, name))
 	}
 	b := set.backends[i]
 	b.refs++
@@ -130,20 +135,9 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 	return set.acquire(ctx, s, name)
 }
 
-// lostPrefixes returns the prefixes that were listed by the backends with the given settings, all of
-// which are lost. The caller must hold mu.
-func (set *backendSet) lostPrefixes(s settings) (prefixes [][]byte) {
-	for _, b := range set.backends {
-		if b.key == s {
-			prefixes = slices.Concat(prefixes, b.lostPrefixes, b.node.prefixes())
-		}
-	}
-	return prefixes
-}
-
 // startBackend connects to the cluster in the background, so that the attempt can continue if the
 // Python client that requested it disconnects.
-func startBackend(s settings, name string, lostPrefixes [][]byte) *backend {
+func startBackend(s settings, name string) *backend {
 	ctx, cancel := context.WithCancel(context.Background())
 	b := &backend{
 		id:       rand.Text(),
@@ -155,7 +149,6 @@ func startBackend(s settings, name string, lostPrefixes [][]byte) *backend {
 		ready:    make(chan struct{}),
 		done:     make(chan struct{}),
 	}
-	b.lostPrefixes = lostPrefixes
 	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
 	go func() {
 		defer close(b.done)

@@ -28,6 +28,7 @@ type conn struct {
 
 	backend     *backend       // set by the opHello request
 	client      *client.Client // the backend's client, or its view of the request's revision
+	revision    string         // the encoded reference of that view
 	lastListing prefixListing
 
 	buffers [numSlots]buffer
@@ -47,43 +48,45 @@ type handler func(*conn, context.Context) error
 // The operations that are not bounded here take time in proportion to the amount of data, or outlive
 // their request. Each of their steps has a timeout.
 var handlers = [...]handler{
-	opHello:      (*conn).hello,
-	opMap:        (*conn).mapBuffer,
-	opGet:        bounded((*conn).get),
-	opGetListed:  bounded((*conn).getListed),
-	opGetAt:      bounded((*conn).getAt),
-	opGetRanges:  bounded((*conn).getRanges),
-	opPut:        boundedChange((*conn).put),
-	opDelete:     boundedChange((*conn).delete),
-	opCopy:       boundedChange((*conn).copy),
-	opStat:       bounded((*conn).stat),
-	opOpen:       bounded((*conn).open),
-	opRead:       bounded((*conn).read),
-	opResolve:    bounded((*conn).resolve),
-	opRevisions:  bounded((*conn).revisions),
-	opTag:        bounded((*conn).tag),
-	opDeleteTag:  bounded((*conn).deleteTag),
-	opOwners:     bounded((*conn).owners),
-	opOwnerOf:    bounded((*conn).ownerOf),
-	opRunOwners:  (*conn).runOwners,
-	opPrefetch:   (*conn).prefetch,
-	opList:       (*conn).list,
-	opWriteOrder: (*conn).writeOrder,
-	opListing:    (*conn).listing,
-	opDiff:       (*conn).diff,
-	opJob:        (*conn).job,
-	opFlush:      (*conn).flush,
-	opWait:       (*conn).wait,
-	opAdd:        bounded((*conn).add),
-	opLock:       (*conn).lock,
-	opUnlock:     bounded((*conn).unlock),
-	opClose:      (*conn).closeReader,
-	opCreate:     (*conn).create,
-	opAppend:     (*conn).openAppend,
-	opWrite:      (*conn).write,
-	opCommit:     (*conn).commit,
-	opStats:      (*conn).stats,
-	opMeter:      (*conn).meter,
+	opHello:        (*conn).hello,
+	opMap:          (*conn).mapBuffer,
+	opGet:          bounded((*conn).get),
+	opGetListed:    bounded((*conn).getListed),
+	opGetAt:        bounded((*conn).getAt),
+	opGetRanges:    bounded((*conn).getRanges),
+	opPut:          boundedChange((*conn).put),
+	opDelete:       boundedChange((*conn).delete),
+	opCopy:         boundedChange((*conn).copy),
+	opStat:         bounded((*conn).stat),
+	opOpen:         bounded((*conn).open),
+	opRead:         bounded((*conn).read),
+	opIsListed:     bounded((*conn).isListed),
+	opRevisions:    bounded((*conn).revisions),
+	opDeleteTag:    bounded((*conn).deleteTag),
+	opOwners:       bounded((*conn).owners),
+	opOwnerOf:      bounded((*conn).ownerOf),
+	opRunOwners:    (*conn).runOwners,
+	opPrefetch:     (*conn).prefetch,
+	opList:         (*conn).list,
+	opWriteOrder:   (*conn).writeOrder,
+	opListing:      (*conn).listing,
+	opResolve:      (*conn).resolve,
+	opTag:          (*conn).tag,
+	opSaveRevision: (*conn).saveRevision,
+	opDiff:         (*conn).diff,
+	opJob:          (*conn).job,
+	opFlush:        (*conn).flush,
+	opWait:         (*conn).wait,
+	opAdd:          bounded((*conn).add),
+	opLock:         (*conn).lock,
+	opUnlock:       bounded((*conn).unlock),
+	opClose:        (*conn).closeReader,
+	opCreate:       (*conn).create,
+	opAppend:       (*conn).openAppend,
+	opWrite:        (*conn).write,
+	opCommit:       (*conn).commit,
+	opStats:        (*conn).stats,
+	opMeter:        (*conn).meter,
 }
 
 // bounded makes the request's timeout the deadline of h.
@@ -143,25 +146,6 @@ func (c *conn) handle(ctx context.Context) error {
 	}
 	c.resp.Error = newFailure(err)
 	return c.respond()
-}
-
-// selectRevision makes c.client read the revision that the request names.
-func (c *conn) selectRevision(ctx context.Context) error {
-	if c.backend == nil || c.client.Revision() == string(c.req.revision) {
-		return nil
-	}
-	if len(c.req.revision) == 0 {
-		c.client = c.backend.client
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
-	defer cancel()
-	view, err := c.backend.openRevision(ctx, string(c.req.revision))
-	if err != nil {
-		return err
-	}
-	c.client = view
-	return nil
 }
 
 func (c *conn) respond() error {
@@ -224,6 +208,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	}
 	c.resp.Result = map[string]any{
 		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
+		"url":         c.client.Origin() + c.client.Prefix(),
 		"writes_back": c.client.WritesBack(), "timeline": c.client.Timeline(),
 	}
 	return nil

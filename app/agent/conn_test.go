@@ -28,6 +28,11 @@ import (
 // FuzzRequests sends arbitrary bytes after a valid hello, to a replicated namespace or to a cache.
 // They must not cause a panic, outlast their connection or affect the next one.
 func FuzzRequests(f *testing.F) {
+	// Arbitrary bytes must not choose a file to overwrite.
+	save := handlers[opSaveRevision]
+	handlers[opSaveRevision] = func(*conn, context.Context) error { return errMalformed }
+	f.Cleanup(func() { handlers[opSaveRevision] = save })
+
 	endpoint := startNode(f)
 	var backends backendSet
 	hellos := map[bool][]byte{}
@@ -87,7 +92,7 @@ func seedRequests(listed client.Item, revision string) [][]byte {
 		slices.Concat(encodeRequest(opTag, "", "", "t", revision), encodeRequest(opResolve, "", "", "t"),
 			encodeRequest(opDeleteTag, "", "", "t")),
 		slices.Concat(encodeRequest(opJob, "", `{"kind":"refresh","wait":1000000000}`, "d/"),
-			encodeRequest(opRevisions, "", "")),
+			encodeRequest(opRevisions, "", ""), encodeRequest(opIsListed, "", "", "d/")),
 		encodeRequest(opJob, "", `{"kind":"warm","bytes_per_second":1000000}`, "d/"),
 	}
 }
@@ -98,10 +103,11 @@ func encodeRequest(o op, revision string, fields ...string) []byte {
 	out[0] = byte(o)
 	binary.NativeEndian.PutUint32(out[4:], uint32(len(fields)))
 	binary.NativeEndian.PutUint64(out[8:], uint64(time.Minute))
-	copy(out[16:], revision)
+	binary.NativeEndian.PutUint32(out[16:], uint32(len(revision)))
 	for _, field := range fields {
 		out = binary.NativeEndian.AppendUint32(out, uint32(len(field)))
 	}
+	out = append(out, revision...)
 	for _, field := range fields {
 		out = append(out, field...)
 	}

@@ -9,14 +9,15 @@
 // is open for reading belongs to a Python client and stays open until that client's last
 // connection closes. Integers are in native byte order.
 //
-//	request:  op u8 | consistency u8 | slot u16 | n u32 | timeout i64 | revision, 16 bytes |
-//	          n field lengths, u32 each | n fields
+//	request:  op u8 | consistency u8 | slot u16 | n u32 | timeout i64 | revision length u32 |
+//	          n field lengths, u32 each | revision | n fields
 //	response: body length u32 | trailer length u32 | body | trailer
 //
 // The first field holds the operation's arguments as JSON, and the others hold keys and values. The
 // trailer is JSON as well. Both are empty for a successful get, which keeps JSON off the fast path.
 //
-// The timeout is in nanoseconds. The revision is an ID, or zeros to read the current state.
+// The timeout is in nanoseconds. The revision is a reference (see reference.go), or empty to
+// read the current state.
 //
 // A response of unlimited length, such as a listing, consists of several parts in the format above.
 // All but the last have "more" in their trailer.

@@ -107,8 +107,9 @@ func (c *conn) listing(ctx context.Context) error {
 	if err != nil {
 		return dog.explain(err)
 	}
+	ref := reference{id: listing.Revision(), prefix: string(prefix), file: parseReference(c.revision).file}
 	c.resp.Result = map[string]any{
-		"revision": listing.Revision(), "length": listing.Len(), "digest": listing.Digest(),
+		"revision": ref.String(), "length": listing.Len(), "digest": listing.Digest(),
 		"skipped": skippedResult(skipped),
 	}
 	return nil
@@ -117,15 +118,15 @@ func (c *conn) listing(ctx context.Context) error {
 // prefixListing is the listing of a prefix in one revision.
 type prefixListing struct {
 	*client.Listing
-	prefix string
+	prefix   string
+	revision string // see conn.revision
 }
 
 // openListing returns the listing of prefix in the request's revision. It keeps the last one,
 // because a dataset names the same listing in each of its requests.
 func (c *conn) openListing(ctx context.Context, prefix []byte) (*client.Listing, error) {
 	last := c.lastListing
-	if last.Listing != nil && last.prefix == string(prefix) && last.Revision() != "" &&
-		last.Revision() == c.client.Revision() {
+	if last.Listing != nil && last.prefix == string(prefix) && c.revision != "" && last.revision == c.revision {
 		return last.Listing, nil
 	}
 	if c.backend.node != nil && c.client.Revision() == "" {
@@ -137,7 +138,7 @@ func (c *conn) openListing(ctx context.Context, prefix []byte) (*client.Listing,
 	if err != nil {
 		return nil, err
 	}
-	c.lastListing = prefixListing{listing, string(prefix)}
+	c.lastListing = prefixListing{listing, string(prefix), c.revision}
 	return listing, nil
 }
 

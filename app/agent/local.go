@@ -5,7 +5,6 @@ package agent
 import (
 	"bytes"
 	"context"
-	"errors"
 	"log/slog"
 	"path"
 	"slices"
@@ -64,32 +63,6 @@ func (b *backend) lost() bool {
 	default:
 		return false
 	}
-}
-
-// prefixes returns the prefixes that the node has listed, in order.
-func (n *localNode) prefixes() [][]byte {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	var prefixes [][]byte
-	for _, r := range n.refreshed {
-		prefixes = append(prefixes, r.prefix)
-	}
-	return prefixes
-}
-
-// openRevision is like Client.At. If a local cache has lost the revision, it lists what the lost backend has listed.
-// That brings the revision back unless the origin has changed, because an ID is a hash of the listings.
-func (b *backend) openRevision(ctx context.Context, id string) (*client.Client, error) {
-	view, err := b.client.At(ctx, id)
-	if b.node == nil || !errors.Is(err, client.ErrUnknownRevision) {
-		return view, err
-	}
-	for _, prefix := range b.lostPrefixes {
-		if err := b.node.refreshOnce(ctx, b.client, prefix); err != nil {
-			return nil, err
-		}
-	}
-	return b.client.At(ctx, id)
 }
 
 // refreshOnce lists a prefix in the origin, unless the backend has done so since this host last wrote there.

@@ -3,7 +3,6 @@
 package agent
 
 import (
-	"bytes"
 	"context"
 	"encoding/binary"
 	"encoding/json"
@@ -56,10 +55,12 @@ const (
 	opAdd
 	opLock
 	opUnlock
+	opSaveRevision
+	opIsListed
 )
 
 const (
-	requestHeaderSize  = 32
+	requestHeaderSize  = 20
 	responseHeaderSize = 8
 	numSlots           = 4
 	// partSize is the size of the body at which a response of unlimited length is continued in
@@ -78,7 +79,7 @@ type request struct {
 	consistency client.Consistency
 	slot        int
 	timeout     time.Duration
-	revision    []byte // the ID of the revision to read; empty for the current state
+	revision    []byte // an encoded reference; empty for the current state
 	args        []byte // the operation's arguments, encoded as JSON
 	fields      [][]byte
 
@@ -95,14 +96,14 @@ func (q *request) read(r io.Reader) (err error) {
 	q.slot = int(binary.NativeEndian.Uint16(q.header[2:]))
 	n := binary.NativeEndian.Uint32(q.header[4:])
 	q.timeout = time.Duration(binary.NativeEndian.Uint64(q.header[8:]))
-	q.revision = bytes.TrimRight(q.header[16:], "\x00")
+	revisionSize := binary.NativeEndian.Uint32(q.header[16:])
 	if n == 0 || n > maxFields || q.slot >= numSlots || q.timeout <= 0 {
 		return errMalformed
 	}
 	if q.lengths, err = readInto(q.lengths, r, 4*int(n)); err != nil {
 		return err
 	}
-	var total uint64
+	total := uint64(revisionSize)
 	for length := range slices.Chunk(q.lengths, 4) {
 		total += uint64(binary.NativeEndian.Uint32(length))
 	}
@@ -112,8 +113,9 @@ func (q *request) read(r io.Reader) (err error) {
 	if q.data, err = readInto(q.data, r, int(total)); err != nil {
 		return err
 	}
-	start := binary.NativeEndian.Uint32(q.lengths)
-	q.args, q.fields = q.data[:start], q.fields[:0]
+	q.revision = q.data[:revisionSize]
+	start := revisionSize + binary.NativeEndian.Uint32(q.lengths)
+	q.args, q.fields = q.data[revisionSize:start], q.fields[:0]
 	for length := range slices.Chunk(q.lengths[4:], 4) {
 		end := start + binary.NativeEndian.Uint32(length)
 		q.fields = append(q.fields, q.data[start:end:end])
@@ -247,7 +249,7 @@ func remedyFor(err error) string {
 	case errors.Is(err, client.ErrNotListed):
 		return "call Client.refresh and use the new revision"
 	case errors.Is(err, client.ErrUnknownRevision):
-		return "Client.revisions shows those that exist, and Client.refresh makes one"
+		return "Client.revisions shows those that exist, and a file from save_revision is named by a path with a slash"
 	}
 	return ""
 }

@@ -6,20 +6,38 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
-// resolve responds with the ID of the revision that the request's first field names.
+// resolve responds with a reference to a revision. The request's fields are its name and a prefix.
 func (c *conn) resolve(ctx context.Context) error {
-	view, err := c.client.At(ctx, string(c.req.field(0)), client.WithConsistency(c.req.consistency))
+	_, ref, err := c.openRevision(ctx, string(c.req.field(0)), string(c.req.field(1)))
+	c.resp.Result = ref.String()
+	return err
+}
+
+// saveRevision writes a revision file, and responds with the revision's ID. The request's fields are
+// the file's path or URL and a prefix.
+func (c *conn) saveRevision(ctx context.Context) error {
+	store, err := c.backend.fileStore()
 	if err != nil {
 		return err
 	}
-	c.resp.Result = view.Revision()
-	return nil
+	listing, err := c.openListing(ctx, c.req.field(1))
+	if err != nil {
+		return err
+	}
+	c.resp.Result = listing.Revision()
+	return store.Save(ctx, listing, string(c.req.field(0)))
+}
+
+// isListed responds with whether a current revision has the prefix in the request's first field.
+func (c *conn) isListed(ctx context.Context) (err error) {
+	c.resp.Result, err = frontend.IsListed(ctx, c.client, c.req.field(0))
+	return err
 }
 
 // revisions responds with the fields of the Python class kvd.Revision for each revision.
@@ -28,7 +46,7 @@ func (c *conn) revisions(ctx context.Context) error {
 	revisions := []map[string]any{}
 	for _, r := range infos {
 		revisions = append(revisions, map[string]any{
-			"id": r.ID, "is_current": r.Current, "tags": r.Tags, "prefixes": relativeTo(c.client.Prefix(), r.Prefixes),
+			"id": r.ID, "is_current": r.Current, "tags": r.Tags, "prefix": r.Prefix,
 			"created": r.Created.UnixMilli(), "objects": r.Objects, "bytes": r.Bytes, "index_bytes": r.IndexBytes,
 		})
 	}
@@ -39,7 +57,13 @@ func (c *conn) revisions(ctx context.Context) error {
 // tag gives the name in the request's first field to the revision in the second, and responds with
 // the revision's ID, a warning, which may be empty, and whether the current revision may lack writes.
 func (c *conn) tag(ctx context.Context) error {
-	id, err := c.client.Tag(ctx, string(c.req.field(0)), string(c.req.field(1)))
+	view, _, err := c.openRevision(ctx, string(c.req.field(1)), "")
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
+	defer cancel()
+	id, err := view.Tag(ctx, string(c.req.field(0)), view.Revision())
 	if err != nil {
 		return err
 	}
@@ -63,7 +87,11 @@ func (c *conn) deleteTag(ctx context.Context) error {
 // diff responds with two items for each change, the old one and the new one. An absent item has an
 // empty key. The request's fields are the names of two revisions and a prefix.
 func (c *conn) diff(ctx context.Context) error {
-	for change, err := range c.client.Diff(ctx, string(c.req.field(0)), string(c.req.field(1)), c.req.field(2)) {
+	store, err := c.backend.fileStore()
+	if err != nil {
+		return err
+	}
+	for change, err := range store.Diff(ctx, c.client, string(c.req.field(0)), string(c.req.field(1)), c.req.field(2)) {
 		if err != nil {
 			return err
 		}
@@ -127,18 +155,4 @@ func jobFields(j client.Job) map[string]any {
 		"total_objects": j.TotalObjects, "total_bytes": j.TotalBytes, "failed": j.Failed,
 		"fetched_bytes": j.FetchedBytes, "cached_bytes": j.CachedBytes,
 	}
-}
-
-// relativeTo returns the parts of a namespace's listed prefixes that lie under root, in the form that
-// the keys of a client with that root have.
-func relativeTo(root string, prefixes []string) []string {
-	relative := []string{}
-	for _, prefix := range prefixes {
-		if rest, ok := strings.CutPrefix(prefix, root); ok {
-			relative = append(relative, rest)
-		} else if strings.HasPrefix(root, prefix) {
-			relative = append(relative, "")
-		}
-	}
-	return relative
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/versity/versitygw/s3err"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // revisionSeparator joins a namespace and a revision into a bucket name. Clients reject the more
@@ -106,13 +107,12 @@ func (r *request) bucket(name string) (*client.Client, error) {
 	if err != nil || !fixed {
 		return c, err
 	}
-	// A view answers some calls from its cache. Reading the current revision first makes the nodes
+	// A view answers some calls from its cache. Asking what is listed first makes the nodes
 	// check the token. Neither call needs a quorum.
-	stale := client.WithConsistency(client.Stale)
-	if _, err := c.At(r.ctx, "", stale); errors.Is(err, client.ErrDenied) || client.Retryable(err) {
+	if _, err := frontend.IsListed(r.ctx, c, nil); errors.Is(err, client.ErrDenied) || client.Retryable(err) {
 		return nil, err
 	}
-	return c.At(r.ctx, strings.Clone(revision), stale)
+	return c.At(r.ctx, strings.Clone(revision), client.WithConsistency(client.Stale))
 }
 
 // fail records that the request failed with err, and returns the error for the response.

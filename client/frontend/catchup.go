@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -74,10 +73,8 @@ func offlineRemedy(ctx context.Context, c *client.Client, prefix []byte) (string
 	if err != nil {
 		return "", err
 	}
-	full := c.Prefix() + string(prefix)
-	covers := func(listed string) bool { return strings.HasPrefix(full, listed) }
 	for _, r := range revisions {
-		if slices.ContainsFunc(r.Prefixes, covers) {
+		if strings.HasPrefix(string(prefix), r.Prefix) {
 			return fmt.Sprintf("; to read what is cached of revision %[1]s, from %[2]s, "+
 				"use --revision %[1]s with kvd mount, or revision='%[1]s' in Python",
 				r.ID, r.Created.Local().Format(time.DateTime)), nil

@@ -105,7 +105,7 @@ exits with code 8 if the objects do not all fit in the cache.`,
 			}
 		}
 		warm := func(ctx context.Context, c *client.Client) error { return s.warm(ctx, cmd, c, prefix, opts) }
-		return atRevision(revision, client.DefaultConsistency, warm)(ctx, c)
+		return s.atRevision(revision, string(prefix), client.DefaultConsistency, warm)(ctx, c)
 	})
 	addRevisionFlag(cmd, &revision)
 	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate",

@@ -54,7 +54,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 			defer func() { _ = root.Close() }()
 			found := false
 			err = s.runJob(cmd, "dumped", func(j *job) error {
-				view, err := dumpSource(j.ctx, j.client, revision, prefix)
+				view, err := s.dumpSource(j.ctx, j.client, revision, prefix)
 				if err != nil {
 					return err
 				}
@@ -85,9 +85,9 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 
 // dumpSource returns the client from which to dump a prefix. In a read-only cache namespace, that
 // is a view of a revision that lists the whole prefix.
-func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) (*client.Client, error) {
+func (s *settings) dumpSource(ctx context.Context, c *client.Client, revision, prefix string) (*client.Client, error) {
 	if revision != "" {
-		view, err := c.At(ctx, revision)
+		view, err := s.revisionFiles().At(ctx, c, revision, client.ForPrefix([]byte(prefix)))
 		if err != nil {
 			return nil, err
 		}
@@ -115,7 +115,7 @@ func dumpSource(ctx context.Context, c *client.Client, revision, prefix string) 
 	if listing.Len() == 0 {
 		return nil, fmt.Errorf("%w: no key starts with %q", client.ErrNotFound, prefix)
 	}
-	return c.At(ctx, listing.Revision())
+	return c.At(ctx, listing.Revision(), client.ForPrefix([]byte(prefix)))
 }
 
 // dumper writes values to files. It opens them through an os.Root, so that symbolic links cannot

@@ -38,7 +38,7 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 			if err != nil {
 				return err
 			}
-			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(
+			return s.withStreamingClient(cmd.Context(), s.atRevision(revision, args[0], l, func(
 				ctx context.Context, c *client.Client,
 			) error {
 				open := func() (*client.Reader, error) { return c.Open(ctx, []byte(args[0]), client.WithConsistency(l)) }

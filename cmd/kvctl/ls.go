@@ -57,7 +57,7 @@ concurrent writes may or may not appear.`,
 			if after != "" {
 				opts = append(opts, client.StartAfter([]byte(after)))
 			}
-			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(
+			return s.withStreamingClient(cmd.Context(), s.atRevision(revision, prefix, l, func(
 				ctx context.Context, c *client.Client,
 			) error {
 				p := newListPrinter(cmd.OutOrStdout(), s.output, long, c.Origin() != "")

@@ -11,14 +11,16 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/app/revisionfile"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // addRevisionFlag adds --revision to a command that reads.
 func addRevisionFlag(cmd *cobra.Command, revision *string) {
 	cmd.Flags().Var((*revisionName)(revision), "revision",
-		"read this revision, by ID or tag (default: the current one)")
+		"read this revision, by ID, tag, or path or URL of a file (default: the current one)")
 }
 
 // revisionName is the value of --revision. It rejects an empty name, so that a script with an unset
@@ -30,21 +32,36 @@ func (r *revisionName) Type() string   { return "string" }
 
 func (r *revisionName) Set(name string) error {
 	if name == "" {
-		return errors.New("expected a revision's ID or tag")
+		return errors.New("expected a revision's ID, tag or file")
 	}
 	*r = revisionName(name)
 	return nil
 }
 
-// atRevision adapts f so that it receives a view of the revision, if one is named.
-func atRevision(
-	revision string, consistency client.Consistency, f func(context.Context, *client.Client) error,
+func (s *settings) revisionFiles() revisionfile.Store {
+	return revisionfile.Store{Config: s.config(), Local: s.isLocal()}
+}
+
+// openRevision returns a view of the named revision of the client's URL, or else of the current one.
+func (s *settings) openRevision(ctx context.Context, c *client.Client, name string) (*client.Client, error) {
+	if name == "" {
+		if err := frontend.CatchUp(ctx, c, nil); err != nil {
+			return nil, err
+		}
+	}
+	return s.revisionFiles().At(ctx, c, name)
+}
+
+// atRevision adapts f, which reads a key or prefix, so that it receives a view of the revision, if one is named.
+func (s *settings) atRevision(
+	revision, prefix string, consistency client.Consistency, f func(context.Context, *client.Client) error,
 ) func(context.Context, *client.Client) error {
 	if revision == "" {
 		return f
 	}
 	return func(ctx context.Context, c *client.Client) error {
-		view, err := c.At(ctx, revision, client.WithConsistency(consistency))
+		view, err := s.revisionFiles().At(ctx, c, revision,
+			client.ForPrefix([]byte(prefix)), client.WithConsistency(consistency))
 		if err != nil {
 			return err
 		}
@@ -71,18 +88,28 @@ func prefixText(prefix string) string {
 }
 
 func newRevisions(s *settings) *cobra.Command {
-	var consistency string
+	var consistency, file, revision string
 	cmd := &cobra.Command{
 		Use:   "revisions [URL]",
-		Short: "List the revisions of a dataset",
-		Long: `A revision is an immutable listing of some prefixes of a bucket. The current one is marked with *.
-The second table shows when each of its prefixes was last listed.
+		Short: "List the revisions of a dataset, or save one as a file",
+		Long: `A revision is an immutable listing of one URL. The current ones are marked with *. The second table
+shows when each prefix was last listed.
 
 The current revision, tagged ones and those in use are kept. Others are kept for 30 days after they
-were last current, unless their listings take too much space.`,
-		Example: `  kvctl revisions s3://bucket/imagenet`,
-		Args:    exactArgs(),
+were last current, unless their listings take too much space.
+
+With --save, write a revision to a file instead. Its path or URL works in place of a tag, on any host
+or cluster. A path must contain a slash, as in ./data.rev.`,
+		Example: `  kvctl revisions s3://bucket/imagenet
+  kvctl revisions s3://bucket/imagenet --save s3://bucket/runs/42/data.rev`,
+		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if cmd.Flags().Changed("save") {
+				return s.saveRevision(cmd, revision, file)
+			}
+			if revision != "" {
+				return usagef("--revision needs --save")
+			}
 			l, err := parseConsistency(consistency)
 			if err != nil {
 				return err
@@ -101,7 +128,34 @@ were last current, unless their listings take too much space.`,
 		},
 	}
 	addConsistencyFlag(cmd, &consistency)
+	cmd.Flags().StringVar(&file, "save", "", "write the revision to this `path` or URL")
+	addRevisionFlag(cmd, &revision)
 	return cmd
+}
+
+func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error {
+	if file == "" {
+		return usagef("--save needs a path or URL")
+	}
+	if !revisionfile.Is(file) {
+		file = "./" + file // so that the output has a name that --revision accepts
+	}
+	return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+		view, err := s.openRevision(ctx, c, revision)
+		if err != nil {
+			return err
+		}
+		listing, err := view.Listing(ctx, nil)
+		if err != nil {
+			return err
+		}
+		if err := s.revisionFiles().Save(ctx, listing, file); err != nil {
+			return err
+		}
+		result := map[string]any{"revision": listing.Revision(), "objects": listing.Len(), "file": file}
+		return s.printResult(cmd, result, "saved revision %s, with %s, as %s",
+			listing.Revision(), plural(uint64(listing.Len()), "object"), file)
+	})
 }
 
 func (s *settings) printRevisions(
@@ -113,17 +167,13 @@ func (s *settings) printRevisions(
 			"revisions": append([]client.RevisionInfo{}, revisions...), "listings": append([]client.ListingInfo{}, listings...),
 		})
 	}
-	t := newTable(out, "revision", "age", "objects", "size", "prefixes", "tags")
+	t := newTable(out, "revision", "age", "objects", "size", "prefix", "tags")
 	for _, r := range revisions {
 		if r.Current {
 			r.ID += " *"
 		}
-		var prefixes []string
-		for _, prefix := range r.Prefixes {
-			prefixes = append(prefixes, prefixText(prefix))
-		}
 		t.AppendRow([]any{
-			r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), strings.Join(prefixes, "\n"),
+			r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), prefixText(r.Prefix),
 			strings.Join(r.Tags, "\n"),
 		})
 	}
@@ -143,7 +193,10 @@ func newTag(s *settings) *cobra.Command {
 		Use:   "tag [URL] NAME [REVISION]",
 		Short: "Name a revision of a dataset",
 		Long: `Give a name to a revision, by default the current one, and keep the revision until the name is
-deleted. In a bucket with versioning, a tagged revision stays readable after its objects are
+deleted. The URL is listed first if necessary. Everyone who may read it, or a part of it, can use the
+tag there.
+
+In a bucket with versioning, a tagged revision stays readable after its objects are
 replaced or deleted. The output says whether that holds. A tag fixes keys and bytes, but not content
 types or metadata. Requires write permission.`,
 		Example: `  kvctl tag s3://bucket/imagenet run-42
@@ -154,14 +207,18 @@ types or metadata. Requires write permission.`,
 			if remove && len(args) > 1 {
 				return usagef("unexpected argument %q", args[1])
 			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				if remove {
 					if err := c.DeleteTag(ctx, name); err != nil {
 						return err
 					}
 					return s.printResult(cmd, map[string]any{"tag": name, "deleted": true}, "deleted tag %s", name)
 				}
-				id, err := c.Tag(ctx, name, optionalArg(args, 1))
+				view, err := s.openRevision(ctx, c, optionalArg(args, 1))
+				if err != nil {
+					return err
+				}
+				id, err := view.Tag(ctx, name, view.Revision())
 				if errors.Is(err, client.ErrAlreadyExists) {
 					return fmt.Errorf("%w; choose another name, or run %s tag --delete %s", err, cliflags.Kvctl(s.namespace), name)
 				}
@@ -210,14 +267,14 @@ func newDiff(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "diff [URL] FROM [TO]",
 		Short: "Show the objects that differ between two revisions",
-		Long: `Print each object that was added, changed or removed between two revisions, named by ID or tag. TO
-is the current revision by default. With -o json, print one object per line.`,
+		Long: `Print each object that was added, changed or removed between two revisions, named by ID, tag or
+file. TO is the current revision by default. With -o json, print one object per line.`,
 		Example: `  kvctl diff s3://bucket/imagenet run-42
   kvctl diff s3://bucket/imagenet run-41 run-42 --prefix train/`,
 		Args: oneOrTwoArgs("FROM", "TO"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				for change, err := range c.Diff(ctx, args[0], optionalArg(args, 1), []byte(prefix)) {
+				for change, err := range s.revisionFiles().Diff(ctx, c, args[0], optionalArg(args, 1), []byte(prefix)) {
 					if err != nil {
 						return err
 					}

@@ -27,7 +27,7 @@ has the value.`,
 		Example: `  kvctl stat s3://bucket/runs/model.bin`,
 		Args:    exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withClient(cmd.Context(), atRevision(revision, client.DefaultConsistency, func(
+			return s.withClient(cmd.Context(), s.atRevision(revision, args[0], client.DefaultConsistency, func(
 				ctx context.Context, c *client.Client,
 			) error {
 				key := []byte(args[0])

@@ -17,6 +17,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/app/mount"
+	"github.com/kvd-io/kvd/app/revisionfile"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -104,7 +105,7 @@ always asks the bucket, and closing one waits until the bucket has it.`,
 func (s *mountSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "File system", func() {
 		fs.StringVar(&s.revision, "revision", "",
-			"show this revision of a cache namespace, by ID or tag; the mount then never changes")
+			"show this revision, by ID, tag, or path or URL of a file; the mount then never changes")
 		fs.BoolVar(&s.snapshot, "snapshot", false,
 			"like --revision with the current revision, listing the bucket first if necessary")
 		fs.BoolVar(&s.writable, "writable", false,
@@ -264,10 +265,12 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 			"could read any file that its user can; start the cluster with --credentials, or stop it to use the local cache",
 			cfg.Source)}
 	}
+	files := revisionfile.Store{Config: dial, Local: s.local}
 	if kept := p.keptRevision(point, cfg); kept != "" {
-		cfg.Client, err = p.reopenRevision(ctx, c, kept, point, s.local)
+		cfg.Client, err = s.reopenRevision(ctx, files, c, kept, cfg.Prefix)
+		err = p.reportKept(err, kept, point)
 	} else {
-		cfg.Client, err = s.view(ctx, c, cfg.Source, cfg.Prefix)
+		cfg.Client, err = s.view(ctx, files, c, cfg.Source, cfg.Prefix)
 		err = explainSource(err, source, s.revision)
 	}
 	if err != nil {
@@ -350,7 +353,9 @@ func splitSource(source string) (namespace, prefix string) {
 
 // view returns the client that the mount reads. Without a cluster, a snapshot lists the origin even if it
 // has been listed before.
-func (s *mountSettings) view(ctx context.Context, c *client.Client, source, prefix string) (*client.Client, error) {
+func (s *mountSettings) view(
+	ctx context.Context, files revisionfile.Store, c *client.Client, source, prefix string,
+) (*client.Client, error) {
 	switch {
 	case !s.snapshot && s.revision == "":
 		return c, nil
@@ -359,7 +364,7 @@ func (s *mountSettings) view(ctx context.Context, c *client.Client, source, pref
 			errors.New("--revision and --snapshot need a cache namespace; a replicated one has no revisions"),
 		}
 	case s.revision != "":
-		return openRevision(ctx, c, s.revision)
+		return files.At(ctx, c, s.revision, client.ForPrefix([]byte(prefix)))
 	}
 	if err := frontend.CatchUp(ctx, c, []byte(prefix)); err != nil {
 		return nil, err
@@ -379,5 +384,5 @@ func (s *mountSettings) view(ctx context.Context, c *client.Client, source, pref
 	if listing.Len() == 0 {
 		return nil, fmt.Errorf("take a snapshot: %w", s.errEmpty(source))
 	}
-	return c.At(ctx, listing.Revision())
+	return c.At(ctx, listing.Revision(), client.ForPrefix([]byte(prefix)))
 }

@@ -18,8 +18,8 @@ import (
 
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/app/mount"
+	"github.com/kvd-io/kvd/app/revisionfile"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -164,30 +164,31 @@ func (p *servingProcess) keptRevision(point mount.Point, cfg mount.Config) strin
 	return p.session.Revision()
 }
 
-func (p *servingProcess) reopenRevision(
-	ctx context.Context, c *client.Client, id string, point mount.Point, isLocal bool,
+// reopenRevision opens the revision that the mount has shown so far. If its file has been replaced or
+// removed since, the cache may still find the ID.
+func (s *mountSettings) reopenRevision(
+	ctx context.Context, files revisionfile.Store, c *client.Client, id, prefix string,
 ) (*client.Client, error) {
-	view, err := openRevision(ctx, c, id)
-	if isLocal && errors.Is(err, client.ErrUnknownRevision) {
-		// The local cache has been deleted. An ID is a hash of the listing, so listing an origin that
-		// has not changed brings the revision back.
-		if err = frontend.CatchUp(ctx, c, nil); err == nil {
-			view, err = openRevision(ctx, c, id)
+	if revisionfile.Is(s.revision) {
+		view, err := files.At(ctx, c, s.revision)
+		if err == nil {
+			c = view
+		} else if !isPermanent(err) {
+			return nil, err
 		}
 	}
+	return c.At(ctx, id, client.ForPrefix([]byte(prefix)))
+}
+
+// reportKept explains the outcome of reopenRevision.
+func (p *servingProcess) reportKept(err error, id string, point mount.Point) error {
 	if err != nil {
-		return nil, fmt.Errorf("keep the revision of the mount: %w; to start afresh, unmount %s", err, point)
+		return fmt.Errorf("keep the revision of the mount: %w; to start afresh, unmount %s", err, point)
 	}
 	if !p.session.Resumed() {
 		p.log.Info("keeping the revision of the stopped mount; unmount it for a new snapshot", "revision", id)
 	}
-	return view, nil
-}
-
-func openRevision(ctx context.Context, c *client.Client, name string) (*client.Client, error) {
-	ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
-	defer cancel()
-	return c.At(ctx, name)
+	return nil
 }
 
 // start is like mount.Start, but explains a long wait. remedy, which may be empty, says how to do without the origin.

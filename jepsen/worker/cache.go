@@ -145,7 +145,7 @@ func epoch(ctx context.Context, c *client.Client, revision string, op *history.O
 	if op.Consistency == history.DefaultLevel {
 		level = client.DefaultConsistency
 	}
-	view, err := c.At(ctx, revision, client.WithConsistency(level))
+	view, err := c.At(ctx, revision, client.ForPrefix([]byte(history.OriginPrefix)), client.WithConsistency(level))
 	if err != nil {
 		return err
 	}

@@ -21,7 +21,7 @@ def versions(cache, key, write):
 
 def test_read_at_a_revision(cache, key, versions):
     old, new = versions
-    assert (cache.revision, cache.at().revision) == (None, new)
+    assert (cache.revision, cache.at(prefix=key + "/").revision) == (None, new)
     for client in cache.at(old), pickle.loads(pickle.dumps(kvd.Client("cache", revision=old))):
         assert client.revision == old
         names = [info.key.removeprefix(key) for info in client.list(key + "/")]
@@ -50,13 +50,13 @@ def test_tags(cache, key, versions, caplog):
     assert cache.at(old).tag(tag) == cache.tag(tag, old) == cache.at(tag).revision == old
     assert "no versioning" in caplog.text
     with pytest.raises(kvd.AlreadyExistsError):
-        cache.tag(tag)
+        cache.tag(tag, new)
     with pytest.raises(kvd.InvalidTagError):
-        cache.tag("not a tag")
+        cache.tag("not a tag", new)
 
     current, previous, *_ = cache.revisions()
     assert (current.id, current.is_current, previous.id, previous.tags) == (new, True, old, [tag])
-    assert key + "/" in current.prefixes
+    assert current.prefix == key + "/"
     assert current.bytes - previous.bytes == 2
     assert timedelta(0) <= current.age <= previous.age < timedelta(hours=1)
 

@@ -15,6 +15,7 @@ import pytest
 
 import kvd
 from cluster import eventually, free_port, s3_server
+from kvd._formats import index_id
 
 
 @pytest.fixture
@@ -32,7 +33,7 @@ def test_keys_are_relative_to_the_url(origin, key, write):
     with kvd.Client(f"file://{origin}/{key}/train") as client:
         assert client.get("b/c") == b"2"
         assert [info.key for info in client.list()] == ["a", "b/c"]
-        assert client.revisions()[0].prefixes == [""]
+        assert client.revisions()[0].prefix == ""
         with pytest.raises(kvd.Error, match="writable"):
             client.put("a", b"")
 
@@ -200,15 +201,57 @@ def test_reader_sees_the_writers_of_its_host(no_cluster, origin, key, write):
 def test_tag_must_cover_the_url(no_cluster, origin, key, write):
     write({"a": b"", "sub/b": b""})
     with kvd.Client(f"file://{origin}/{key}") as client:
-        client.refresh("sub/")
+        part = client.refresh("sub/").revision
         with pytest.raises(kvd.NotListedError):
-            client.tag("v1")
+            client.tag("v1", part)
+        client.tag("v1")
+        assert [info.key for info in client.at("v1").list()] == ["a", "sub/b"]
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_revision_moves_between_hosts(no_cluster, monkeypatch, origin, key, write, scheme):
+    def on_host(name):
+        monkeypatch.setenv("KVD_CACHE_DIR", f"{scratch}/{name}")
+        return kvd.Client(f"file://{origin}/{key}/data")
+
+    scratch = os.environ["KVD_CACHE_DIR"]
+    file = f"{scheme}{origin}/{key}/train.rev"
+    write({"data/train/a": b"a", "data/val/a": b""})
+    with on_host("first") as client:
+        client.refresh()
+        revision = client.save_revision(file, prefix="train/")
+    with on_host("second") as client:
+        assert client.at(revision, prefix="train/").get("train/a") == b"a"
+    write({"data/train/b": b"b"})
+    with on_host("third") as client:
+        view = client.at(file)
+        assert (view.revision, [info.key for info in view.list("train/")]) == (
+            revision,
+            ["train/a"],
+        )
+        assert [change.key for change in client.diff(file)] == ["train/b"]
+        with pytest.raises(kvd.UnknownRevisionError, match="as a file"):
+            client.at(revision, prefix="train/")
+        with pytest.raises(kvd.UnknownRevisionError):
+            client.at(file + "-missing")
+        with pytest.raises(kvd.InvalidError, match="not an intact revision file"):
+            client.at(f"{scheme}{origin}/{key}/data/train/a")
+
+
+def test_index_does_not_depend_on_the_spelling_of_a_url(no_cluster, s3_origin, key, write):
+    write({"d/a.tar": b"a"})
+    bucket, parameters = s3_origin.url.split("?")
+    ids = set()
+    for path, name in ("/d", "a.tar"), ("/d/", "a.tar"), ("", "d/a.tar"):
+        with kvd.Client(f"{bucket}/{key}{path}?{parameters}") as client:
+            ids.add(index_id(client, client.stat(name)))
+    assert len(ids) == 1
 
 
 def test_reads_continue_if_the_cache_is_lost(no_cluster, origin, key, write, tmp_path):
     write({"a": b"1", "b": b"2", "c": b"3"})
     with kvd.Client(f"file://{origin}/{key}") as client:
-        view = client.at(client._open_listing(b"", client._scope)["revision"])
+        view = client.at()
         assert view.get("a") == b"1"
         os.kill(int(re.findall(r"process (\d+)", status())[0]), signal.SIGKILL)
         assert view.get("b") == b"2"

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	format = 4
+	format = 5
 
 	// A block ends with the record that takes it to blockSize.
 	blockSize    = 4 << 10
@@ -32,7 +32,7 @@ const (
 	restartSize  = 2
 	trailerSize  = 2 // the number of restart offsets, and the level
 	checksumSize = 8
-	footerSize   = 24 + checksumSize
+	footerSize   = 32 + checksumSize
 
 	// minEntrySize is the size of an entry whose key adds one byte to the previous one.
 	minEntrySize = 6
@@ -63,32 +63,39 @@ type child struct {
 	summary Summary
 }
 
-func encodeFooter(root extent) []byte {
-	b := binary.LittleEndian.AppendUint64(nil, uint64(root.offset))
-	b = binary.LittleEndian.AppendUint64(b, root.checksum)
-	b = binary.LittleEndian.AppendUint32(b, uint32(root.length))
+// A footer ends an index.
+type footer struct {
+	base urlHash
+	root extent
+}
+
+func encodeFooter(f footer) []byte {
+	b := binary.LittleEndian.AppendUint64(nil, uint64(f.base))
+	b = binary.LittleEndian.AppendUint64(b, uint64(f.root.offset))
+	b = binary.LittleEndian.AppendUint64(b, f.root.checksum)
+	b = binary.LittleEndian.AppendUint32(b, uint32(f.root.length))
 	b = binary.LittleEndian.AppendUint32(b, format)
 	return binary.LittleEndian.AppendUint64(b, xxh3.Hash(b))
 }
 
-// decodeFooter verifies the footer that is stored at an offset, and returns the extent of the root.
-func decodeFooter(b []byte, offset int64) (extent, error) {
+// decodeFooter verifies and returns the footer that is stored at an offset.
+func decodeFooter(b []byte, offset int64) (footer, error) {
 	const end = footerSize - checksumSize
 	if binary.LittleEndian.Uint64(b[end:]) != xxh3.Hash(b[:end]) {
-		return extent{}, fmt.Errorf("%w: wrong checksum in the footer", ErrDamaged)
+		return footer{}, fmt.Errorf("%w: wrong checksum in the footer", ErrDamaged)
 	}
-	if got := binary.LittleEndian.Uint32(b[20:]); got != format {
-		return extent{}, fmt.Errorf("read index: %w: format %d; upgrade kvd", errors.ErrUnsupported, got)
+	if got := binary.LittleEndian.Uint32(b[28:]); got != format {
+		return footer{}, fmt.Errorf("read index: %w: format %d; upgrade kvd", errors.ErrUnsupported, got)
 	}
 	root := extent{
-		offset:   int64(binary.LittleEndian.Uint64(b)),
-		checksum: binary.LittleEndian.Uint64(b[8:]),
-		length:   int(binary.LittleEndian.Uint32(b[16:])),
+		offset:   int64(binary.LittleEndian.Uint64(b[8:])),
+		checksum: binary.LittleEndian.Uint64(b[16:]),
+		length:   int(binary.LittleEndian.Uint32(b[24:])),
 	}
 	if !root.precedes(offset) {
-		return extent{}, malformed(offset)
+		return footer{}, malformed(offset)
 	}
-	return root, nil
+	return footer{base: urlHash(binary.LittleEndian.Uint64(b)), root: root}, nil
 }
 
 func malformed(offset int64) error {
@@ -119,7 +126,7 @@ func (b *blockBuilder) addKey(key string) {
 	b.records++
 }
 
-func (b *blockBuilder) addEntry(e Entry) {
+func (b *blockBuilder) addEntry(e Entry, base urlHash) {
 	if b.records > 0 && b.records%restartInterval == 0 {
 		b.restarts = binary.LittleEndian.AppendUint16(b.restarts, uint16(len(b.buf)))
 		b.last = ""
@@ -133,7 +140,7 @@ func (b *blockBuilder) addEntry(e Entry) {
 	if e.IsMarker() || e.IsSkipped() {
 		b.flags |= markersFlag
 	}
-	b.summary = b.summary.Add(e.summary())
+	b.summary = b.summary.Add(e.summary(base))
 }
 
 func (b *blockBuilder) addChild(c child) {

@@ -8,6 +8,9 @@
 // A [Writer] builds an index from sorted entries, and a [Sorter] from entries in any order. A
 // [Reader] reads one through a [File]. A [View] combines the indexes of several prefixes.
 //
+// The keys of an index are relative to its base, the URL of a directory. An entry's hash covers its
+// whole URL, so indexes with different bases agree on the ID of a [Revision].
+//
 // # Format
 //
 // An index is a sequence of blocks, children before their parents, followed by a footer. As in ZFS,
@@ -21,7 +24,7 @@
 //	entry   = size time-delta version                                      at level 0
 //	child   = offset [0 skipped] length objects bytes hash:16 checksum:8   above level 0
 //	version = hex-length<<1|has-rest hex [rest-length rest]
-//	footer  = root-offset:8 root-checksum:8 root-length:4 format:4 checksum:8
+//	footer  = base-hash:8 root-offset:8 root-checksum:8 root-length:4 format:4 checksum:8
 //
 // A record stores only the part of its key that differs from the previous key in the block. The key
 // of a child is the first key below it. A version's leading hexadecimal digits are packed two to a

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc64"
 	"math/bits"
 	"strings"
 	"unicode/utf8"
@@ -56,7 +57,7 @@ func (e Entry) SameObject(other Entry) bool {
 	return e.Key == other.Key && e.Size == other.Size && sameContent
 }
 
-// Summary describes a set of entries. It depends only on their keys, sizes and content versions,
+// Summary describes a set of entries. It depends only on their URLs, sizes and content versions,
 // so equal sets have equal summaries however they are stored.
 //
 // The hash is the sum of the entries' 128-bit hashes (AdHash; Bellare and Micciancio, 1997). It
@@ -85,15 +86,26 @@ func (s Summary) sub(t Summary) Summary {
 	return Summary{s.Objects - t.Objects, s.Bytes - t.Bytes, s.Skipped - t.Skipped, [2]uint64{low, high}}
 }
 
-func (e Entry) summary() Summary {
+// A urlHash is the CRC of the start of a URL. It can be extended, so the hash of an object's URL does
+// not depend on where the base ends and the key begins.
+type urlHash uint64
+
+var crcTable = crc64.MakeTable(crc64.ECMA)
+
+func hashURL(url string) urlHash { return urlHash(0).extend(url) }
+
+func (h urlHash) extend(s string) urlHash {
+	return urlHash(crc64.Update(uint64(h), crcTable, []byte(s)))
+}
+
+func (e Entry) summary(base urlHash) Summary {
+	b := make([]byte, 0, 256)
+	b = binary.LittleEndian.AppendUint64(b, uint64(base.extend(e.Key)))
 	if e.IsSkipped() {
-		h := xxh3.HashString128(e.Key)
+		h := xxh3.Hash128(b)
 		return Summary{Skipped: 1, Hash: [2]uint64{h.Lo, h.Hi}}
 	}
-	b := make([]byte, 0, 256)
 	b = binary.AppendUvarint(b, uint64(e.Size))
-	b = binary.AppendUvarint(b, uint64(len(e.Key)))
-	b = append(b, e.Key...)
 	b = append(b, layout.ContentVersion(e.Version)...)
 	h := xxh3.Hash128(b)
 	if e.IsMarker() {

@@ -19,6 +19,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+const testBase = "s3://bucket/"
+
 // samples returns sorted entries that resemble ImageNet in S3.
 func samples(n int) []Entry {
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -37,7 +39,7 @@ func samples(n int) []Entry {
 
 func encode(t testing.TB, entries []Entry) []byte {
 	var buf bytes.Buffer
-	w := NewWriter(&buf)
+	w := NewWriter(&buf, testBase)
 	for _, e := range entries {
 		require.NoError(t, w.Add(e))
 	}
@@ -49,7 +51,7 @@ func encode(t testing.TB, entries []Entry) []byte {
 
 func summarize(entries []Entry) (total Summary) {
 	for _, e := range entries {
-		total = total.Add(e.summary())
+		total = total.Add(e.summary(hashURL(testBase)))
 	}
 	return total
 }
@@ -194,7 +196,7 @@ func TestSkippedNames(t *testing.T) {
 }
 
 func TestWriterRejectsInvalidEntries(t *testing.T) {
-	w := NewWriter(io.Discard)
+	w := NewWriter(io.Discard, testBase)
 	require.NoError(t, w.Add(Entry{Key: "b"}))
 	require.Error(t, w.Add(Entry{Key: "a"}))
 	require.Error(t, w.Add(Entry{Key: "b"}))
@@ -235,7 +237,7 @@ func (t tail) ReadAt(p []byte, offset int64) (int, error) {
 func TestOffsetsAndPositionsBeyond32Bits(t *testing.T) {
 	const omittedBytes, omittedObjects = 1 << 40, 1 << 35
 	var buf bytes.Buffer
-	w := NewWriter(&buf)
+	w := NewWriter(&buf, testBase)
 	w.size = omittedBytes
 	w.levels = append(w.levels, &blockBuilder{})
 	w.levels[1].addChild(child{extent{length: 1}, "a", Summary{Objects: omittedObjects, Bytes: 1 << 60}})
@@ -345,7 +347,7 @@ func TestSorter(t *testing.T) {
 	for _, limit := range []int{1000, 100_000, 1 << 30} { // two merge passes, one and none
 		f, err := os.Create(filepath.Join(t.TempDir(), "scratch"))
 		require.NoError(t, err)
-		s := NewSorter(f, limit)
+		s := NewSorter(f, testBase, limit)
 		for _, i := range rand.Perm(len(entries) + 100) {
 			require.NoError(t, s.Add(entries[i%len(entries)]))
 			require.Less(t, s.memory, limit)
@@ -414,15 +416,15 @@ func TestDamageIsDetected(t *testing.T) {
 func FuzzReader(f *testing.F) {
 	var leaf, root blockBuilder
 	for _, e := range samples(2*restartInterval + 1) {
-		leaf.addEntry(e)
+		leaf.addEntry(e, 0)
 	}
 	encoded := leaf.finish(0)
 	root.addChild(child{extent{0, len(encoded), xxh3.Hash(encoded)}, leaf.first, leaf.summary})
 	f.Add(encoded, root.finish(1), leaf.last)
 	f.Add([]byte{}, encoded, "train/")
 	f.Fuzz(func(t *testing.T, leaf, root []byte, key string) {
-		footer := encodeFooter(extent{int64(len(leaf)), len(root), xxh3.Hash(root)})
-		data := slices.Concat(leaf, root, footer)
+		end := encodeFooter(footer{root: extent{int64(len(leaf)), len(root), xxh3.Hash(root)}})
+		data := slices.Concat(leaf, root, end)
 
 		check := func(_ any, err error) {
 			if err != nil {

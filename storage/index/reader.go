@@ -60,6 +60,7 @@ type Reader struct {
 	id        uint64 // distinguishes the Reader's blocks in the cache
 	readAhead int
 	root      atomic.Pointer[block]
+	base      atomic.Uint64 // a urlHash, which is set before root
 }
 
 var readerIDs atomic.Uint64
@@ -85,14 +86,15 @@ func (r *Reader) loadRoot(ctx context.Context) (*block, error) {
 	if err := r.file.Read(ctx, []Read{read}); err != nil {
 		return nil, err
 	}
-	at, err := decodeFooter(read.Dst, read.Offset)
+	f, err := decodeFooter(read.Dst, read.Offset)
 	if err != nil {
 		return nil, err
 	}
-	blocks, err := r.fetch(ctx, []extent{at})
+	blocks, err := r.fetch(ctx, []extent{f.root})
 	if err != nil {
 		return nil, err
 	}
+	r.base.Store(uint64(f.base))
 	r.root.Store(blocks[0])
 	return blocks[0], nil
 }
@@ -283,7 +285,7 @@ func (r *Reader) before(ctx context.Context, key string) (Summary, error) {
 	var c leafCursor
 	c.seek(searches[0].block, 0)
 	for c.next() && string(c.key) < key {
-		total = total.Add(c.entry().summary())
+		total = total.Add(c.entry().summary(urlHash(r.base.Load())))
 	}
 	if c.failed {
 		return Summary{}, malformed(searches[0].block.offset)

@@ -15,10 +15,10 @@ import (
 // skippedMark ends the key of such an entry. No valid key contains it.
 const skippedMark = "\x00"
 
-// SkippedEntry returns the entry that stands for a skipped name. prefix is as much of the name as a valid
-// key can begin with. The entry's Version is the explanation, which does not affect summaries.
-func SkippedEntry(name, prefix, explanation string) Entry {
-	key := fmt.Sprintf("%s%s%016x%s", prefix, skippedMark, xxh3.HashString(name), skippedMark)
+// SkippedEntry returns the entry that stands for the skipped name at a URL. prefix is as much of the name as
+// a valid key can begin with. The entry's Version is the explanation, which does not affect summaries.
+func SkippedEntry(url, prefix, explanation string) Entry {
+	key := fmt.Sprintf("%s%s%016x%s", prefix, skippedMark, xxh3.HashString(url), skippedMark)
 	return Entry{Key: key, Version: explanation}
 }
 

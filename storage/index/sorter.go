@@ -29,6 +29,7 @@ type Scratch interface {
 // with one key, it keeps one. It is not safe for concurrent use.
 type Sorter struct {
 	scratch Scratch
+	base    string
 	written int64
 	limit   int
 
@@ -39,8 +40,10 @@ type Sorter struct {
 
 // NewSorter returns a Sorter that holds about limit bytes of entries in memory. It needs twice the
 // size of the index in scratch, and as much again for every factor of 256 by which the entries
-// exceed 256 times the limit.
-func NewSorter(scratch Scratch, limit int) *Sorter { return &Sorter{scratch: scratch, limit: limit} }
+// exceed 256 times the limit. Keys are relative to the URL base.
+func NewSorter(scratch Scratch, base string, limit int) *Sorter {
+	return &Sorter{scratch: scratch, base: base, limit: limit}
+}
 
 // Add adds an entry. It or Finish returns [ErrInvalidEntry] if the format cannot hold an earlier one.
 func (s *Sorter) Add(e Entry) error {
@@ -68,7 +71,7 @@ func (s *Sorter) spill() error {
 
 func (s *Sorter) writeRun(sorted iter.Seq2[Entry, error]) error {
 	buffered := bufio.NewWriterSize(s.scratch, 256<<10)
-	w := NewWriter(buffered)
+	w := NewWriter(buffered, s.base)
 	for e, err := range sorted {
 		if err != nil {
 			return err

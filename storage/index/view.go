@@ -40,8 +40,12 @@ func NewView(parts ...Part) View {
 	var v View
 	for _, p := range parts { // a prefix sorts before the longer ones that override it
 		inner := segment{p.Prefix, End(p.Prefix), p.Reader}
-		v.segments = slices.Concat(v.between("", inner.start).segments,
-			[]segment{inner}, v.between(inner.end, maxKey).segments)
+		// Only the last few segments end after the prefix begins, so the others need not be copied.
+		i := sort.Search(len(v.segments), func(i int) bool { return v.segments[i].end > inner.start })
+		tail := View{segments: v.segments[i:]}
+		before := tail.between("", inner.start)
+		after := tail.between(inner.end, maxKey)
+		v.segments = append(v.segments[:i], slices.Concat(before.segments, []segment{inner}, after.segments)...)
 	}
 	return v
 }

@@ -11,6 +11,7 @@ import (
 // Writer writes an index. It holds one block per level in memory.
 type Writer struct {
 	w           io.Writer
+	base        urlHash
 	size        int64
 	levels      []*blockBuilder // leaves first
 	last        string
@@ -18,8 +19,11 @@ type Writer struct {
 	summary     Summary
 }
 
-// NewWriter returns a Writer that writes an index to w, one block at a time.
-func NewWriter(w io.Writer) *Writer { return &Writer{w: w, levels: []*blockBuilder{{}}} }
+// NewWriter returns a Writer that writes an index to w, one block at a time. Its keys are relative to
+// the URL base.
+func NewWriter(w io.Writer, base string) *Writer {
+	return &Writer{w: w, base: hashURL(base), levels: []*blockBuilder{{}}}
+}
 
 // Add appends an entry. Keys must be UTF-8, not empty and in strictly increasing order. It returns
 // [ErrInvalidEntry] for an entry that the format cannot hold.
@@ -35,7 +39,7 @@ func (w *Writer) Add(e Entry) error {
 	}
 	w.objectBytes += e.Size
 	w.last = e.Key
-	w.levels[0].addEntry(e)
+	w.levels[0].addEntry(e, w.base)
 	for level := 0; w.levels[level].full(); level++ {
 		if err := w.flush(level); err != nil {
 			return err
@@ -82,7 +86,7 @@ func (w *Writer) Close() error {
 	if err != nil {
 		return err
 	}
-	_, err = w.write(encodeFooter(root))
+	_, err = w.write(encodeFooter(footer{w.base, root}))
 	return err
 }
 

@@ -190,7 +190,7 @@ func (f *originFinder) listed(
 func (f *originFinder) listedFrom(ctx context.Context, head *revision.Head, prefix []byte) (*revision.Snapshot, error) {
 	switch {
 	case head.View().Covers(string(prefix)):
-		return head.Snapshot, nil
+		return cmp.Or(f.fixed, head.Current(string(prefix))), nil
 	case f.fixed != nil:
 		return nil, notListed("list all of", prefix, f.fixed)
 	case head.Unconfirmed:
@@ -204,7 +204,7 @@ func (f *originFinder) listedFrom(ctx context.Context, head *revision.Head, pref
 		return nil, err
 	}
 	if id := job.GetProgress().GetRevision(); id != "" {
-		return f.revisions.Open(ctx, id, read.Newest)
+		return f.revisions.Open(ctx, id, string(prefix), read.Newest)
 	}
 	return f.revisions.Empty(), nil
 }

@@ -44,5 +44,12 @@ func (o Origin) Listed(ctx context.Context, prefix []byte, consistency read.Cons
 	return o.finder.listed(ctx, prefix, consistency)
 }
 
+// Current is like Listed, but ignores the revision of a Namespace from At.
+func (o Origin) Current(ctx context.Context, prefix []byte, consistency read.Consistency) (*revision.Snapshot, error) {
+	f := *o.finder
+	f.fixed = nil
+	return f.listed(ctx, prefix, consistency)
+}
+
 // Item converts an entry of an index.
 func (o Origin) Item(e index.Entry) Item { return o.finder.item(e) }

@@ -1,6 +1,7 @@
 package revision
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,13 +19,23 @@ import (
 // leaseInterval is how often a snapshot that is in use renews its lease, which lasts many hours.
 const leaseInterval = time.Hour
 
-// Snapshot reads one revision. It is safe for concurrent use.
+// Snapshot reads one revision, or all that a head has listed. It is safe for concurrent use.
 type Snapshot struct {
-	ID string // empty if nothing is listed
+	ID     string // empty unless it is one revision
+	Prefix string
 
-	store     *Store
-	view      atomic.Pointer[index.View] // replaced only by one with the same entries
-	nextLease atomic.Int64               // from Cluster.Nanos
+	store *Store
+	view  atomic.Pointer[index.View] // replaced only by one with the same entries
+	// records has the IDs of the catalog's revisions that contain the entries. A revision from a file
+	// has none.
+	records []string
+	lease   *lease // nil unless it is one revision, and has a record
+}
+
+// A lease keeps one of the catalog's revisions. The snapshots inside that revision share it.
+type lease struct {
+	record string
+	due    atomic.Int64 // from Cluster.Nanos
 }
 
 // View returns the revision's entries. Use it only to ask which keys it covers, and Read otherwise.
@@ -34,35 +45,95 @@ func (s *Snapshot) View() index.View { return *s.view.Load() }
 // calls it once more with the indexes that the catalog now has for the revision.
 func (s *Snapshot) Read(ctx context.Context, f func(index.View) error) error {
 	err := f(s.View())
-	if !errors.Is(err, index.ErrDamaged) {
+	if !errors.Is(err, index.ErrDamaged) || len(s.records) == 0 {
 		return err
 	}
 	if c, readErr := s.store.Catalog(ctx, read.Newest); readErr == nil {
-		current, resolveErr := s.store.resolve(c, s.ID)
-		if resolveErr != nil {
-			return resolveErr
+		if err := s.reopen(c); err != nil {
+			return err
 		}
-		s.view.Store(current.view.Load())
 		err = f(s.View())
 	}
 	if errors.Is(err, index.ErrDamaged) {
-		return fmt.Errorf("read revision %s: %w: %v; run kvctl refresh on your URL to list it again",
-			s.ID, conn.ErrDamagedIndex, err)
+		return fmt.Errorf("read the listing: %w: %v; run kvctl refresh on your URL to list it again",
+			conn.ErrDamagedIndex, err)
 	}
 	return err
+}
+
+// reopen switches to the indexes that a catalog has for the snapshot's records.
+func (s *Snapshot) reopen(c *kvdv1.Catalog) error {
+	var parts []*kvdv1.IndexPart
+	for _, id := range s.records {
+		r := Find(c, id)
+		if r == nil && s.store.outage.Load() != nil {
+			return unconfirmed(id)
+		}
+		if r == nil {
+			s.store.forget(s.ID)
+			return fmt.Errorf("%w %q: it has been collected", conn.ErrUnknownRevision, cmp.Or(s.ID, id))
+		}
+		parts = append(parts, PartsOf(c, r)...)
+	}
+	s.view.Store(new(s.store.viewOf(parts).Prefix(s.Prefix)))
+	return nil
+}
+
+// Describe returns the revision of a prefix that s covers.
+func (s *Snapshot) Describe(ctx context.Context, prefix string) (r index.Revision, err error) {
+	err = s.Read(ctx, func(view index.View) error {
+		r, err = view.Revision(ctx, s.store.origin(), prefix)
+		return err
+	})
+	return r, err
+}
+
+// Narrow returns the snapshot of a prefix, or s itself if it does not cover that prefix.
+func (s *Snapshot) Narrow(ctx context.Context, prefix string) (*Snapshot, error) {
+	if !s.View().Covers(prefix) || (s.ID != "" && prefix == s.Prefix) {
+		return s, nil
+	}
+	r, err := s.Describe(ctx, prefix)
+	if err != nil {
+		return nil, err
+	}
+	narrowed := &Snapshot{ID: r.ID, Prefix: prefix, store: s.store, records: s.records, lease: s.lease}
+	narrowed.view.Store(new(s.View().Prefix(prefix)))
+	if narrowed.lease != nil {
+		s.store.remember(narrowed)
+	}
+	return narrowed, nil
+}
+
+// Find returns the revision with an ID if that is s, or lies inside s and contains scope. Otherwise it
+// returns nil.
+func (s *Snapshot) Find(ctx context.Context, id, scope string) (*Snapshot, error) {
+	if s.ID == id {
+		return s, nil
+	}
+	for _, prefix := range index.RevisionPrefixes(id, s.store.origin(), scope) {
+		narrowed, err := s.Narrow(ctx, prefix)
+		if err != nil || narrowed.ID == id {
+			return narrowed, err
+		}
+	}
+	return nil, nil
 }
 
 // Hold keeps the revision from being collected for some hours. It is cheap and does not wait, so
 // call it on every use. A failure is ignored, because revisions are also retained without a lease.
 func (s *Snapshot) Hold() {
+	if s.lease == nil {
+		return
+	}
 	cluster := s.store.cluster
-	due := s.nextLease.Load()
+	due := s.lease.due.Load()
 	now := cluster.Nanos()
-	if s.ID == "" || now < due || !s.nextLease.CompareAndSwap(due, now+int64(leaseInterval)) {
+	if now < due || !s.lease.due.CompareAndSwap(due, now+int64(leaseInterval)) {
 		return
 	}
 	cluster.Go(func() {
-		req := &kvdv1.LeaseRequest{NamespaceId: cluster.Namespace().ID, Revision: s.ID}
+		req := &kvdv1.LeaseRequest{NamespaceId: cluster.Namespace().ID, Revision: s.lease.record}
 		_ = s.store.call(cluster.Context(), "lease", func(ctx context.Context, c kvdv1.RevisionsClient) error {
 			_, err := c.Lease(ctx, req)
 			return err
@@ -93,10 +164,9 @@ func (s *Store) Versioning(ctx context.Context) (resp *kvdv1.GetVersioningRespon
 	return resp, err
 }
 
-// Overlaps returns the other read-only namespaces that can hold objects with a prefix, and says which of
-// them have the named revision, if the name is not empty.
-func (s *Store) Overlaps(ctx context.Context, op string, prefix []byte, name string) ([]*kvdv1.Overlap, error) {
-	req := &kvdv1.FindOverlapsRequest{NamespaceId: s.cluster.Namespace().ID, Prefix: prefix, Revision: name}
+// Overlaps returns the other read-only namespaces that can hold objects with a prefix.
+func (s *Store) Overlaps(ctx context.Context, op string, prefix []byte) ([]*kvdv1.Overlap, error) {
+	req := &kvdv1.FindOverlapsRequest{NamespaceId: s.cluster.Namespace().ID, Prefix: prefix}
 	var resp *kvdv1.FindOverlapsResponse
 	err := s.call(ctx, op, func(ctx context.Context, c kvdv1.RevisionsClient) (err error) {
 		resp, err = c.FindOverlaps(ctx, req)
@@ -131,7 +201,8 @@ func (s *Store) RunJobIn(
 				cfg := s.cluster.Config()
 				cfg.Logger.Warn("the refresh is not saved yet", "namespace", cfg.Namespace, "cause", cause)
 			}
-			if err != nil || latest.GetProgress().GetRevision() != "" || !errors.Is(JobError(latest), conn.ErrOrigin) {
+			listed := latest.GetProgress().GetRevision() != "" && want.Kind != kvdv1.Job_KIND_FIND
+			if err != nil || listed || !errors.Is(JobError(latest), conn.ErrOrigin) {
 				return err
 			}
 			// The node could not list the origin. A new job on another node may succeed.

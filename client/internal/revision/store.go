@@ -65,13 +65,14 @@ func NewStore(cluster *session.Cluster, records *read.Reader, cacheBytes int) *S
 
 // Head is the current state of a namespace.
 type Head struct {
-	*Snapshot
+	*Snapshot            // of all that is listed
 	Invalidations uint64 // see kvdv1.Head
 	// Written and External are as in kvdv1.Head.
 	Written, External dirset.Set
 	// Unconfirmed means that the head comes from a node's copy, because there is no quorum.
 	Unconfirmed bool
 
+	roots   []*kvdv1.Revision // see kvdv1.Head
 	edition edition
 	version uint64 // of its record, if it comes from one
 }
@@ -143,8 +144,14 @@ func (s *Store) readHead(ctx context.Context, consistency read.Consistency) (*He
 }
 
 func (s *Store) openHead(stored *kvdv1.Head, succession uint32) *Head {
+	listed := &Snapshot{store: s}
+	listed.view.Store(new(s.viewOf(stored.GetParts())))
+	for _, root := range stored.GetRoots() {
+		listed.records = append(listed.records, root.GetId())
+	}
 	return &Head{
-		Snapshot:      s.snapshot(stored.GetRevision(), stored.GetParts()),
+		Snapshot:      listed,
+		roots:         stored.GetRoots(),
 		Invalidations: stored.GetInvalidations(),
 		Written:       stored.GetWritten(),
 		External:      stored.GetExternal(),
@@ -225,100 +232,4 @@ func (s *Store) get(ctx context.Context, key []byte, consistency read.Consistenc
 			"but a stale read or one of a revision does not", err)
 	}
 	return record, err
-}
-
-// Open returns the revision with an ID or a tag, or the current one if the name is empty. What an ID
-// names cannot change, so any replica can resolve it.
-func (s *Store) Open(ctx context.Context, name string, consistency read.Consistency) (*Snapshot, error) {
-	if name == "" {
-		head, err := s.Head(ctx, consistency)
-		if err != nil {
-			return nil, err
-		}
-		if head.ID == "" {
-			return nil, fmt.Errorf("%w: no prefix has been listed yet", conn.ErrUnknownRevision)
-		}
-		return head.Snapshot, nil
-	}
-	s.mu.Lock()
-	known := s.snapshots[name]
-	s.mu.Unlock()
-	if known != nil {
-		return known, nil
-	}
-	c, err := s.Catalog(ctx, read.Stale)
-	switch {
-	case err != nil, Find(c, name) != nil:
-	case consistency == read.Linearizable:
-		c, err = s.Catalog(ctx, consistency)
-	case consistency == read.Newest, c.GetTags()[name] == "":
-		c, err = s.Catalog(ctx, read.Newest)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return s.resolve(c, name)
-}
-
-func (s *Store) resolve(c *kvdv1.Catalog, name string) (*Snapshot, error) {
-	id, tagged := c.GetTags()[name]
-	if !tagged {
-		id = name
-	}
-	r := Find(c, id)
-	if r == nil && s.outage.Load() != nil {
-		return nil, fmt.Errorf("open revision %.80q: %w: the nodes do not know it, and have no quorum to confirm that; "+
-			"check the name, and see kvctl cluster health", name, conn.ErrUnavailable)
-	}
-	if r == nil {
-		return nil, fmt.Errorf("%w %.80q: it does not exist or has been collected",
-			conn.ErrUnknownRevision, name)
-	}
-	return s.snapshot(id, PartsOf(c, r)), nil
-}
-
-// Empty returns the revision in which nothing is listed.
-func (s *Store) Empty() *Snapshot { return s.snapshot("", nil) }
-
-// Find returns the revision with an ID, or nil.
-func Find(c *kvdv1.Catalog, id string) *kvdv1.Revision {
-	for _, r := range c.GetRevisions() {
-		if r.GetId() == id {
-			return r
-		}
-	}
-	return nil
-}
-
-// PartsOf returns the parts of a revision.
-func PartsOf(c *kvdv1.Catalog, r *kvdv1.Revision) []*kvdv1.IndexPart {
-	var parts []*kvdv1.IndexPart
-	for _, number := range r.GetParts() {
-		parts = append(parts, c.GetParts()[number])
-	}
-	return parts
-}
-
-// snapshot returns a revision that reads the given parts.
-func (s *Store) snapshot(id string, parts []*kvdv1.IndexPart) *Snapshot {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if len(s.snapshots) >= maxSnapshots {
-		clear(s.snapshots)
-	}
-	if len(s.indexes) >= maxIndexes {
-		clear(s.indexes)
-	}
-	var opened []index.Part
-	for _, p := range parts {
-		if s.indexes[p.GetIndex()] == nil {
-			s.indexes[p.GetIndex()] = index.NewReader(newIndexFile(s.chunks, p), s.blocks)
-		}
-		opened = append(opened, index.Part{Prefix: string(p.GetPrefix()), Reader: s.indexes[p.GetIndex()]})
-	}
-	if s.snapshots[id] == nil {
-		s.snapshots[id] = &Snapshot{ID: id, store: s}
-	}
-	s.snapshots[id].view.Store(new(index.NewView(opened...)))
-	return s.snapshots[id]
 }

@@ -22,7 +22,7 @@ func WithRemedy(err error, namespace string) error {
 	case errors.Is(err, client.ErrNotListed):
 		return fmt.Errorf("%w; run %s refresh and use the new revision", err, Kvctl(namespace))
 	case errors.Is(err, client.ErrUnknownRevision):
-		return fmt.Errorf("%w; see %s revisions, or run %[2]s refresh to make one", err, Kvctl(namespace))
+		return fmt.Errorf("%w; see %s revisions, or name a revision file by a path with a slash", err, Kvctl(namespace))
 	}
 	return err
 }

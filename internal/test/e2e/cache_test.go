@@ -66,7 +66,7 @@ func TestRevisionCommands(t *testing.T) {
 	require.Contains(t, run("ls", "01", "--revision", "run-42"), "01")
 	c.kvctl(t, "-n", "data", "get", "new", "--revision", "run-42").failed(t, 3)
 	c.kvctl(t, "-n", "data", "ls", "--revision", "none").failed(t, 3, "kvctl -n data revisions")
-	c.kvctl(t, "-n", "data", "ls", "--revision", "").failed(t, 2, "ID or tag")
+	c.kvctl(t, "-n", "data", "ls", "--revision", "").failed(t, 2, "ID, tag or file")
 	c.kvctl(t, "-n", "data", "tag", "not valid").failed(t, 2)
 	c.kvctl(t, "namespace", "create", "typo", "--origin", "file://"+c.origin+"/misspelled").
 		failed(t, 1, "check its spelling")

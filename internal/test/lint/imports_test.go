@@ -80,7 +80,8 @@ var allowed = map[string][]string{
 	"client/internal/sessiontest": {"client/internal/...", "internal/test/...", "rdma"},
 	"client/internal/clienttest":  {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
 
-	"app/agent":             {"client", "client/frontend", "app/local"},
+	"app/agent":             {"client", "client/frontend", "app/local", "app/revisionfile"},
+	"app/revisionfile":      {"client", "app/local"},
 	"app/backup":            {"api/...", "storage/layout"},
 	"app/bench":             {"client/...", "rdma/...", "app/doctor"},
 	"app/report":            {"client/...", "rdma/...", "app/doctor", "app/bench"},

@@ -128,13 +128,32 @@ func TestFrontEndsShareTheLocalCache(t *testing.T) {
 	require.Empty(t, local.Entries(localRoot(t), ""))
 }
 
+func TestRevisionFileOutlivesTheCache(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	b.Put("set/train/a", []byte("a"))
+	files := []string{filepath.Join(t.TempDir(), "data.rev"), b.url("/runs/data.rev")}
+	for _, file := range files {
+		runLocal(t, kvctlBin, "revisions", b.url("/set"), "--save", file)
+	}
+	runLocal(t, kvdBin, "clean")
+	b.Put("set/train/added", nil)
+
+	for _, file := range files {
+		require.Equal(t, "a\n", shell(t, b.mount("/set/train", "--revision", file).dir, "ls"))
+		require.Equal(t, "a", runLocal(t, kvctlBin, "get", b.url("/set/train/a"), "--revision", file))
+		require.Equal(t, "added    train/added\n", runLocal(t, kvctlBin, "diff", b.url("/set"), file))
+		require.Contains(t, refusedLocal(t, kvctlBin, "ls", b.url("/runs"), "--revision", file), "outside")
+	}
+}
+
 func TestRemediesOfTagWork(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucket(t)
 	b.Put("set/a", []byte("a"))
 	b.Put("set/sub/b", []byte("b"))
 	url := b.url("/set")
-	command := regexp.MustCompile(`run kvctl -n '(\S+)' (refresh|tag --delete \w+)`)
+	command := regexp.MustCompile(`run kvctl -n '(\S+)' (tag --delete \w+)`)
 	followRemedy := func() {
 		out := refusedLocal(t, kvctlBin, "tag", url, "v1")
 		remedy := command.FindStringSubmatch(out)
@@ -142,11 +161,10 @@ func TestRemediesOfTagWork(t *testing.T) {
 		runLocal(t, kvctlBin, append([]string{"-n", remedy[1]}, strings.Fields(remedy[2])...)...)
 		runLocal(t, kvctlBin, "tag", url, "v1")
 	}
-	require.Regexp(t, command, refusedLocal(t, kvctlBin, "tag", url, "v1"), "nothing is listed")
 
 	runLocal(t, kvctlBin, "warm", b.url("/set/sub"))
 	runLocal(t, kvctlBin, "tag", b.url("/set/sub"), "part")
-	followRemedy() // only a part is listed
+	runLocal(t, kvctlBin, "tag", url, "v1") // although only a part is listed
 	require.Equal(t, "a", runLocal(t, kvctlBin, "get", b.url("/set/a"), "--revision=v1"))
 
 	b.Put("set/added", nil)

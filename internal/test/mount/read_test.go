@@ -154,7 +154,7 @@ func TestRevision(t *testing.T) {
 	require.ErrorIs(t, err, syscall.ESTALE)
 
 	// A prefix that the revision does not list, or only in part, is not a smaller dataset.
-	revision, err := ns.At(t.Context(), "")
+	revision, err := ns.At(t.Context(), "", client.ForPrefix([]byte(ns.name+"/")))
 	require.NoError(t, err)
 	for _, source := range []string{ns.name + "/unlisted", ns.name} {
 		unlisted := kvdCommand("mount", source, tempDir(t), ns.endpoints(),

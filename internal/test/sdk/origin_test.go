@@ -116,7 +116,7 @@ func (w *world) openRevision() {
 	w.flush()
 	w.refreshPrefix(prefix)
 	v := w.currentView()
-	at, err := v.At(w.ctx, "")
+	at, err := v.At(w.ctx, "", client.ForPrefix([]byte(prefix)))
 	require.NoError(w.t, err)
 	v.caller = caller{at, v.name + "@" + at.Revision()}
 	v.prefix = prefix

@@ -9,6 +9,7 @@ import functools
 import itertools
 import operator
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _PUT_BYTES = 32 << 20  # maximum size of a put request; larger values are streamed
+_REVISION_ID = re.compile("[0-9a-f]{16}")
 _DEFAULT_ENDPOINT = "127.0.0.1:7400"
 
 
@@ -82,7 +84,7 @@ class Client:
             cluster's credentials, the default is 127.0.0.1:7400.
         consistency: The guarantee of reads that do not specify one. By default they are
             linearizable, except that a read-only cache namespace stays readable without a quorum.
-        revision: The ID or tag of a revision of a cache namespace. See `at`.
+        revision: The ID, tag or file of the revision to read. See `at`.
         timeout: Seconds to wait for the connection, and for each request of a call. A call makes
             one request for each batch of keys, or for each few MiB of a large value. A listing
             may take longer for as long as it makes progress.
@@ -114,7 +116,7 @@ class Client:
         writable: bool = False,
         endpoints: str | Iterable[str] | None = None,
         consistency: Consistency | None = None,
-        revision: str | None = None,
+        revision: StrPath | None = None,
         timeout: Duration = 30,
         transport: Transport = "auto",
         require_rdma: bool = False,
@@ -179,7 +181,7 @@ class Client:
         self.namespace = namespace
         self._scope = Scope(0 if consistency is None else encode_consistency(consistency))
         self._is_view = False
-        self._revision_name = str(revision or "")  # as the caller gave it
+        self._revision_name = _name_for_agent(revision or "")
         self._pool = Pool(settings)
         self._pool.run(lambda connection: None)  # connect now to report errors early
         self._endpoints = settings["endpoints"]
@@ -522,13 +524,13 @@ class Client:
             scope = self._scope_for(consistency)
             if self._follows_revisions and not delimiter and limit is None:
                 # Choose the revision first, so that a dataset of the items knows which it reads.
-                with contextlib.suppress(ExhaustedError):  # the revision has too many prefixes
+                with contextlib.suppress(ExhaustedError):  # there is no room for a revision
                     listing = self._open_listing(fields[0], scope)
                     if not listing["length"]:
                         warn_of_skipped_names(self.namespace, **listing["skipped"])
                         return
                     scope = scope._replace(revision=listing["revision"].encode())
-            revision = scope.revision.decode() or None
+            revision = scope.revision_id
             while True:
                 last = None
                 try:
@@ -641,14 +643,18 @@ class Client:
     @property
     def revision(self) -> str | None:
         """The ID of the revision that this client reads, or None if it follows the current one."""
-        return self._scope.revision.decode() or None
+        return self._scope.revision_id
 
-    def at(self, revision: str = "") -> Client:
-        """Return a client that reads one revision, given by its ID or tag, or the current one.
+    def at(self, revision: StrPath = "", *, prefix: Key = "") -> Client:
+        """Return a client that reads one revision of its URL, or of a `prefix` under it.
+
+        `revision` is an ID, a tag, or the path or URL of a file from `save_revision`. A path that
+        is a string must contain a slash. The default is the current revision. An ID works on any
+        host or cluster while the dataset is unchanged, and a file also after it has grown.
 
         It sees that revision's keys and versions whatever happens to the origin. An object that
         was replaced or deleted, and is not cached, raises `ChangedError`, unless the revision has
-        a tag and the bucket has kept that version. A key outside the listed prefixes, or a prefix
+        a tag and the bucket has kept that version. A key outside the listed prefix, or a prefix
         that is listed only in part, raises `NotListedError`. A revision does not fix attributes:
         if the same bytes were written to a key more than once, they may be those of any write.
 
@@ -656,17 +662,34 @@ class Client:
 
         Raises:
             UnknownRevisionError: There is no such revision.
+            InvalidTagError: Two URLs that contain the dataset have the tag.
+            InvalidError: The file is damaged, or belongs to another URL.
         """
-        view = self._view(revision=self._call(Op.RESOLVE, revision).encode())
-        view._revision_name = str(revision)
+        name = _name_for_agent(revision)
+        view = self._view(revision=self._call(Op.RESOLVE, name, prefix).encode())
+        view._revision_name = name
         return view
 
+    def save_revision(self, file: StrPath, *, prefix: Key = "") -> str:
+        """Save the revision that this client reads as a file, and return its ID.
+
+        `file` is a path or URL, which then works in place of a tag on any host or cluster. It is
+        replaced atomically, and lists the keys, sizes and versions under `prefix`.
+        """
+        return str(self._call(Op.SAVE_REVISION, _file_name(file), prefix))
+
+    def _is_listed(self, prefix: Key) -> bool:
+        """Report whether a current revision has all keys with `prefix`."""
+        return bool(self._call(Op.IS_LISTED, prefix))
+
     def revisions(self) -> builtins.list[Revision]:
-        """Return the revisions of a cache namespace, starting with the current one."""
+        """Return the revisions at and under this client's URL, starting with the latest."""
         return list(map(decode_revision, self._call(Op.REVISIONS)))
 
-    def tag(self, name: str, revision: str | None = None) -> str:
+    def tag(self, name: str, revision: StrPath | None = None) -> str:
         """Name a revision, which keeps it from being collected, and return its ID.
+
+        The tag belongs to this client's URL, and works there and in any directory under it.
 
         The default is the revision that this client reads. In a bucket with versioning, a tagged
         revision stays readable after its objects are replaced or deleted. If that is not so, or
@@ -677,7 +700,7 @@ class Client:
             InvalidTagError: `name` is not a valid tag.
             NotListedError: The revision lists only a part of this client's URL.
         """
-        result = self._call(Op.TAG, name, revision or self._scope.revision)
+        result = self._call(Op.TAG, name, _name_for_agent(revision or self.revision or ""))
         if result["unlisted_writes"] and not (revision or self.revision):
             log.warning(
                 "tag %r: the revision may lack what was written after its last refresh; "
@@ -692,12 +715,15 @@ class Client:
         """Remove a tag, or raise `UnknownRevisionError`."""
         self._call(Op.DELETE_TAG, name)
 
-    def diff(self, old: str, new: str | None = None, *, prefix: Key = "") -> Iterator[Change]:
+    def diff(
+        self, old: StrPath, new: StrPath | None = None, *, prefix: Key = ""
+    ) -> Iterator[Change]:
         """Yield the objects that differ between two revisions, in the order of their keys.
 
         `new` defaults to the revision that this client reads.
         """
-        fields = [encode_key(old), encode_key(new or self._scope.revision), encode_key(prefix)]
+        names = _name_for_agent(old), _name_for_agent(new or self.revision or "")
+        fields = [*map(encode_key, names), encode_key(prefix)]
         parts = self._pool.stream(Op.DIFF, fields, None, self._scope)
         return (change for body, _ in parts for change in decode_changes(body))
 
@@ -774,7 +800,7 @@ class Client:
     def _is_revision_shared(self) -> bool:
         """Whether the client was given a revision by a name that means the same on every host."""
         name = self._revision_name
-        is_tag = name != self.revision and "/" not in name
+        is_tag = not _REVISION_ID.fullmatch(name) and "/" not in name
         return bool(name) and not (is_tag and self._pool._settings["local"])
 
     def _view(self, **changes: Any) -> Client:
@@ -814,8 +840,8 @@ class Client:
 
     def _call(self, op: int, *names: Key) -> Any:
         """Return the result of a request about revisions."""
-        scope = self._scope._replace(revision=b"")
-        _, trailer = self._pool.run(Connection.call, op, list(map(encode_key, names)), None, scope)
+        fields = list(map(encode_key, names))
+        _, trailer = self._pool.run(Connection.call, op, fields, None, self._scope)
         return trailer.get("result")
 
     def _run_job(
@@ -894,6 +920,18 @@ def _unwrap(result: int | Error) -> int:
     if isinstance(result, Error):
         raise result
     return result
+
+
+def _name_for_agent(revision: StrPath) -> str:
+    """Return an ID or a tag as it is, and the name of a file as the agent needs it."""
+    if isinstance(revision, str) and "/" not in revision:
+        return revision
+    return _file_name(revision)
+
+
+def _file_name(file: StrPath) -> str:
+    name = os.fspath(file)
+    return name if "://" in name else os.path.abspath(name)
 
 
 def _absolute(path: StrPath | None) -> str | None:

@@ -42,7 +42,7 @@ _MAX_IDLE = 32
 _SPIN_SECONDS = 60e-6
 _HEADER = struct.Struct("II")
 SPAN = struct.Struct("QQ")
-_ONE_KEY = struct.Struct("BBHIq16sII")
+_ONE_KEY = struct.Struct("BBHIqIII")
 _NO_SIGPIPE = int(socket.MSG_NOSIGNAL)
 _LOG_LEVELS = {"WARN": logging.WARNING, "ERROR": logging.ERROR}
 
@@ -75,6 +75,7 @@ class Op:
     DIFF, JOB, FLUSH, OWNERS, OWNER_OF = range(24, 29)
     GET_RANGES, PREFETCH, RUN_OWNERS, WRITE_ORDER = range(29, 33)
     WAIT, ADD, LOCK, UNLOCK = range(33, 37)
+    SAVE_REVISION, IS_LISTED = range(37, 39)
 
 
 class Scope(NamedTuple):
@@ -83,9 +84,13 @@ class Scope(NamedTuple):
     level: int = 0
     """The consistency, from `encode_consistency`, or zero for the default."""
     revision: bytes = b""
-    """The ID of a revision, or empty for the current state."""
+    """The agent's reference to a revision, or empty for the current state."""
     timeout_ns: int = 0
     """Zero selects the client's timeout."""
+
+    @property
+    def revision_id(self) -> str | None:
+        return self.revision.partition(b"?")[0].decode() or None
 
 
 _DEFAULT_SCOPE = Scope()
@@ -142,7 +147,8 @@ class Connection:
         slot, buffer = self.buffer(buffer_size)
         level, revision, timeout = scope
         timeout = timeout or self._timeout_ns
-        self._write(_ONE_KEY.pack(Op.GET, level, slot, 2, timeout, revision, 0, len(key)) + key)
+        header = _ONE_KEY.pack(Op.GET, level, slot, 2, timeout, len(revision), 0, len(key))
+        self._write(header + revision + key)
         body, trailer = self.receive()
         start, end = SPAN.unpack(body)
         return buffer.memory[start:end], trailer.get("failures")
@@ -166,9 +172,9 @@ class Connection:
         fields = (b"" if args is None else json.dumps(args).encode(), *fields)
         count = len(fields)
         timeout = scope.timeout_ns or self._timeout_ns
-        fixed = op, scope.level, slot, count, timeout, scope.revision
-        header = struct.pack(f"BBHIq16s{count}I", *fixed, *map(len, fields))
-        self._write(b"".join((header, *fields)))
+        fixed = op, scope.level, slot, count, timeout, len(scope.revision)
+        header = struct.pack(f"BBHIqI{count}I", *fixed, *map(len, fields))
+        self._write(b"".join((header, scope.revision, *fields)))
 
     def _write(self, request: bytes) -> None:
         self.ready = False
@@ -291,6 +297,7 @@ class Pool:
         self.timeout_ns: int = settings["timeout"]
         self.cluster = ""  # the cluster's ID
         self.origin = ""  # the URL that the namespace caches, if any
+        self.url = ""  # the canonical URL that keys are relative to, if there is an origin
         self.writes_back = False
         self._closed = False
         self._idle: list[Connection] = []
@@ -407,6 +414,7 @@ class Pool:
             raise LockLostError("lock lost: the kvd-agent helper process exited; release the lock")
         self.cluster = trailer["result"]["cluster"]
         self.origin = trailer["result"]["origin"]
+        self.url = trailer["result"]["url"]
         self.writes_back = trailer["result"]["writes_back"]
         # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
         self._settings["timeline"] = trailer["result"]["timeline"]

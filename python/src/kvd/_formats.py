@@ -153,7 +153,7 @@ def index_id(data: Client, file: Info) -> str:
 
     The version alone does not. In a directory, it depends only on the file's size and mtime.
     """
-    url = data.namespace if "/" in data.namespace else data.origin or data.namespace
+    url = data._pool.url or data.namespace
     root = url.split("://", 1)[-1].rstrip("/")  # a store may have several schemes
     path = encode_key(f"{root}/{file.key}")
     return hashlib.sha256(path + b"\0" + file.etag.encode()).hexdigest()[:32]
@@ -184,8 +184,6 @@ def list_indexes(indexes: Client, data: Client, files: Iterable[Info]) -> dict[s
 
 def refresh_indexes(client: Client) -> None:
     """Update a revision that lists the indexes along with other data, if the token allows it."""
-    revisions = client.revisions() if client.origin else []
-    prefixes = tuple(prefix for r in revisions if r.is_current for prefix in r.prefixes)
-    if INDEX_PREFIX.startswith(prefixes):
+    if client.origin and client._is_listed(INDEX_PREFIX):
         with contextlib.suppress(DeniedError):
             client.refresh(INDEX_PREFIX, force=True)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import abc
 import array
-import bisect
 import copy
 import hashlib
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -16,8 +14,9 @@ import numpy as np
 from ._batch import Fetcher, batched
 from ._client import Client
 from ._connection import MAX_KEYS, Connection, Op
-from ._errors import InvalidError, NotListedError
+from ._errors import InvalidError, OriginDeniedError
 from ._locality import Numbers, Owner, OwnerTable
+from ._log import log
 from ._ranges import EncodedRange, range_fields
 from ._types import Info, Key, decode_key, encode_key
 
@@ -99,7 +98,7 @@ class Listing(Source):
             yield from decode_key(body).split("\0")[:-1]
 
     def at(self, revision: str) -> Listing:
-        return Listing(self.client.at(revision), self.prefix)
+        return Listing(self.client.at(revision, prefix=self.prefix), self.prefix)
 
     def owners_of(self, owners: Sequence[Owner]) -> Numbers:
         packed = bytearray()
@@ -127,7 +126,9 @@ class KeyList(Source):
 
     def __init__(self, client: Client, items: Iterable[Key | Info]) -> None:
         self._offsets = array.array("Q", [0])
-        self._listed_in: set[str | None] = set()  # the revisions that the versions come from
+        # For each revision that versions come from, the common prefix of their keys.
+        self._listed_in: dict[str | None, bytes] = {}
+        common: bytes | None = None
         packed = bytearray()
         digest = hashlib.sha256()
         for item in items:
@@ -135,32 +136,49 @@ class KeyList(Source):
             pin = item.pin if isinstance(item, Info) else b""
             packed += len(pin).to_bytes(2, "big") + pin + key
             digest.update(key + b"\0")
+            common = _common_prefix(common, key)
             if isinstance(item, Info) and pin:
-                self._listed_in.add(item.revision)
+                listed = self._listed_in.get(item.revision)
+                self._listed_in[item.revision] = _common_prefix(listed, key)
                 digest.update(item.etag.encode() + b"\0")
             self._offsets.append(len(packed))
+        self.prefix = (common or b"").decode(errors="ignore").encode()  # of whole characters
         self._packed = bytes(packed)
         self._keys_digest = digest.hexdigest()[:16]
         self._bind(client)
 
-    @property
-    def has_versions(self) -> bool:
-        return bool(self._listed_in)
+    def fixed(self, client: Client) -> KeyList:
+        """Return the same keys in one revision, if they can have one.
 
-    @property
-    def listed_revision(self) -> str | None:
-        """The revision that all versions come from, if there is one."""
-        return next(iter(self._listed_in)) if len(self._listed_in) == 1 else None
+        That is the client's, or the one that the keys were listed in, or else the current one of
+        the directory that contains them.
+        """
+        revision = client.revision or self._choose_revision()
+        if not revision:
+            return self
+        keys = self._in(client.at(revision, prefix=self.prefix))
+        keys._check_versions()
+        return keys
 
-    def check_versions(self) -> None:
+    def _choose_revision(self) -> str | None:
+        if len(self._listed_in) == 1 and None not in self._listed_in:
+            return next(iter(self._listed_in))
+        if not len(self) or not self.client._follows_revisions:
+            return None
+        directory = self.prefix[: self.prefix.rfind(b"/") + 1]
+        try:
+            return Listing(self.client, directory).revision
+        except OriginDeniedError as error:
+            log.warning("the keys belong to no revision, so their objects may change: %s", error)
+            return None
+
+    def _check_versions(self) -> None:
         """Raise `InvalidError` if the versions were listed from other objects than the client's."""
-        for other in self._listed_in - {self.revision}:
-            source = self.client.at(other or "")
-            for change in source.diff(self.revision or "", prefix=self._common_prefix()):
+        for other, prefix in self._listed_in.items():
+            for change in self.client.diff(other or "", prefix=prefix):
                 raise InvalidError(
-                    f"the keys were listed in revision {source.revision}, which differs from "
-                    f"{self.revision} at {change.key!r}; list them with "
-                    f"client.at({self.revision!r}).list()"
+                    f"the keys were listed in a revision that differs from {self.revision} at "
+                    f"{change.key!r}; list them with client.at({self.revision!r}).list()"
                 )
 
     def _bind(self, client: Client) -> None:
@@ -179,43 +197,19 @@ class KeyList(Source):
         return map(decode_key, self._encoded_keys())
 
     def at(self, revision: str) -> KeyList:
+        return self._in(self.client.at(revision, prefix=self.prefix))
+
+    def _in(self, view: Client) -> KeyList:
         other = copy.copy(self)
-        other._bind(self.client.at(revision))
-        if not self.has_versions and len(self):
-            try:
-                versions = Listing(other.client, self._common_prefix()).digest
-            except NotListedError:  # the keys span several listed prefixes
-                versions = str(other.revision)
-            other.digest += "-" + versions
+        other._bind(view)
+        if not self._listed_in and len(self):
+            other.digest += "-" + Listing(other.client, self.prefix).digest
         return other
 
     def owners_of(self, owners: Sequence[Owner]) -> Numbers:
         batches = batched(self._encoded_keys(), MAX_KEYS)
         packed = b"".join(self._ask_owners(owners, keys) for keys in batches)
         return np.frombuffer(packed, np.uint16)
-
-    def listings(self) -> list[Listing]:
-        """Return the listings that hold the keys, in their revision or else the current one.
-
-        The result is empty if a key is not under a listed prefix.
-        """
-        if not self.client.origin or not len(self):
-            return []
-        listed = self.listed_revision
-        known = self.client.revisions()
-        revision = next((r for r in known if (r.id == listed if listed else r.is_current)), None)
-        if revision is None:
-            return []
-        prefixes = sorted(map(encode_key, revision.prefixes))
-        used = {_prefix_of(key, prefixes) for key in self._encoded_keys()}
-        if None in used:
-            return []
-        client = self.client.at(revision.id)
-        return [Listing(client, prefix) for prefix in prefixes if prefix in used]
-
-    def _common_prefix(self) -> bytes:
-        extremes = [min(self._encoded_keys()), max(self._encoded_keys())]
-        return os.path.commonprefix(extremes) or b""  # noqa: RUF071 (it need not be a directory)
 
     def _encoded_keys(self) -> Iterator[bytes]:
         for indices in batched(range(len(self)), MAX_KEYS):
@@ -231,10 +225,13 @@ def run_owners(client: Client, owners: Sequence[Owner], ranges: Iterable[Encoded
     return np.frombuffer(packed, np.uint16)
 
 
-def _prefix_of(key: bytes, prefixes: list[bytes]) -> bytes | None:
-    """Return the prefix that `key` has. The prefixes are sorted, and none begins with another."""
-    i = bisect.bisect_right(prefixes, key) - 1
-    return prefixes[i] if i >= 0 and key.startswith(prefixes[i]) else None
+def _common_prefix(prefix: bytes | None, key: bytes) -> bytes:
+    """Shorten `prefix`, which is None before the first key, so that `key` begins with it too."""
+    if prefix is None:
+        return key
+    while not key.startswith(prefix):
+        prefix = prefix[:-1]
+    return prefix
 
 
 def _record_key(record: bytes) -> bytes:

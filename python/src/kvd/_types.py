@@ -58,12 +58,12 @@ class Info:
 
 @dataclass(frozen=True)
 class Revision:
-    """An immutable listing of some prefixes of a cache namespace's origin."""
+    """An immutable listing of one prefix of a bucket."""
 
     id: str
     is_current: bool
     tags: list[str]
-    prefixes: list[str]
+    prefix: str
     """Relative to the client's URL, as keys are."""
     created: datetime
     objects: int

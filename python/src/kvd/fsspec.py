@@ -25,9 +25,7 @@ from ._errors import (
     Error,
     InvalidError,
     NotFoundError,
-    NotListedError,
     UnknownNamespaceError,
-    UnknownRevisionError,
 )
 from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile
 from ._fsspec_urls import Roots, is_url, to_path, to_url
@@ -832,19 +830,13 @@ def _raise_unless_missing(error: OSError) -> None:
 
 
 def _is_listed_as_absent(client: Client, key: str) -> bool:
-    """Report whether the current revision shows that no file has the key.
+    """Report whether a key is the name of a listed directory that no other listing covers.
 
     A listing of "d/" does not cover the key "d", so stat would ask the bucket about a directory.
     """
     if not client._follows_revisions:
         return False
-    try:
-        client.at().stat(key)
-    except NotFoundError:
-        return True
-    except (NotListedError, UnknownRevisionError):
-        pass
-    return False
+    return client._is_listed(key + "/") and not client._is_listed(key)
 
 
 def _details(path: str, key: str, info: Info) -> Details:

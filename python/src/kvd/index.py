@@ -92,13 +92,14 @@ def _index_files(data: Client, indexes: Client, files: list[Info], jobs: int) ->
 
 
 def _run(args: argparse.Namespace) -> None:
-    with Client(args.data, revision=args.revision) as client:
-        files, _ = list_files(client, args.prefix, _SUFFIXES, args.pattern)
+    with Client(args.data) as client:
+        data = client.at(args.revision, prefix=args.prefix) if args.revision else client
+        files, _ = list_files(data, args.prefix, _SUFFIXES, args.pattern)
         if not files:
             where = f"{args.prefix!r} of {args.data}" if args.prefix else args.data
             rule = f"match {args.pattern!r}" if args.pattern else f"end in {', '.join(_SUFFIXES)}"
             raise NotFoundError(f"found no files that {rule} in {where}; name them with --pattern")
-        data = client.at(files[0].revision or client.revision or "")
+        data = data.at(files[0].revision or "", prefix=args.prefix)
         part, parts = args.part
         files = files[part - 1 :: parts]
 
@@ -130,7 +131,7 @@ def main(arguments: list[str] | None = None) -> None:
         "--pattern",
         help="index the files that match, such as '*.json'; all but .tar files must be JSON Lines",
     )
-    parser.add_argument("--revision", help="index this revision or tag instead of the current one")
+    parser.add_argument("--revision", help="index this ID, tag or file, not the current revision")
     parser.add_argument(
         "--jobs",
         type=int,

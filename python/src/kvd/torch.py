@@ -95,7 +95,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         keys: A prefix to list, or an iterable of keys or results of `Client.list`.
         transform: Makes a sample from a key and its value. By default, the value is the sample. If
             it raises an exception, the dataset raises a `TransformError` that names the key.
-        revision: The ID or tag of the revision to read. The default is the client's, if it has one.
+        revision: The ID, tag or file of the revision to read; see `Client.at`. The default is the
+            client's, if it has one.
         timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
             retries, and logs the reason to the logger "kvd".
         views: Pass values to `transform` as `memoryview` instead of `bytes`, which saves a copy.
@@ -118,7 +119,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         keys: Key | Iterable[Key | Info] = "",
         transform: Callable[[str, Any], T] | None = None,
         *,
-        revision: str | None = None,
+        revision: str | os.PathLike[str] | None = None,
         timeout: Duration = 600,
         views: bool = False,
         skip_invalid: bool = False,
@@ -134,14 +135,16 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         self._parent_placement = 0, 1
         self._outages = OutagePolicy(client, timeout)
         client = client._view(timeout_ns=self._outages.attempt_ns)
+        chosen = encode_key(keys) if isinstance(keys, str | bytes) else KeyList(client, keys)
+        self._key_prefix = chosen if isinstance(chosen, bytes) else chosen.prefix
         if revision:
-            client = self._outages.run(client.at, revision)
+            client = self._outages.run(lambda: client.at(revision, prefix=self._key_prefix))
         self._has_fixed_revision = client.revision is not None
         self._is_agreed = client._is_revision_shared
-        if isinstance(keys, str | bytes):
-            source = self._outages.run(self._open_prefix, client, encode_key(keys))
+        if isinstance(chosen, bytes):
+            source = self._outages.run(self._open_prefix, client, chosen)
         else:
-            source = self._outages.run(self._open_keys, KeyList(client, keys))
+            source = self._outages.run(chosen.fixed, client)
         if isinstance(source, Listing):
             _check_complete(source, skip_invalid)
             self._outages.run(_check_unambiguous, source)
@@ -155,17 +158,6 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             items = client.list(prefix)
             return KeyList(client, (i for i in items if i.size or not i.key.endswith("/")))
         return Listing(client, prefix)
-
-    def _open_keys(self, keys: KeyList) -> Source:
-        """Tie `keys` to a revision, if they are all under listed prefixes."""
-        if keys.revision:
-            keys.check_versions()
-            return keys.at(keys.revision)
-        listings = keys.listings()
-        if not listings:
-            return keys
-        revision = keys.listed_revision if keys.has_versions else listings[0].revision
-        return keys.at(revision) if revision else keys
 
     def _select(self, source: Source) -> Source:
         """Return the keys of `source` that are samples, in the dataset's order."""
@@ -183,6 +175,17 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
     def digest(self) -> str:
         """Identifies the keys and their order and, in a revision, their versions."""
         return self._source.digest
+
+    def save_revision(self, file: str | os.PathLike[str]) -> str:
+        """Save the dataset's revision to a path or URL, and return its ID.
+
+        Pass the file as `revision` to get the same samples on any host or cluster, even after the
+        dataset has grown.
+        """
+        if not self.revision:
+            raise InvalidError("cannot save the revision: the dataset's keys belong to none")
+        client = self._source.client
+        return self._outages.run(lambda: client.save_revision(file, prefix=self._key_prefix))
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker that is not forked has no process group, so it cannot look up its rank.
@@ -393,7 +396,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         allow_empty: bool = False,
         *,
         all_files: bool = False,
-        revision: str | None = None,
+        revision: str | os.PathLike[str] | None = None,
         timeout: Duration = 600,
         skip_invalid: bool = False,
     ) -> None:
@@ -536,7 +539,7 @@ class _IndexedDataset(_FileDataset[T]):
         *,
         index: str | Client,
         pattern: str | None = None,
-        revision: str | None = None,
+        revision: str | os.PathLike[str] | None = None,
         timeout: Duration = 600,
         views: bool = False,
         skip_invalid: bool = False,
@@ -548,7 +551,7 @@ class _IndexedDataset(_FileDataset[T]):
 
     def _select(self, source: Source) -> Source:
         with contextlib.ExitStack() as on_error:
-            revision = source.revision if self._has_fixed_revision else None
+            revision = source.client._revision_name if self._has_fixed_revision else None
             index = self._index
             if not isinstance(index, Client):
                 # An open client would keep the next attempt from seeing the URL become writable.
@@ -653,7 +656,7 @@ class TokenDataset(_FileDataset[T]):
         header: int | None = None,
         vocab_size: int | None = None,
         pattern: str | None = None,
-        revision: str | None = None,
+        revision: str | os.PathLike[str] | None = None,
         timeout: Duration = 600,
         skip_invalid: bool = False,
     ) -> None:

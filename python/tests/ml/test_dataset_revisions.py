@@ -45,7 +45,7 @@ def grow(cache, prefix, write):
 def test_dataset_keeps_its_revision_and_no_keys(cache, prefix, grow):
     dataset = Dataset(cache, prefix, number)
     tag = "run-" + prefix[:-1]
-    cache.tag(tag)
+    cache.tag(tag, dataset.revision)
     grow()
     for old in dataset, Dataset(cache, prefix, number, revision=tag):
         assert (old.revision, list(old), old[-1]) == (dataset.revision, OLD, 200)
@@ -69,8 +69,18 @@ def test_chosen_keys_keep_their_revision(cache, prefix, write):
     assert list(dataset) == [101, 100]
 
 
+@pytest.mark.parametrize("chosen", [None, ["b/101.png", "b/100.png"]])
+def test_saved_revision_has_the_same_samples(cache, prefix, grow, tmp_path, chosen):
+    keys = [prefix + name for name in chosen] if chosen else prefix
+    dataset = Dataset(cache, keys, number)
+    dataset.save_revision(tmp_path / "data.rev")
+    grow()
+    again = pickle.loads(pickle.dumps(Dataset(cache, keys, number, revision=tmp_path / "data.rev")))
+    assert (again.digest, list(again)) == (dataset.digest, list(dataset))
+
+
 def test_listed_keys_keep_their_revision(cache, prefix, grow):
-    old, revision = list(cache.list(prefix)), cache.at().revision
+    old, revision = list(cache.list(prefix)), cache.at(prefix=prefix).revision
     grow()  # after one rank has listed the keys, but before it creates its dataset
     dataset = Dataset(cache, old, number)
     assert (dataset.revision, list(dataset)) == (revision, OLD)
@@ -78,7 +88,7 @@ def test_listed_keys_keep_their_revision(cache, prefix, grow):
 
 def test_listed_keys_must_match_the_revision(cache, prefix, grow):
     state = DataLoader(Dataset(cache, cache.list(prefix))).state_dict()
-    old = cache.at()
+    old = cache.at(prefix=prefix)
     grow()
     with pytest.raises(kvd.InvalidError, match=f"revision='{old.revision}'"):
         DataLoader(Dataset(cache, cache.list(prefix))).load_state_dict(state)
@@ -96,7 +106,9 @@ def test_revision_must_list_the_whole_prefix(cache, key, write):
         with pytest.raises(kvd.NotListedError, match="list all of"):
             kind(cache, key + "/", revision=revision)
     keys = [f"{key}/a/1.png", f"{key}/b/2.png"]
-    assert list(Dataset(cache, keys, number, revision=revision)) == [1, 2]
+    with pytest.raises(kvd.NotListedError):
+        Dataset(cache, keys, number, revision=revision)
+    assert list(Dataset(cache, keys[1:], number, revision=revision)) == [2]
 
 
 def test_keys_under_several_prefixes_keep_their_revision(cache, key, write):
@@ -182,13 +194,13 @@ class Labeled(Dataset):
     [
         lambda *args, **options: Subset(Dataset(*args, **options), range(50)),
         lambda *args, **options: Dataset(*args, **options) + Dataset(*args, **options),
-        lambda client, prefix, **options: Dataset(client.at(), prefix, **options),
+        lambda client, prefix, **options: Dataset(client.at(prefix=prefix), prefix, **options),
         Labeled,
     ],
 )
 def test_resume_names_the_revision_that_it_cannot_return_to(cache, prefix, grow, make):
     state = DataLoader(make(cache, prefix)).state_dict()
-    revision = cache.at().revision
+    revision = cache.at(prefix=prefix).revision
     grow()
     with pytest.raises(kvd.InvalidError, match=f"create the dataset.*{revision}"):
         DataLoader(make(cache, prefix)).load_state_dict(state)

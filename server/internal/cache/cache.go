@@ -126,6 +126,7 @@ func Open(cfg Config) *Cache {
 		OriginBytes:    cfg.Memory.OriginReads,
 		Connections:    origin.NewConnections(cfg.OriginConnections),
 		Namespaces:     cfg.Cluster.Meta,
+		ListNamespaces: cfg.Cluster.Namespaces.List,
 		Catalogs:       c.Catalogs,
 		Arena:          cfg.Store.Arena,
 		Disk:           cfg.Disk,

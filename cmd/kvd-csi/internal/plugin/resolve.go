@@ -46,7 +46,7 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error)
 		if c.Origin() == "" {
 			return spec, fmt.Errorf("%w: only a namespace with an origin has revisions", client.ErrUnknownRevision)
 		}
-		if view, err = c.At(ctx, spec.Revision); err != nil {
+		if view, err = c.At(ctx, spec.Revision, client.ForPrefix([]byte(spec.Prefix))); err != nil {
 			return spec, err
 		}
 		spec.Revision = view.Revision()

@@ -2,10 +2,13 @@ package catalog
 
 import (
 	"bytes"
+	"cmp"
+	"context"
 	"maps"
-	"regexp"
 	"slices"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/dirset"
@@ -13,24 +16,20 @@ import (
 )
 
 const (
-	// MaxParts limits the parts of a revision, each of which pairs a prefix with its listing index.
-	// A client downloads the list of parts whenever it looks up the current revision.
-	MaxParts = 320
-	// MaxFirstListedParts replaces MaxParts as the limit when a prefix is listed for the first
-	// time. Any client with read access can cause such a listing. The lower limit keeps those
-	// clients from using up all parts, which would make refreshes fail.
-	MaxFirstListedParts = 256
-	maxTags             = 1000
+	// MaxRoots limits the separately listed prefixes in the head, which a client downloads with
+	// every batch. A further listing makes a revision like any other, but ordinary reads of its
+	// prefix keep asking the origin.
+	MaxRoots = 512
 
 	// Retention is how long a revision (a version of a dataset) is kept after it has stopped being
 	// the current one.
 	Retention = 30 * 24 * time.Hour
-	// Old revisions without a tag or lease may together keep maxRetainedIndexes listing indexes.
-	// The total size of those is limited to retainedFactor times the size of the current revision's
-	// indexes, or to minRetainedBytes if that is more.
-	maxRetainedIndexes = 256
-	retainedFactor     = 4
-	minRetainedBytes   = 1 << 30
+	// Each prefix may keep maxRetained old revisions without a tag or lease. The total size of their
+	// indexes is limited to retainedFactor times that of its newest revision's, or to
+	// minRetainedBytes if that is more.
+	maxRetained      = 256
+	retainedFactor   = 4
+	minRetainedBytes = 1 << 30
 
 	// LeaseDuration is how long a reader's lease protects a revision from deletion. A lease is
 	// extended only once half of it has passed, so that all the ranks of a training job together
@@ -69,9 +68,29 @@ func (c Catalog) Revision(id string) *kvdv1.Revision {
 	return c.Revisions[i]
 }
 
-// Current returns the current revision, the dataset version that reads use by default, or nil if
-// nothing is listed.
-func (c Catalog) Current() *kvdv1.Revision { return c.Revision(c.Head.Revision) }
+// Current returns the current revision of the longest listed prefix that key begins with, or nil.
+func (c Catalog) Current(key []byte) (current *kvdv1.Revision) {
+	for _, r := range c.Revisions {
+		if isCurrent(r) && bytes.HasPrefix(key, r.Prefix) && len(r.Prefix) >= len(current.GetPrefix()) {
+			current = r
+		}
+	}
+	return current
+}
+
+func isCurrent(r *kvdv1.Revision) bool { return r.RetiredUnixMs == 0 }
+
+// Usage returns the number and total size of the objects in the outermost listings at or under a prefix.
+func (c Catalog) Usage(prefix []byte) (objects, size int64) {
+	for _, root := range c.Head.Roots {
+		if bytes.HasPrefix(root.Prefix, prefix) {
+			r := c.Revision(root.Id)
+			objects += r.GetObjects()
+			size += r.GetBytes()
+		}
+	}
+	return objects, size
+}
 
 // PartsOf returns the parts of a revision, each of which pairs a prefix with its listing index. A
 // nil revision has none.
@@ -83,89 +102,17 @@ func (c Catalog) PartsOf(r *kvdv1.Revision) []*kvdv1.IndexPart {
 	return parts
 }
 
-// Resolve returns the revision with an ID or tag, or the current revision if the name is empty.
-func (c Catalog) Resolve(name string) (*kvdv1.Revision, error) {
-	id := name
-	if name == "" {
-		id = c.Head.Revision
-	} else if tagged, ok := c.Tags[name]; ok {
-		id = tagged
-	}
-	r := c.Revision(id)
-	switch {
-	case r != nil:
-		return r, nil
-	case name == "":
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION,
-			"no prefix has been listed yet")
-	}
-	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION,
-		"revision %.80q does not exist or has been collected", name)
-}
-
-var (
-	tagName    = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
-	revisionID = regexp.MustCompile(`^[0-9a-f]{16}$`)
-)
-
-// IsRevisionID reports whether s has the form of a revision's ID.
-func IsRevisionID(s string) bool { return revisionID.MatchString(s) }
-
-func checkTagName(name string) error {
-	if !tagName.MatchString(name) || IsRevisionID(name) {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_TAG,
-			"invalid tag name %.80q: use 1 to 64 letters, digits and .-_ "+
-				"that start with a letter or digit and do not look like a revision ID", name)
-	}
-	return nil
-}
-
-// Tag creates a tag with the given name for a revision, and returns the revision's ID. The revision
-// argument is interpreted by [Catalog.Resolve].
-func (c Catalog) Tag(name, revision string) (string, error) {
-	if err := checkTagName(name); err != nil {
-		return "", err
-	}
-	r, err := c.Resolve(revision)
-	if err != nil {
-		return "", err
-	}
-	old, exists := c.Tags[name]
-	if exists && old != r.Id {
-		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
-			"tag %s already names revision %s", name, old)
-	}
-	if !exists && len(c.Tags) >= maxTags {
-		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-			"the namespace has reached its limit of %d tags; run kvctl tag --delete NAME", maxTags)
-	}
-	c.Tags[name] = r.Id
-	return r.Id, nil
-}
-
-// Tagged reports whether a tag names the revision with an ID.
-func (c Catalog) Tagged(id string) bool {
-	return slices.Contains(slices.Collect(maps.Values(c.Tags)), id)
-}
-
-// DeleteTag removes a tag, and returns the ID of the revision that it named.
-func (c Catalog) DeleteTag(name string) (string, error) {
-	if err := checkTagName(name); err != nil {
-		return "", err
-	}
-	id, ok := c.Tags[name]
-	if !ok {
-		return "", rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION, "tag %s does not exist", name)
-	}
-	delete(c.Tags, name)
-	return id, nil
+// UnknownRevision returns the error for an ID that a catalog does not have.
+func UnknownRevision(id string) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION,
+		"revision %.80q does not exist or has been collected", id)
 }
 
 // Lease protects a revision from deletion for at least half of LeaseDuration.
-func (c Catalog) Lease(revision string, now time.Time) error {
-	r, err := c.Resolve(revision)
-	if err != nil {
-		return err
+func (c Catalog) Lease(id string, now time.Time) error {
+	r := c.Revision(id)
+	if r == nil {
+		return UnknownRevision(id)
 	}
 	if r.LeasedUntilUnixMs < now.Add(LeaseDuration/2).UnixMilli() {
 		r.LeasedUntilUnixMs = now.Add(LeaseDuration).UnixMilli()
@@ -173,31 +120,73 @@ func (c Catalog) Lease(revision string, now time.Time) error {
 	return nil
 }
 
-// Publish sets the current revision (dataset version). It takes the revision's ID, object count and
-// byte count from r, and its contents from parts, each of which pairs a prefix with a listing
-// index. If a revision with that ID exists, parts replaces its parts and must list the same
-// objects. If r.Id is empty, the catalog is left without a current revision.
-func (c Catalog) Publish(r *kvdv1.Revision, parts []*kvdv1.IndexPart, now time.Time) {
-	if previous := c.Current(); previous != nil {
-		previous.RetiredUnixMs = now.UnixMilli()
+// Add records a revision without making it current. If an old revision has the same ID, r takes its
+// place, and its retention starts again.
+func (c Catalog) Add(r *kvdv1.Revision, now time.Time) {
+	if existing := c.Revision(r.Id); existing == nil || !isCurrent(existing) {
+		r.RetiredUnixMs = now.UnixMilli()
+		c.put(r, now)
 	}
-	c.Head.Revision = r.Id
-	c.Head.Parts = nil
-	if r.Id == "" {
-		return
+}
+
+// put makes r the last revision. It inherits the age and the lease of one with the same ID.
+func (c Catalog) put(r *kvdv1.Revision, now time.Time) {
+	if existing := c.Revision(r.Id); existing != nil {
+		r.CreatedUnixMs = existing.CreatedUnixMs
+		r.LeasedUntilUnixMs = existing.LeasedUntilUnixMs
 	}
-	published := c.Revision(r.Id)
-	if published == nil {
-		published = &kvdv1.Revision{Id: r.Id, Objects: r.Objects, Bytes: r.Bytes, CreatedUnixMs: now.UnixMilli()}
+	r.CreatedUnixMs = cmp.Or(r.CreatedUnixMs, now.UnixMilli())
+	c.Revisions = slices.DeleteFunc(c.Revisions, func(other *kvdv1.Revision) bool { return other.Id == r.Id })
+	c.Revisions = append(c.Revisions, r)
+}
+
+// An Update is the result of listing or evicting a prefix.
+type Update struct {
+	Prefix []byte
+	// Listings and Parts replace the catalog's listings and the head's parts, from which they differ
+	// only under Prefix.
+	Listings []*kvdv1.Listing
+	Parts    []*kvdv1.IndexPart
+}
+
+// Publish applies an update, and gives each listing that overlaps its prefix a current revision. After
+// an error, the catalog must be discarded.
+func (c Catalog) Publish(ctx context.Context, reader *Reader, u Update, now time.Time) error {
+	c.Listings = u.Listings
+	c.Head.Parts = u.Parts
+	c.retire(u.Prefix, now)
+	for _, l := range c.Listings {
+		if !Overlap(l.Prefix, u.Prefix) {
+			continue
+		}
+		r, err := reader.NewRevision(ctx, c, l.Prefix, u.Parts)
+		if err != nil {
+			return err
+		}
+		c.put(r, now)
 	}
-	published.RetiredUnixMs = 0
-	published.Parts = nil
-	for _, p := range parts {
-		published.Parts = append(published.Parts, c.partNumber(p))
-		c.Head.Parts = append(c.Head.Parts, &kvdv1.IndexPart{Prefix: p.Prefix, Index: p.Index, IndexBytes: p.IndexBytes})
+	c.updateRoots()
+	return nil
+}
+
+// retire turns the current revisions that overlap a prefix into old ones.
+func (c Catalog) retire(prefix []byte, now time.Time) {
+	for _, r := range c.Revisions {
+		if isCurrent(r) && Overlap(r.Prefix, prefix) {
+			r.RetiredUnixMs = now.UnixMilli()
+		}
 	}
-	c.Revisions = slices.DeleteFunc(c.Revisions, func(other *kvdv1.Revision) bool { return other == published })
-	c.Revisions = append(c.Revisions, published)
+}
+
+func (c Catalog) updateRoots() {
+	var current []*kvdv1.Revision
+	for _, r := range c.Revisions {
+		if isCurrent(r) {
+			current = append(current, &kvdv1.Revision{Id: r.Id, Prefix: r.Prefix})
+		}
+	}
+	slices.SortFunc(current, func(a, b *kvdv1.Revision) int { return bytes.Compare(a.Prefix, b.Prefix) })
+	c.Head.Roots = Roots(current)
 }
 
 // partNumber returns the number under which c.Parts holds p, and adds p if necessary.
@@ -212,17 +201,15 @@ func (c Catalog) partNumber(p *kvdv1.IndexPart) uint64 {
 	return number
 }
 
-// Collect removes old revisions that have neither a tag nor a lease, if they were superseded more
-// than Retention ago or their listing indexes exceed the limits on retained data. It keeps newer
-// revisions in preference to older ones.
+// Collect removes the old revisions that have neither a tag nor a lease, if they have expired or exceed
+// the limits of their prefix. If the catalog is too large even so, it removes the oldest of the rest.
 //
 // An index does not count toward the limits if a current, tagged or leased revision uses it, and
-// otherwise counts only once. Listing a new prefix keeps all existing indexes in the current
-// revision, so it never pushes an old revision over the limits.
+// otherwise counts only once.
 func (c Catalog) Collect(now time.Time) {
-	tagged := slices.Collect(maps.Values(c.Tags))
+	tagged := c.taggedIDs()
 	protected := func(r *kvdv1.Revision) bool {
-		return r.Id == c.Head.Revision || r.LeasedUntilUnixMs > now.UnixMilli() || slices.Contains(tagged, r.Id)
+		return isCurrent(r) || r.LeasedUntilUnixMs > now.UnixMilli() || tagged[r.Id]
 	}
 	kept := map[uint64]int64{}
 	for _, r := range c.Revisions {
@@ -230,23 +217,44 @@ func (c Catalog) Collect(now time.Time) {
 			maps.Copy(kept, c.indexSizes(r))
 		}
 	}
-	spareIndexes := maxRetainedIndexes
-	spareBytes := max(minRetainedBytes, retainedFactor*sum(c.indexSizes(c.Current())))
+	type allowance struct{ revisions, bytes int64 }
+	allowances := map[string]*allowance{}
 	collected := map[*kvdv1.Revision]bool{}
 	for _, r := range slices.Backward(c.Revisions) {
 		added := c.indexSizes(r)
+		spare := allowances[string(r.Prefix)]
+		if spare == nil {
+			spare = &allowance{maxRetained, max(minRetainedBytes, retainedFactor*sum(added))}
+			allowances[string(r.Prefix)] = spare
+		}
+		if protected(r) {
+			continue
+		}
 		maps.DeleteFunc(added, func(id uint64, _ int64) bool { return kept[id] > 0 })
 		expired := now.Sub(time.UnixMilli(r.RetiredUnixMs)) > Retention
-		if !protected(r) && (expired || len(added) > spareIndexes || sum(added) > spareBytes) {
+		if expired || spare.revisions == 0 || sum(added) > spare.bytes {
 			collected[r] = true
 			continue
 		}
-		spareIndexes -= len(added)
-		spareBytes -= sum(added)
+		spare.revisions--
+		spare.bytes -= sum(added)
 		maps.Copy(kept, added)
 	}
-	c.Revisions = slices.DeleteFunc(c.Revisions, func(r *kvdv1.Revision) bool { return collected[r] })
+	c.remove(collected)
 
+	excess := proto.Size(c.Catalog) - maxCatalogBytes
+	for _, r := range c.Revisions {
+		if excess > 0 && !protected(r) {
+			collected[r] = true
+			excess -= proto.Size(r)
+		}
+	}
+	c.remove(collected)
+}
+
+// remove removes some revisions, and the parts that no other one uses.
+func (c Catalog) remove(revisions map[*kvdv1.Revision]bool) {
+	c.Revisions = slices.DeleteFunc(c.Revisions, func(r *kvdv1.Revision) bool { return revisions[r] })
 	used := map[uint64]bool{}
 	for _, r := range c.Revisions {
 		for _, number := range r.Parts {

@@ -13,16 +13,14 @@ import (
 
 var start = time.Unix(1_700_000_000, 0)
 
-// list publishes a listing whose index, revision ID and order are all n.
+// list records a listing whose index, revision ID and order are all n.
 func list(c Catalog, n uint64, prefix string, refresh bool, indexBytes int64) {
-	listings, parts := c.Overlay(&kvdv1.Listing{Prefix: []byte(prefix), Order: n}, n, refresh)
-	for _, p := range parts {
-		if p.IndexBytes == 0 {
-			p.IndexBytes = indexBytes
-		}
-	}
-	c.Listings = listings
-	c.Publish(&kvdv1.Revision{Id: fmt.Sprint(n)}, parts, start)
+	part := &kvdv1.IndexPart{Prefix: []byte(prefix), Index: n, IndexBytes: indexBytes}
+	update := c.Overlay(&kvdv1.Listing{Prefix: part.Prefix, Order: n}, part, refresh)
+	c.Listings = update.Listings
+	c.Head.Parts = update.Parts
+	c.retire(part.Prefix, start)
+	c.put(&kvdv1.Revision{Id: fmt.Sprint(n), Prefix: part.Prefix, Parts: []uint64{c.partNumber(part)}}, start)
 	c.Collect(start)
 }
 
@@ -62,11 +60,10 @@ func TestOverlay(t *testing.T) {
 		require.Equal(t, step.want, headOf(c), "job %d", step.order)
 	}
 	list(c, 9, "a/", true, 1)
-	_, parts := c.Without([]byte("a/"))
+	parts := c.Without([]byte("a/")).Parts
 	require.Len(t, parts, 2, "the older entries of the parent must not reappear")
-	listings, parts := c.Without(nil)
-	require.Empty(t, listings)
-	require.Empty(t, parts)
+	require.Empty(t, c.Without(nil).Listings)
+	require.Empty(t, c.Without(nil).Parts)
 }
 
 func TestCollectByAge(t *testing.T) {
@@ -74,8 +71,7 @@ func TestCollectByAge(t *testing.T) {
 	for n := range uint64(4) {
 		list(c, n+1, "", true, 1)
 	}
-	_, err := c.Tag("kept", "1")
-	require.NoError(t, err)
+	require.NoError(t, c.AddTag(&kvdv1.Tag{Name: "kept", Revision: "1"}))
 	c.Collect(start.Add(Retention))
 	require.Equal(t, "1 2 3 4", revisionsOf(c))
 	require.NoError(t, c.Lease("2", start.Add(Retention)))
@@ -101,6 +97,37 @@ func TestFirstListingsDisplaceNothing(t *testing.T) {
 		list(c, n, fmt.Sprint(n, "/"), false, minRetainedBytes)
 	}
 	require.Len(t, c.Revisions, 5+49)
+}
+
+func TestEachURLHasItsOwnLimits(t *testing.T) {
+	c := New()
+	list(c, 1, "quiet/", true, 1)
+	list(c, 2, "quiet/", true, 1)
+	for n := range uint64(maxRetained + 10) {
+		list(c, n+3, "busy/", true, 1)
+	}
+	require.Len(t, c.Revisions, 2+maxRetained+1)
+	require.NotNil(t, c.Revision("1"))
+
+	for i := range maxTags {
+		require.NoError(t, c.AddTag(&kvdv1.Tag{Url: "busy/", Name: fmt.Sprint(i)}))
+	}
+	require.Error(t, c.AddTag(&kvdv1.Tag{Url: "busy/", Name: "more"}))
+	require.NoError(t, c.AddTag(&kvdv1.Tag{Url: "quiet/", Name: "0", Revision: "1"}))
+}
+
+func TestOldRevisionsYieldToNewOnes(t *testing.T) {
+	c := New()
+	list(c, 1, "a/", true, 1)
+	for n := 2; n < 200; n++ {
+		c.Add(&kvdv1.Revision{Id: fmt.Sprint(n), Prefix: fmt.Appendf(nil, "%10000d", n)}, start)
+	}
+	require.Error(t, c.CheckSize())
+	c.Collect(start)
+	require.NoError(t, c.CheckSize())
+	require.NotNil(t, c.Revision("1"))
+	require.Nil(t, c.Revision("2"))
+	require.NotNil(t, c.Revision("199"))
 }
 
 func TestWatermarksDoNotSurviveARestore(t *testing.T) {

@@ -13,12 +13,15 @@
 //   - An index is the sorted, immutable file of a listing's entries (see package index). It is
 //     stored as an ordinary chunked value, so replication and backups need nothing special.
 //     Clients read it through the caches of all nodes (see indexes.go in package readthrough).
-//   - A part pairs a prefix with an index. A revision is a list of parts, of which the one with the
-//     longest matching prefix answers for a key. Refreshing one directory of a large dataset
-//     therefore writes only that directory's index. A revision's ID is a hash of its entries.
-//   - The head names the current revision and its parts. It is all that an ordinary read needs.
-//   - A tag is a permanent name for a revision. A lease keeps a revision for some hours while a
-//     program reads it.
+//   - A part pairs a prefix with an index. Of several parts, the one with the longest matching prefix
+//     answers for a key. Refreshing one directory of a large dataset therefore writes only that
+//     directory's index.
+//   - A revision is what some parts have under one prefix. Its ID is a hash of its URL and its
+//     entries. It contains a revision of each longer prefix, which needs no record (Reader.Narrow).
+//   - Each listed prefix has one current revision. The head has the parts of them all, which is all
+//     that an ordinary read needs.
+//   - A tag is a permanent name for a revision, and belongs to a URL. A lease keeps a revision for
+//     some hours while a program reads it.
 //   - The catalog is a single value that holds a namespace's head, revisions, tags, leases and
 //     jobs.
 //
@@ -33,7 +36,7 @@
 //
 //  1. An update records a job with a random attempt ID. That is also the ID of the job's index.
 //  2. The job lists the origin into a local file.
-//  3. Catalog.Overlay combines the new listing with the parts of the current revision.
+//  3. Catalog.Overlay combines the new listing with the parts of the head.
 //  4. Store.PutIndex stores the index.
 //  5. One update makes the new revision current (Catalog.Publish), removes old revisions
 //     (Catalog.Collect) and ends the job. If it conflicts with another update, the job resumes at
@@ -55,7 +58,7 @@
 //  2. The entries of a revision never change, and its parts are replaced only by equivalent ones.
 //     Ranks that have the same revision ID therefore see the same dataset, and may cache it
 //     forever.
-//  3. The current revision, tagged revisions and those with unexpired leases are never collected,
+//  3. Current revisions, tagged revisions and those with unexpired leases are never collected,
 //     because programs may be reading them.
 //
 // The rejected alternative is a replicated record per object. A refresh would then not be atomic,

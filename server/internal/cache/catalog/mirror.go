@@ -149,7 +149,7 @@ func (c Catalog) forReaders() *kvdv1.Catalog {
 		Head:      c.Head,
 		Revisions: c.Revisions,
 		Parts:     c.Parts,
-		Tags:      c.Tags,
+		UrlTags:   c.UrlTags,
 		Listings:  c.Listings,
 	})
 	for _, r := range part.Revisions {

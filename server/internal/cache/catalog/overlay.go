@@ -3,12 +3,13 @@ package catalog
 import (
 	"bytes"
 	"slices"
+	"sort"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// prefixed is implemented by kvdv1.IndexPart and kvdv1.Listing.
+// prefixed is implemented by kvdv1.IndexPart, kvdv1.Listing and kvdv1.Revision.
 type prefixed interface {
 	GetPrefix() []byte
 }
@@ -16,12 +17,24 @@ type prefixed interface {
 // Longest returns the element whose prefix is the longest one that key begins with, or nil. The
 // elements must be sorted by prefix.
 func Longest[T prefixed](sorted []T, key []byte) (longest T) {
-	for _, element := range sorted {
+	end := sort.Search(len(sorted), func(i int) bool { return bytes.Compare(sorted[i].GetPrefix(), key) > 0 })
+	for _, element := range slices.Backward(sorted[:end]) {
 		if bytes.HasPrefix(key, element.GetPrefix()) {
-			longest = element
+			return element
 		}
 	}
 	return longest
+}
+
+// Overlap reports whether one of two prefixes begins with the other.
+func Overlap(a, b []byte) bool { return bytes.HasPrefix(a, b) || bytes.HasPrefix(b, a) }
+
+// Serving returns the parts that answer for some key with a prefix. The parts must be sorted by prefix.
+func Serving(sorted []*kvdv1.IndexPart, prefix []byte) []*kvdv1.IndexPart {
+	outer := Longest(sorted, prefix)
+	return slices.DeleteFunc(slices.Clone(sorted), func(p *kvdv1.IndexPart) bool {
+		return p != outer && !bytes.HasPrefix(p.Prefix, prefix)
+	})
 }
 
 // Roots returns the outermost elements: those whose prefixes do not begin with the prefix of
@@ -36,15 +49,13 @@ func Roots[T prefixed](sorted []T) []T {
 	return roots
 }
 
-// Overlay returns the listings and parts that result from adding a finished listing of a prefix to
-// the current revision. A part pairs a prefix with a listing index, and index is the ID of the new
-// one. New parts have only their prefix and index set.
+// Overlay returns the update that adds a finished listing, whose index is that of the part built.
 //
 // A refresh replaces what earlier jobs (those with a lower Order) have listed, and leaves what
 // later jobs have listed. A first listing replaces nothing, so that it cannot change a dataset that
 // is in use.
-func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
-	current := c.PartsOf(c.Current())
+func (c Catalog) Overlay(finished *kvdv1.Listing, built *kvdv1.IndexPart, refresh bool) Update {
+	current := c.Head.Parts
 	// Bucket listings can cover nested prefixes, and each key is served by the listing with the
 	// longest prefix that matches it. All keys with the same longest matching prefix are thus
 	// treated alike, so it is enough to choose between the existing listing and the newly finished
@@ -66,7 +77,7 @@ func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([
 		wins := listing == nil || (refresh && listing.Order < finished.Order)
 		if wins && bytes.HasPrefix(prefix, finished.Prefix) {
 			listing = finished
-			part = &kvdv1.IndexPart{Prefix: prefix, Index: index}
+			part = built
 		}
 		if Longest(listings, prefix).GetOrder() != listing.Order {
 			listings = append(listings, &kvdv1.Listing{
@@ -82,25 +93,26 @@ func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([
 			continue
 		}
 		if !bytes.Equal(part.Prefix, prefix) {
-			part = &kvdv1.IndexPart{Prefix: prefix, Index: part.Index}
+			part = &kvdv1.IndexPart{Prefix: prefix, Index: part.Index, IndexBytes: part.IndexBytes}
 		}
 		parts = append(parts, part)
 	}
-	return listings, parts
+	return Update{Prefix: finished.Prefix, Listings: listings, Parts: parts}
 }
 
-// Without returns the current listings and parts (prefixes with their listing indexes), omitting
-// those at or under prefix. If prefix lies inside a shorter listed prefix, Without omits nothing.
+// Without returns the update that removes the listings at or under prefix.
+//
+// If prefix lies inside a shorter listed prefix, it removes nothing.
 // The keys would otherwise fall back to the enclosing listing, whose entries for them may be older.
-func (c Catalog) Without(prefix []byte) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
+func (c Catalog) Without(prefix []byte) Update {
 	listings := slices.Clone(c.Listings)
-	parts := c.PartsOf(c.Current())
+	parts := slices.Clone(c.Head.Parts)
 	if root := Longest(Roots(parts), prefix); root != nil && len(root.Prefix) < len(prefix) {
-		return listings, parts
+		return Update{Prefix: prefix, Listings: listings, Parts: parts}
 	}
 	listings = slices.DeleteFunc(listings, func(l *kvdv1.Listing) bool { return bytes.HasPrefix(l.Prefix, prefix) })
 	parts = slices.DeleteFunc(parts, func(p *kvdv1.IndexPart) bool { return bytes.HasPrefix(p.Prefix, prefix) })
-	return listings, parts
+	return Update{Prefix: prefix, Listings: listings, Parts: parts}
 }
 
 // RecordFailedRefresh stores the error of a failed refresh job in the listings that it would have

@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"maps"
 	"slices"
 	"time"
 
@@ -32,7 +31,7 @@ func (c Catalog) Portable() *kvdv1.Catalog {
 	return portable
 }
 
-// Restore gives a namespace the current revision and tags of a catalog that another cluster has
+// Restore gives a namespace the current revisions and tags of a catalog that another cluster has
 // saved, which may be nil. It keeps the existing revisions, which readers may be using, and adds
 // the saved ones. It calls putIndex to store each listing index that is missing.
 //
@@ -83,34 +82,34 @@ func (s *Store) Restore(
 
 // restore merges a saved catalog into c.
 //
-// A writable namespace is left with nothing listed. Its saved listings lack the objects that were
+// A prefix that was written to is left unlisted. Its saved listings lack the objects that were
 // uploaded later, and the replicated records of those writes were lost with the old cluster. A
 // training job that trusted the listings would resume from an old checkpoint.
 func (c Catalog) restore(saved Catalog, isWritten func(prefix string) bool, now time.Time) {
 	c.Sequence = max(c.Sequence, saved.Sequence)
 	c.PeriodicRefreshUnixMs = saved.PeriodicRefreshUnixMs
 	c.Head.Invalidations = max(c.Head.Invalidations, saved.Head.Invalidations) + restoredInvalidations
-	c.Publish(&kvdv1.Revision{}, nil, now)
+	c.retire(nil, now)
 	for _, r := range saved.Revisions {
-		if have := c.Revision(r.Id); have != nil {
-			have.LeasedUntilUnixMs = max(have.LeasedUntilUnixMs, r.LeasedUntilUnixMs)
-			continue
-		}
 		added := proto.CloneOf(r)
 		added.Parts = nil
 		for _, p := range saved.PartsOf(r) {
 			added.Parts = append(added.Parts, c.partNumber(proto.CloneOf(p)))
 		}
-		if added.RetiredUnixMs == 0 {
-			added.RetiredUnixMs = now.UnixMilli()
+		c.put(added, now)
+		added.LeasedUntilUnixMs = max(added.LeasedUntilUnixMs, r.LeasedUntilUnixMs)
+	}
+	clone := proto.CloneOf(saved.Catalog)
+	c.UrlTags = clone.UrlTags
+	c.Listings = clone.Listings
+	c.Head.Parts = clone.Head.Parts
+	for _, root := range Roots(saved.Listings) {
+		if isWritten(string(root.Prefix)) {
+			update := c.Without(root.Prefix)
+			c.Listings = update.Listings
+			c.Head.Parts = update.Parts
+			c.retire(root.Prefix, now)
 		}
-		c.Revisions = append(c.Revisions, added)
 	}
-	c.Tags = maps.Clone(saved.Tags)
-	c.Listings = nil
-	outdated := slices.ContainsFunc(saved.Listings, func(l *kvdv1.Listing) bool { return isWritten(string(l.Prefix)) })
-	if head := saved.Current(); head != nil && !outdated {
-		c.Publish(head, saved.PartsOf(head), now)
-		c.Listings = proto.CloneOf(saved.Catalog).Listings
-	}
+	c.updateRoots()
 }

@@ -129,7 +129,7 @@ func (s *Store) SyncMirror(ctx context.Context, namespaces []uint32) error {
 
 // New returns the catalog of a new namespace.
 func New() Catalog {
-	return Catalog{&kvdv1.Catalog{Head: &kvdv1.Head{}, Parts: map[uint64]*kvdv1.IndexPart{}, Tags: map[string]string{}}}
+	return Catalog{&kvdv1.Catalog{Head: &kvdv1.Head{}, Parts: map[uint64]*kvdv1.IndexPart{}}}
 }
 
 // Update applies change to a namespace's catalog atomically, and returns the result. It writes
@@ -180,12 +180,13 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 }
 
 // CheckSize returns an error if the catalog has grown too large. Call it only in updates that add a
-// listing of the origin. Other updates, such as deleting a tag, must succeed even then, or a user
+// revision or a tag. Other updates, such as deleting a tag, must succeed even then, or a user
 // could not shrink the catalog.
 func (c Catalog) CheckSize() error {
 	if proto.Size(c.Catalog) > maxCatalogBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-			"the namespace has too many revisions or jobs; delete tags with kvctl tag --delete, or wait for jobs to end")
+			"too many revisions in this bucket are tagged or in use; delete tags with kvctl tag --delete, "+
+				"or give the dataset room of its own with kvctl namespace create")
 	}
 	return nil
 }

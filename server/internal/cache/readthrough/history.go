@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
@@ -29,10 +30,10 @@ import (
 //  2. On a miss, readVersion reads the object in the usual way. This nearly always succeeds, and
 //     then nothing below happens.
 //  3. If the origin reports that the object has changed, requireTagged checks that the revision has
-//     a tag, and that its index lists exactly this key, size and version. The node consults its
-//     mirror of the catalog first, and needs a quorum only if the mirror shows no such tag. Because
-//     the request names the revision and not the tag, a tag that is added later helps a job that is
-//     already running.
+//     a tag or lies inside one that has, in any namespace, and that it lists exactly this key, size
+//     and version. The node consults its mirror of the catalogs first, and needs a quorum only if
+//     that shows no such tag. Because the request names the revision and not the tag, a tag that is
+//     added later helps a job that is already running.
 //  4. origin.Origin.FindVersion finds the noncurrent version. In S3, it lists the key's versions
 //     and matches the ETag and size.
 //  5. The node reads that version and caches the chunk under its usual key. It remembers the
@@ -64,8 +65,7 @@ const (
 	maxVersionIDs     = 1 << 14
 	versioningTimeout = 5 * time.Second
 	// maxTaggedViews limits the tagged revisions that a node keeps open for a namespace.
-	maxTaggedViews   = 16
-	taggedBlockBytes = 2 << 20
+	maxTaggedViews = 16
 )
 
 // readVersion calls read with obj. If the origin reports that obj has changed, and the given
@@ -133,30 +133,77 @@ func (st *store) requireTagged(ctx context.Context, revision string, obj origin.
 // findTagged reports whether a revision (dataset version) has a tag. If so, it also returns the
 // revision's entry for a key, or the zero Entry if the key is not listed.
 func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.Entry, tagged bool, _ error) {
-	find := func(view index.View) (index.Entry, bool, error) {
-		entries, err := view.Find(ctx, []string{key})
-		return entries[0], true, err
-	}
-	suffices := func(c catalog.Catalog) bool { return c.Tagged(revision) }
+	url := st.info.GetOrigin() + key
 	if view, ok := st.tagged.get(revision); ok {
-		entry, _, err := find(view)
+		entry, err := view.find(ctx, url, key)
 		if !errors.Is(err, index.ErrDamaged) {
 			return entry, true, err
 		}
-		// The revision's stored listing is damaged, but a refresh may have replaced it. Make Search
-		// read the current catalog, because this node's cached catalog may still refer to the
-		// damaged listing.
-		suffices = func(catalog.Catalog) bool { return false }
+		// A refresh may have replaced the damaged index.
 	}
-	c, err := st.catalogs.Search(ctx, st.namespace, suffices)
-	if err != nil || !c.Tagged(revision) {
+	mirrored := func(ctx context.Context, namespace uint32) (catalog.Catalog, error) {
+		return st.catalogs.Search(ctx, namespace, func(catalog.Catalog) bool { return true })
+	}
+	view, tagged, err := st.openTagged(ctx, revision, url, mirrored)
+	if !tagged {
+		view, tagged, err = st.openTagged(ctx, revision, url, st.catalogs.Read)
+	}
+	if !tagged {
 		return index.Entry{}, false, err
 	}
-	if c.Head.Revision == revision {
-		st.log.Warn("the origin has changed, and readers of the current revision get the old versions because it has a tag; "+
-			"run kvctl refresh to see the change", "namespace", st.counts.name, "revision", revision)
+	st.tagged.set(revision, view)
+	entry, err := view.find(ctx, url, key)
+	return entry, true, err
+}
+
+// openTagged looks for a revision among the tagged ones of all namespaces that contain a URL. It gets
+// their catalogs from read.
+func (st *store) openTagged(
+	ctx context.Context, revision, url string, read func(context.Context, uint32) (catalog.Catalog, error),
+) (_ taggedView, found bool, _ error) {
+	for _, ns := range catalog.Containing(st.namespaces(), url) {
+		c, err := read(ctx, ns.GetId())
+		if err != nil {
+			return taggedView{}, false, err
+		}
+		reader := st.catalogs.NewReader(ns)
+		if ns.GetId() == st.namespace {
+			reader = catalog.NewReader(ns.GetOrigin(), st.openIndex)
+		}
+		r, err := reader.Find(ctx, c.Tagged(), revision, url)
+		if err != nil {
+			return taggedView{}, false, err
+		}
+		if r == nil {
+			continue
+		}
+		if r.RetiredUnixMs == 0 {
+			st.log.Warn("the origin has changed, and readers of the current revision get the old versions "+
+				"because it has a tag; run kvctl refresh to see the change", "namespace", st.counts.name, "revision", revision)
+		}
+		return taggedView{base: ns.GetOrigin(), entries: reader.View(r.Prefix, c.PartsOf(r))}, true, nil
 	}
-	return find(st.tagged.open(c, revision, st.openIndex))
+	return taggedView{}, false, nil
+}
+
+// A taggedView has the entries of a tagged revision, whose keys are relative to the URL base.
+type taggedView struct {
+	base    string
+	entries index.View
+}
+
+// find returns the entry of the object at a URL, under the given key, or the zero Entry.
+func (v taggedView) find(ctx context.Context, url, key string) (index.Entry, error) {
+	relative, ok := strings.CutPrefix(url, v.base)
+	if !ok {
+		return index.Entry{}, nil
+	}
+	entries, err := v.entries.Find(ctx, []string{relative})
+	if err != nil || entries[0].Key == "" {
+		return index.Entry{}, err
+	}
+	entries[0].Key = key
+	return entries[0], nil
 }
 
 // noncurrentAttributes returns the metadata of an object version that has been overwritten or
@@ -187,35 +234,24 @@ func (s *meteredOrigin) statVersion(ctx context.Context, obj origin.Object) (ori
 // taggedRevisions keeps open the listing indexes of the revisions that the node has found to have a
 // tag, so that it need not read the catalog for each object. It is cleared when it is full.
 type taggedRevisions struct {
-	mu     sync.Mutex
-	views  map[string]index.View // by revision
-	blocks *index.Cache
+	mu    sync.Mutex
+	views map[string]taggedView // by revision
 }
 
-func (t *taggedRevisions) get(revision string) (index.View, bool) {
+func (t *taggedRevisions) get(revision string) (taggedView, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	view, ok := t.views[revision]
 	return view, ok
 }
 
-// open returns and remembers a view of the objects that a revision in c lists. It performs no I/O.
-func (t *taggedRevisions) open(
-	c catalog.Catalog, revision string, openIndex func(*kvdv1.IndexPart) index.File,
-) index.View {
+func (t *taggedRevisions) set(revision string, view taggedView) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.views == nil || len(t.views) == maxTaggedViews {
-		t.views = map[string]index.View{}
-		t.blocks = index.NewCache(taggedBlockBytes)
+		t.views = map[string]taggedView{}
 	}
-	var parts []index.Part
-	for _, p := range c.PartsOf(c.Revision(revision)) {
-		file := openIndex(p)
-		parts = append(parts, index.Part{Prefix: string(p.Prefix), Reader: index.NewReader(file, t.blocks)})
-	}
-	t.views[revision] = index.NewView(parts...)
-	return t.views[revision]
+	t.views[revision] = view
 }
 
 // A listedVersion is a version of an object as one revision of the dataset lists it.

@@ -52,6 +52,8 @@ type Config struct {
 	Chunks     *chunks.Reader
 	Members    Members
 	Limiter    *admission.Limiter
+	// ListNamespaces returns the namespaces that this node knows of.
+	ListNamespaces func() []*kvdv1.NamespaceInfo
 	// Owned returns a function that reports whether this node is the owner of the chunks with a
 	// placement, among the nodes that are connected to it.
 	Owned func() func(placement layout.KeyHash) bool
@@ -138,6 +140,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		counts:            counts,
 		log:               s.cfg.Logger,
 		owned:             s.cfg.Owned,
+		namespaces:        s.cfg.ListNamespaces,
 		info:              ns,
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,

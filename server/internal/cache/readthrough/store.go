@@ -21,16 +21,17 @@ import (
 
 // store holds the chunks that this node caches for one namespace.
 type store struct {
-	namespace uint32
-	scope     layout.CacheScope
-	origin    *meteredOrigin
-	catalogs  *catalog.Store
-	cluster   *chunks.Reader
-	disk      *diskcache.Cache
-	memory    *arena.Shard
-	counts    *namespaceMetrics
-	log       *slog.Logger
-	owned     func() func(layout.KeyHash) bool // see Config.Owned
+	namespace  uint32
+	scope      layout.CacheScope
+	origin     *meteredOrigin
+	catalogs   *catalog.Store
+	cluster    *chunks.Reader
+	disk       *diskcache.Cache
+	memory     *arena.Shard
+	counts     *namespaceMetrics
+	log        *slog.Logger
+	owned      func() func(layout.KeyHash) bool // see Config.Owned
+	namespaces func() []*kvdv1.NamespaceInfo    // see Config.ListNamespaces
 
 	// info is the namespace's record from when the store was opened. Only its immutable fields are
 	// still reliable.

@@ -1,14 +1,15 @@
 // Package revision runs the jobs of cache namespaces, and serves the requests that read or change a
 // catalog. Package catalog defines catalogs, revisions, listings and indexes.
 //
-// A job works on one prefix of a namespace's origin. There are five kinds:
+// A job works on one prefix of a namespace's origin. There are six kinds:
 //
 //   - A first listing lists a prefix that no listing covers, and publishes a revision (list.go).
 //   - A refresh lists a prefix again, and replaces the earlier listings of it.
 //   - A warm-up has the owners of the prefix's chunks load them from the origin (warm.go).
 //   - A measurement counts how much of the prefix is cached.
-//   - An eviction drops the prefix's chunks, and publishes a revision without its listings.
+//   - An eviction drops the prefix's chunks, and removes its listings.
 //     Otherwise a prefix that was listed by mistake would stay listed forever.
+//   - A job of the kind find adds the revision with a given ID, but does not make it current (find.go).
 //
 // A job can take hours, and a thousand ranks may request the same one at once. It must therefore
 // run only once for all of them, and outlive both its client and its node. The catalog is the only
@@ -23,7 +24,7 @@
 //  3. Every second, the node writes a heartbeat and the run's progress to the catalog
 //     (Service.sendHeartbeats). It stops the run if the job was canceled or has another attempt ID.
 //  4. A listing job enumerates large subdirectories in parallel (walk.go), and sorts the entries in
-//     a scratch file. publication.prepare then compares them with the current revision, refuses to
+//     a scratch file. publication.apply then compares them with the current revision, refuses to
 //     remove more than half of the objects unless forced, and stores the index.
 //  5. Service.finish applies the job's effect and records its outcome, in a single update.
 //  6. The nodes on which clients wait poll the catalog, and report the progress and the outcome
@@ -46,7 +47,7 @@
 // and it stops when that one is removed. After a restart, it resumes when its client repeats the
 // request. The leader has no credentials with which to take a job over, so it deletes the job instead.
 //
-// This package also serves catalogs to clients that find no quorum (mirror.go). The
+// This package also serves tags (tags.go), and catalogs to clients that find no quorum (mirror.go). The
 // overview of that protocol is in package catalog, in mirror.go.
 //
 // # Invariants

@@ -1,12 +1,10 @@
 package revision
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -23,55 +21,49 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// sortMemory is how many bytes of entries a listing job sorts in memory before it spills them to a
-// file.
-const sortMemory = 8 << 20
+const (
+	// sortMemory is how many bytes of entries a listing job sorts in memory before it spills them to a
+	// file.
+	sortMemory = 8 << 20
+	// maxReusedParts is the number of parts above which a refresh replaces them by its own index, even
+	// if it has found no change.
+	maxReusedParts = 16
+)
 
-// list lists the origin into a local listing index, and then makes the result the namespace's
-// current revision.
+// list lists the job's prefix in the origin, and makes the result its current revision.
 func (s *Service) list(ctx context.Context, r *run) error {
-	slots := s.listingSlots(listingQueue{r.ns.GetId(), r.job.Kind})
-	if err := slots.Acquire(ctx, 1); err != nil {
-		return err
-	}
-	defer slots.Release(1)
-	scratch, err := os.CreateTemp(s.cfg.ScratchDir, "listing-")
+	scratch, err := index.CreateScratch(s.cfg.ScratchDir)
 	if err != nil {
 		return sortError(err)
 	}
 	defer scratch.Close()
-	// The file is unlinked at once, so that a crash leaves nothing behind.
-	if err := os.Remove(scratch.Name()); err != nil {
-		return sortError(err)
-	}
 	built, err := s.build(ctx, r, scratch)
 	if err != nil {
 		return err
 	}
-	p := &publication{
-		run:      r,
-		store:    s.cfg.Catalogs,
-		built:    built,
-		indexes:  newIndexes(s.cfg.Catalogs, r.ns),
-		readable: map[uint64]bool{},
+	p, err := newPublication(ctx, s.cfg.Catalogs, r, built)
+	if err != nil {
+		return err
 	}
-	p.indexes.add(r.job.Attempt, index.Section(built))
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
-		revision, parts, err := p.prepare(ctx, c)
+		if err := p.apply(ctx, c, clock.Latest(s.cfg.Clock)); err != nil {
+			return err
+		}
 		// Nodes cache the sizes and versions of objects that they have looked up in the origin.
 		// Publishing a listing normally supersedes those. If a refresh publishes nothing, or if
 		// reads ignore listings (FollowsOrigins), the cached values must be invalidated instead, or
 		// clients would still see the old objects after the refresh.
-		if r.job.Kind == kvdv1.Job_KIND_REFRESH && (revision == nil || s.cfg.FollowsOrigins) {
+		if r.job.Kind == kvdv1.Job_KIND_REFRESH && (c.Current(r.job.Prefix) == nil || s.cfg.FollowsOrigins) {
 			c.Invalidate()
 		}
-		if revision == nil {
-			return err
-		}
-		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
-		c.Collect(s.cfg.Clock.Now())
-		return c.CheckSize()
+		return s.makeRoom(c)
 	})
+}
+
+// makeRoom collects old revisions after something was added to c, and fails if c is still too large.
+func (s *Service) makeRoom(c catalog.Catalog) error {
+	c.Collect(s.cfg.Clock.Now())
+	return c.CheckSize()
 }
 
 // A listingQueue identifies a group of listing jobs of which at most maxListings run at once. Each
@@ -109,7 +101,12 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	if err != nil {
 		return nil, err
 	}
-	sorter := index.NewSorter(scratch, sortMemory)
+	slots := s.listingSlots(listingQueue{r.ns.GetId(), r.job.Kind})
+	if err := slots.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	defer slots.Release(1)
+	sorter := index.NewSorter(scratch, r.ns.GetOrigin(), sortMemory)
 	// If the origin becomes unavailable, the job retries for as long as it has already spent
 	// listing, because failing would waste that much work. The job then fails, and the client tries
 	// another node. If the origin is rate limiting, the job retries for all of maxOutage, because a
@@ -126,7 +123,7 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		elapsed.Store(int64(time.Since(start)))
 		var listed index.Summary
 		for _, o := range objects {
-			e := entryOf(o)
+			e := entryOf(r.ns.GetOrigin(), o)
 			if err := sorter.Add(e); err != nil {
 				return sortError(err)
 			}
@@ -150,7 +147,12 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	// walk calls restart before it lists the prefix again from the beginning. The progress counters
 	// are reset so that no object counts twice. The sorter needs no reset, because it drops
 	// repeated keys.
-	restart := func() { r.updateProgress((*kvdv1.JobProgress).Reset) }
+	restart := func() {
+		r.updateProgress(func(p *kvdv1.JobProgress) {
+			p.Reset()
+			p.Revision = boundRevision(r.job)
+		})
+	}
 	if err := walk(ctx, store, string(r.job.Prefix), visit, restart); err != nil {
 		return nil, err
 	}
@@ -162,10 +164,10 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 }
 
 // entryOf returns the entry with which an index records a listed object.
-func entryOf(o origin.Object) index.Entry {
+func entryOf(base string, o origin.Object) index.Entry {
 	if o.Err != nil {
 		prefix, path := origin.SplitSkipped(o.Key)
-		return index.SkippedEntry(path, prefix, o.ExplainSkipped())
+		return index.SkippedEntry(base+path, prefix, o.ExplainSkipped())
 	}
 	return index.Entry{Key: o.Key, Size: o.Size, ModTime: readthrough.ModTime(o), Version: o.Version}
 }
@@ -174,99 +176,115 @@ func entryOf(o origin.Object) index.Entry {
 // The update is retried whenever another job changes the catalog first, so the publication
 // remembers the results of the steps whose cost grows with the size of the listing.
 type publication struct {
-	run     *run
-	store   *catalog.Store
-	built   *io.SectionReader
-	indexes *indexes
+	run    *run
+	store  *catalog.Store
+	built  *io.SectionReader
+	part   *kvdv1.IndexPart // of built
+	listed index.Revision   // what built contains
+	reader *catalog.Reader
 
 	compared bool
 	uploaded bool
 	readable map[uint64]bool // whether each listing index is intact, by ID
 }
 
-// prepare adds the job's finished listing to c.Listings, and stores its index in the cluster if
-// necessary. It returns the revision to publish, and the revision's parts, which say which index
-// covers each key prefix. The revision is nil if there is nothing to publish.
-func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Revision, []*kvdv1.IndexPart, error) {
-	job := p.run.job
-	p.run.updateProgress(func(progress *kvdv1.JobProgress) { progress.Revision = c.Head.Revision })
-	listed, err := p.indexes.summarize(ctx, &kvdv1.IndexPart{Index: job.Attempt})
+func newPublication(ctx context.Context, store *catalog.Store, r *run, built *io.SectionReader) (*publication, error) {
+	part := &kvdv1.IndexPart{Prefix: r.job.Prefix, Index: r.job.Attempt, IndexBytes: built.Size()}
+	reader := store.NewReader(r.ns)
+	reader.Use(part.Index, index.Section(built))
+	listed, err := reader.Read(ctx, part.Prefix, []*kvdv1.IndexPart{part})
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	current := c.PartsOf(c.Current())
+	r.updateProgress(func(progress *kvdv1.JobProgress) {
+		progress.Objects = listed.Summary.Objects
+		progress.Bytes = listed.Summary.Bytes
+		progress.Skipped = listed.Summary.Skipped
+	})
+	return &publication{
+		run:      r,
+		store:    store,
+		built:    built,
+		part:     part,
+		listed:   listed,
+		reader:   reader,
+		readable: map[uint64]bool{},
+	}, nil
+}
+
+// apply adds the job's finished listing to c, and stores its index in the cluster if necessary.
+func (p *publication) apply(ctx context.Context, c catalog.Catalog, now time.Time) error {
+	job := p.run.job
+	isNew := len(catalog.Serving(c.Head.Parts, job.Prefix)) == 0
 	// An empty listing of a prefix that was never listed is normally not published. The exception
 	// is a refresh of a prefix that is opened for writing. It usually starts empty, and the listing lets
 	// clients learn that a key does not exist even while the origin is down.
 	keepEmpty := job.Kind == kvdv1.Job_KIND_REFRESH && meta.OwnsAll(p.run.ns, string(job.Prefix))
-	isEmpty := listed.Objects == 0 && listed.Skipped == 0
-	if isEmpty && !keepEmpty && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
+	isEmpty := p.listed.Summary.Objects == 0 && p.listed.Summary.Skipped == 0
+	if isNew && isEmpty && !keepEmpty {
 		// The user may not have put the dataset in the origin yet. If the empty listing were
 		// published, readers would see no objects under the prefix until the next refresh.
-		return nil, nil, nil
+		return nil
+	}
+	if isNew && len(c.Head.Roots) >= catalog.MaxRoots {
+		return p.add(ctx, c, now)
 	}
 	finished := &kvdv1.Listing{
 		Prefix:        job.Prefix,
 		Order:         job.Order,
 		StartedUnixMs: job.StartedUnixMs,
-		Skipped:       listed.Skipped,
+		Skipped:       p.listed.Summary.Skipped,
 		Watermark:     job.Watermark,
 	}
-	listings, parts := c.Overlay(finished, job.Attempt, job.Kind == kvdv1.Job_KIND_REFRESH)
-	limit := catalog.MaxFirstListedParts
-	if job.Kind == kvdv1.Job_KIND_REFRESH {
-		limit = catalog.MaxParts
+	update := c.Overlay(finished, p.part, job.Kind == kvdv1.Job_KIND_REFRESH)
+	if err := p.compare(ctx, c, update.Parts); err != nil {
+		return err
 	}
-	if max(len(listings), len(parts)) > limit {
-		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-			"the namespace has reached its limit of %d separately "+
-				"listed prefixes; run kvctl refresh on a prefix that contains several of them", limit)
-	}
-	if err := p.compare(ctx, current, parts); err != nil {
-		return nil, nil, err
-	}
-	if err := p.indexes.complete(ctx, parts); err != nil {
-		return nil, nil, err
-	}
-	revision, err := p.indexes.identify(ctx, parts)
+	var err error
+	update.Parts, err = p.reuseOrUpload(ctx, c.Head.Parts, update.Parts)
 	if err != nil {
-		return nil, nil, err
+		return err
 	}
-	parts, err = p.reuseOrUpload(ctx, c.PartsOf(c.Revision(revision.Id)), parts)
+	if err := c.Publish(ctx, p.reader, update, now); err != nil {
+		return err
+	}
+	current, err := p.reader.Narrow(ctx, c, c.Current(job.Prefix), job.Prefix)
+	p.run.updateProgress(func(progress *kvdv1.JobProgress) { progress.Revision = current.GetId() })
+	return err
+}
+
+// add adds the listing to c as a revision that is not current, and leases it for the job's client.
+func (p *publication) add(ctx context.Context, c catalog.Catalog, now time.Time) error {
+	parts, err := p.reuseOrUpload(ctx, c.PartsOf(c.Revision(p.listed.ID)), []*kvdv1.IndexPart{p.part})
 	if err != nil {
-		return nil, nil, err
+		return err
 	}
-	c.Listings = listings
-	p.run.updateProgress(func(progress *kvdv1.JobProgress) {
-		progress.Revision = revision.Id
-		progress.Objects = listed.Objects
-		progress.Bytes = listed.Bytes
-		progress.Skipped = listed.Skipped
-	})
-	return revision, parts, nil
+	r, err := p.reader.NewRevision(ctx, c, p.part.Prefix, parts)
+	if err != nil {
+		return err
+	}
+	c.Add(r, now)
+	p.run.updateProgress(func(progress *kvdv1.JobProgress) { progress.Revision = r.Id })
+	return c.Lease(r.Id, now)
 }
 
 // compare records how many objects the listing adds, changes and removes. Unless the job is forced,
 // it rejects a listing that removes more than half of the objects, because that usually means that
 // the origin is a directory whose file system is not mounted.
-func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) error {
+func (p *publication) compare(ctx context.Context, c catalog.Catalog, to []*kvdv1.IndexPart) error {
 	if p.compared {
 		return nil
 	}
 	prefix := p.run.job.Prefix
-	before := p.indexes.view(from).Prefix(string(prefix))
-	after := p.indexes.view(to).Prefix(string(prefix))
+	before := p.reader.View(prefix, c.Head.Parts)
+	after := p.reader.View(prefix, to)
 	n, err := countChanges(ctx, before, after)
 	if errors.Is(err, index.ErrDamaged) {
 		// The previous listing's index is damaged, so it cannot be compared with the new one.
 		// Failing would leave no way to replace the damaged index. Estimate the numbers of added
 		// and removed objects from the object counts in the catalog instead.
 		n, err = countChanges(ctx, index.View{}, after)
-		for _, root := range catalog.Roots(from) {
-			if bytes.HasPrefix(root.Prefix, prefix) {
-				n.before += root.Objects
-			}
-		}
+		n.before, _ = c.Usage(prefix)
 		n.removed = max(n.before-n.added, 0)
 		n.added = max(n.added-n.before, 0)
 	}
@@ -346,19 +364,14 @@ func countChanges(ctx context.Context, before, after index.View) (changes, error
 	return n, nil
 }
 
-// reuseOrUpload returns the parts, each a key prefix with its listing index, with which to publish
-// a revision. If the catalog already has an identical revision, existing holds its parts.
-// reuseOrUpload returns those, unless their indexes are damaged or their number is too close to
-// catalog.MaxParts, beyond which listings fail. Otherwise it stores the index that the job has
-// built, and returns fresh, the parts computed from the new listing.
+// reuseOrUpload returns the existing parts if they can stand in for the fresh ones. Otherwise it stores
+// the index that the job has built, and returns the fresh ones.
 func (p *publication) reuseOrUpload(
 	ctx context.Context, existing, fresh []*kvdv1.IndexPart,
 ) ([]*kvdv1.IndexPart, error) {
-	if len(existing) > 0 && len(existing) <= max(len(fresh), catalog.MaxParts/2) {
-		readable, err := p.verify(ctx, existing)
-		if err != nil || readable {
-			return existing, err
-		}
+	reusable, err := p.canReuse(ctx, existing, fresh)
+	if err != nil || reusable {
+		return existing, err
 	}
 	id := p.run.job.Attempt
 	if !p.uploaded && slices.ContainsFunc(fresh, func(part *kvdv1.IndexPart) bool { return part.Index == id }) {
@@ -368,6 +381,28 @@ func (p *publication) reuseOrUpload(
 		p.uploaded = true
 	}
 	return fresh, nil
+}
+
+// canReuse reports whether, under the job's prefix, the existing parts are few and intact, and have the
+// same entries as the fresh ones.
+func (p *publication) canReuse(ctx context.Context, existing, fresh []*kvdv1.IndexPart) (bool, error) {
+	prefix := p.part.Prefix
+	existing = catalog.Serving(existing, prefix)
+	if catalog.Longest(existing, prefix) == nil || len(existing) > maxReusedParts {
+		return false, nil
+	}
+	before, err := p.reader.View(prefix, existing).Array(ctx)
+	if errors.Is(err, index.ErrDamaged) {
+		return false, nil
+	}
+	if err != nil {
+		return false, err
+	}
+	after, err := p.reader.View(prefix, fresh).Array(ctx)
+	if err != nil || before.Summary != after.Summary {
+		return false, err
+	}
+	return p.verify(ctx, existing)
 }
 
 func readAll(ctx context.Context, view index.View) error {
@@ -384,7 +419,7 @@ func readAll(ctx context.Context, view index.View) error {
 func (p *publication) verify(ctx context.Context, parts []*kvdv1.IndexPart) (bool, error) {
 	for _, part := range parts {
 		if _, known := p.readable[part.Index]; !known {
-			view := p.indexes.view([]*kvdv1.IndexPart{part}).Prefix(string(p.run.job.Prefix))
+			view := p.reader.View(p.part.Prefix, []*kvdv1.IndexPart{part})
 			err := readAll(ctx, view)
 			if err != nil && !errors.Is(err, index.ErrDamaged) {
 				return false, fmt.Errorf("check the previous index: %w", err)

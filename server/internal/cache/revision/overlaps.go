@@ -40,22 +40,7 @@ func (s *Service) FindOverlaps(
 			Namespace:   meta.PreferredName(other),
 			Url:         other.GetOrigin(),
 			Prefix:      []byte(prefix),
-			HasRevision: s.hasRevision(ctx, other, req.GetRevision()),
 		})
 	}
 	return resp, nil
-}
-
-// hasRevision reports whether the caller can read a revision with the given ID or tag in a
-// namespace.
-func (s *Service) hasRevision(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) bool {
-	if name == "" || !auth.FromContext(ctx).Allows(meta.RightRead, ns) {
-		return false
-	}
-	c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId())
-	if !ok {
-		return false
-	}
-	_, err := c.Resolve(name)
-	return err == nil
 }

@@ -2,7 +2,6 @@ package revision
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"math/rand/v2"
@@ -23,9 +22,11 @@ import (
 
 const (
 	heartbeatInterval = time.Second
-	// maxRunningJobs limits the jobs that clients can have running in one namespace. Jobs that need
+	// maxRunningJobs limits the jobs that clients can have running in one namespace, and
+	// maxPrefixJobs those of one prefix, so that one dataset cannot block the others. Jobs that need
 	// write permission are counted separately, so that readers cannot block them.
-	maxRunningJobs = 64
+	maxRunningJobs = 512
+	maxPrefixJobs  = 64
 	// maxFinishedJobs is the number of finished jobs whose outcome a catalog keeps.
 	maxFinishedJobs = 64
 	maxErrorBytes   = 1024
@@ -105,10 +106,9 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 			}
 			return nil
 		}
-		sameRight := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return rightFor(j) != rightFor(want) })
-		if len(sameRight) >= maxRunningJobs {
+		if !hasRoomFor(c, want) {
 			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
-				"namespace %s is running its limit of %d jobs; see kvctl jobs", ns.GetName(), maxRunningJobs)
+				"too many jobs are running to start one for %s%s; see kvctl jobs", ns.GetOrigin(), want.Prefix)
 		}
 		j = s.add(c, want, attempt, watermark)
 		return nil
@@ -120,6 +120,15 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 		s.launch(ns, j, requester)
 	}
 	return j, nil
+}
+
+func hasRoomFor(c catalog.Catalog, want *kvdv1.Job) bool {
+	sameRight := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return rightFor(j) != rightFor(want) })
+	if len(sameRight) >= maxRunningJobs {
+		return false
+	}
+	samePrefix := slices.DeleteFunc(sameRight, func(j *kvdv1.Job) bool { return !bytes.Equal(j.Prefix, want.Prefix) })
+	return len(samePrefix) < maxPrefixJobs
 }
 
 // existing returns a job whose result can answer the request for want, or nil if a new job is
@@ -134,7 +143,8 @@ func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job, requester *origin
 	if want.Kind == kvdv1.Job_KIND_REFRESH || want.Kind == kvdv1.Job_KIND_EVICT {
 		return nil
 	}
-	if want.Kind == kvdv1.Job_KIND_LIST && catalog.Longest(c.Listings, want.Prefix) != nil {
+	current := c.Current(want.Prefix).GetId()
+	if want.Kind == kvdv1.Job_KIND_LIST && current != "" {
 		now := s.cfg.Clock.Now().UnixMilli()
 		return &kvdv1.Job{
 			Id:             want.Id,
@@ -142,11 +152,12 @@ func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job, requester *origin
 			Prefix:         want.Prefix,
 			StartedUnixMs:  now,
 			FinishedUnixMs: now,
-			Progress:       &kvdv1.JobProgress{Revision: c.Head.Revision},
+			Progress:       &kvdv1.JobProgress{Revision: current},
 		}
 	}
 	for _, j := range c.Running() {
-		sameRevision := cmp.Or(warmedRevision(j), c.Head.Revision) == cmp.Or(warmedRevision(want), c.Head.Revision)
+		sameRevision := boundRevision(j) == boundRevision(want) ||
+			(boundRevision(want) == "" && boundRevision(j) == current)
 		same := j.Kind == want.Kind && j.BytesPerSecond == want.BytesPerSecond && sameRevision
 		lists := j.Kind == kvdv1.Job_KIND_REFRESH && want.Kind == kvdv1.Job_KIND_LIST
 		if (same || lists) && bytes.Equal(j.Prefix, want.Prefix) && s.requesterOf(j) == requester {
@@ -180,7 +191,7 @@ func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uin
 		Watermark:      watermark,
 		StartedUnixMs:  s.cfg.Clock.Now().UnixMilli(),
 	}
-	if revision := warmedRevision(want); revision != "" {
+	if revision := boundRevision(want); revision != "" {
 		j.Progress = &kvdv1.JobProgress{Revision: revision}
 	}
 	c.Jobs = append(c.Jobs, j)
@@ -205,12 +216,17 @@ func (s *Service) end(c catalog.Catalog, j *kvdv1.Job, err error) {
 	c.Jobs = append(c.Jobs, j)
 }
 
-func jobError(err error) *kvdv1.ItemError {
+// indexError converts the error of a damaged index to a status error, and returns any other as it is.
+func indexError(err error) error {
 	if errors.Is(err, index.ErrDamaged) {
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX,
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX,
 			"%v; run kvctl refresh on the outermost listed prefix, which kvctl revisions shows", err)
 	}
-	item := readthrough.ItemError(err)
+	return err
+}
+
+func jobError(err error) *kvdv1.ItemError {
+	item := readthrough.ItemError(indexError(err))
 	item.Message = shorten(item.Message)
 	return item
 }
@@ -232,6 +248,9 @@ type run struct {
 	mu       sync.Mutex
 	progress *kvdv1.JobProgress
 }
+
+// url returns the URL of the job's prefix.
+func (r *run) url() string { return r.ns.GetOrigin() + string(r.job.Prefix) }
 
 // updateProgress calls change with the progress of this attempt at a job, under r.mu. The next
 // heartbeat writes the result to the catalog.
@@ -267,7 +286,7 @@ func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job, requester *origi
 	}
 	ctx, stop := context.WithCancel(origin.WithRequester(s.cfg.Life.Context(), requester))
 	r := &run{ns: ns, job: proto.CloneOf(j), stop: stop, done: make(chan struct{}), progress: &kvdv1.JobProgress{}}
-	r.progress.Revision = warmedRevision(j)
+	r.progress.Revision = boundRevision(j)
 	r.requester = requester
 	s.mu.runs[j.Attempt] = r
 	s.running.Go(func() {
@@ -314,6 +333,8 @@ func (s *Service) perform(ctx context.Context, r *run) error {
 		return s.warm(ctx, r)
 	case kvdv1.Job_KIND_EVICT:
 		return s.evict(ctx, r)
+	case kvdv1.Job_KIND_FIND:
+		return s.find(ctx, r)
 	default:
 		return rpcerr.Invalid("node %d does not know jobs of kind %d; upgrade it", s.cfg.NodeID, r.job.Kind)
 	}

@@ -21,13 +21,14 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
 	// maxListings limits the listing jobs of one kind and namespace that a node works on at once,
 	// and thus their memory.
-	maxListings = 4
+	maxListings = 16
 	// reportInterval is how often a job's state is read from the catalog for a waiting client.
 	reportInterval = 250 * time.Millisecond
 	// tagTimeout limits the wait for a changed tag to be saved in the bucket. The client receives
@@ -61,6 +62,7 @@ type State interface {
 type Directory interface {
 	auth.Namespaces
 	ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, error)
+	LatestList(ctx context.Context) []*kvdv1.NamespaceInfo
 }
 
 // Config configures a Service. All fields except Requesters and Metrics are required.
@@ -149,23 +151,6 @@ func (s *Service) update(
 	return err
 }
 
-// updateTags authorizes the caller, changes a catalog, and waits until the catalog has been saved
-// outside the cluster, because tags must survive the loss of the cluster.
-func (s *Service) updateTags(ctx context.Context, namespace uint32, change func(catalog.Catalog) error) error {
-	saving, cancel := context.WithTimeout(ctx, tagTimeout)
-	defer cancel()
-	if _, err := s.authorize(ctx, meta.RightWrite, namespace); err != nil {
-		return err
-	}
-	if err := s.cfg.State.CheckChange(); err != nil {
-		return err
-	}
-	if _, err := s.cfg.Catalogs.Update(ctx, namespace, change); err != nil {
-		return err
-	}
-	return s.cfg.State.AwaitSaved(saving, namespace)
-}
-
 // RunJob implements kvdv1.RevisionsServer.
 func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJobServer) error {
 	ctx := stream.Context()
@@ -219,22 +204,26 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 // rightFor returns the permission that starting a job requires.
 func rightFor(j *kvdv1.Job) meta.Right {
 	switch j.GetKind() {
-	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
+	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE, kvdv1.Job_KIND_FIND:
 		return meta.RightRead
 	}
 	return meta.RightWrite
 }
 
 func checkJob(j *kvdv1.Job) error {
-	if j.GetKind() < kvdv1.Job_KIND_LIST || j.GetKind() > kvdv1.Job_KIND_EVICT || j.GetId() == 0 ||
+	if j.GetKind() < kvdv1.Job_KIND_LIST || j.GetKind() > kvdv1.Job_KIND_FIND || j.GetId() == 0 ||
 		j.GetBytesPerSecond() < 0 {
 		return rpcerr.Invalid("the job has an unknown kind, no ID or a negative rate")
 	}
-	if revision := warmedRevision(j); revision != "" && !catalog.IsRevisionID(revision) {
+	if revision := boundRevision(j); revision != "" && !index.IsRevisionID(revision) {
 		return rpcerr.Invalid("%.80q is not the ID of a revision", revision)
 	}
-	if err := origin.CheckPrefix(string(j.GetPrefix())); err != nil {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "prefix %.256q: %v", j.GetPrefix(), err)
+	return checkPrefix(j.GetPrefix())
+}
+
+func checkPrefix(prefix []byte) error {
+	if err := origin.CheckPrefix(string(prefix)); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "prefix %.256q: %v", prefix, err)
 	}
 	return nil
 }
@@ -254,30 +243,6 @@ func (s *Service) CancelJob(ctx context.Context, req *kvdv1.CancelJobRequest) (*
 	})
 }
 
-// Tag implements kvdv1.RevisionsServer.
-func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
-	resp := &kvdv1.TagResponse{}
-	return resp, s.updateTags(ctx, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
-		resp.Revision, err = c.Tag(req.GetName(), req.GetRevision())
-		return err
-	})
-}
-
-// DeleteTag implements kvdv1.RevisionsServer.
-func (s *Service) DeleteTag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
-	resp := &kvdv1.TagResponse{}
-	return resp, s.updateTags(ctx, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
-		// This function runs again if the catalog update is retried. If an earlier run found the
-		// tag, and the tag is now gone or names another revision, the deletion has already taken
-		// effect and must not be repeated.
-		if resp.Revision != "" && c.Tags[req.GetName()] != resp.Revision {
-			return nil
-		}
-		resp.Revision, err = c.DeleteTag(req.GetName())
-		return err
-	})
-}
-
 // Lease implements kvdv1.RevisionsServer.
 func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.LeaseResponse, error) {
 	return &kvdv1.LeaseResponse{}, s.update(ctx, meta.RightRead, req.GetNamespaceId(), func(c catalog.Catalog) error {
@@ -285,7 +250,7 @@ func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.Le
 	})
 }
 
-// FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revision,
+// FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revisions,
 // and adds the status of its listings. Only the leader of the catalog's shard reports them, because
 // the usage of all nodes is summed.
 func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
@@ -297,11 +262,12 @@ func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 	ctx, cancel := context.WithTimeout(s.cfg.Life.Context(), time.Second)
 	defer cancel()
 	c, err := s.cfg.Catalogs.Peek(ctx, ns.GetId())
-	if err != nil || c.Current() == nil {
+	if err != nil || len(c.Listings) == 0 {
 		return
 	}
-	u.Keys = uint64(c.Current().Objects)
-	u.StoredBytes = uint64(c.Current().Bytes)
+	objects, size := c.Usage(nil)
+	u.Keys = uint64(objects)
+	u.StoredBytes = uint64(size)
 	u.Listings = &kvdv1.ListingStatus{
 		Namespace:      ns.GetName(),
 		AgeMs:          c.Age(s.cfg.Clock.Now()).Milliseconds(),

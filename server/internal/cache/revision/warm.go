@@ -2,6 +2,7 @@ package revision
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -20,26 +21,26 @@ import (
 // count.
 const maxConsecutiveFailures = 2048
 
-// warmedRevision returns the ID of the revision to which a KIND_WARM or KIND_MEASURE job is bound.
-// Either the client chose that revision, or an earlier attempt at the job began with it. The result
-// is "" if the job is of another kind or is not bound yet, and so uses the current revision.
-func warmedRevision(j *kvdv1.Job) string {
-	if j.Kind != kvdv1.Job_KIND_WARM && j.Kind != kvdv1.Job_KIND_MEASURE {
-		return ""
+// boundRevision returns the ID of the revision that a job warms, measures or finds. Either the client
+// chose that revision, or an earlier attempt at the job began with it. The result is "" if the job is
+// of another kind or is not bound yet, and so uses the current revision.
+func boundRevision(j *kvdv1.Job) string {
+	switch j.Kind {
+	case kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE, kvdv1.Job_KIND_FIND:
+		return j.GetProgress().GetRevision()
 	}
-	return j.GetProgress().GetRevision()
+	return ""
 }
 
 // warm runs a job of KIND_WARM or KIND_MEASURE. For KIND_WARM, it first has the nodes cache all
 // objects with the job's prefix. For both kinds, it then counts how many bytes of those objects are
 // cached.
 func (s *Service) warm(ctx context.Context, r *run) error {
-	if warmedRevision(r.job) == "" {
-		if err := s.awaitListing(ctx, r); err != nil {
-			return err
-		}
+	id, err := s.revisionToWarm(ctx, r)
+	if err != nil {
+		return err
 	}
-	view, err := s.openPrefix(ctx, r)
+	view, err := s.openPrefix(ctx, r, id)
 	if err != nil {
 		return err
 	}
@@ -55,43 +56,60 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, limits, w.located); err != nil {
 		return err
 	}
-	r.updateProgress(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })
+	// So far the job has named a revision that may be of a wider prefix, which lets equal requests join it.
+	warmed, err := view.Revision(ctx, r.ns.GetOrigin(), string(r.job.Prefix))
+	if err != nil {
+		return err
+	}
+	r.updateProgress(func(p *kvdv1.JobProgress) {
+		p.Objects = p.TotalObjects - p.Failed
+		if id != "" {
+			p.Revision = warmed.ID
+		}
+	})
 	return s.finish(ctx, r, w.firstFailure, nil)
 }
 
-// awaitListing lists the job's prefix, unless the namespace's current listings cover it.
-func (s *Service) awaitListing(ctx context.Context, r *run) error {
+// revisionToWarm returns the ID of the revision that the job works on, and first lists its prefix if
+// necessary. It returns "" if the origin has nothing there.
+func (s *Service) revisionToWarm(ctx context.Context, r *run) (string, error) {
+	if id := boundRevision(r.job); id != "" {
+		return id, nil
+	}
 	want := &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST, Prefix: r.job.Prefix}
 	listing, err := s.await(ctx, r.ns, want, func(j *kvdv1.Job) {
 		r.updateProgress(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
 	})
 	if err != nil {
-		return err
+		return "", err
 	}
-	return rpcerr.FromItem(listing.Error)
+	return listing.GetProgress().GetRevision(), rpcerr.FromItem(listing.Error)
 }
 
-// openPrefix returns the listed objects with the job's prefix, in the revision that the job works
-// on. It records their number and total size in the job's progress.
-func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
+// openPrefix returns the objects with the job's prefix in a revision, or in the head if id is empty. It
+// records their number and total size in the job's progress.
+func (s *Service) openPrefix(ctx context.Context, r *run, id string) (index.View, error) {
 	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
 	if err != nil {
 		return index.View{}, err
 	}
-	revision := c.Current()
-	if id := warmedRevision(r.job); id != "" {
-		if revision, err = c.Resolve(id); err != nil {
-			return index.View{}, err
+	reader := s.cfg.Catalogs.NewReader(r.ns)
+	parts := c.Head.Parts
+	if id != "" {
+		revision, err := reader.Find(ctx, c, id, r.url())
+		if revision == nil {
+			return index.View{}, cmp.Or(err, catalog.UnknownRevision(id))
 		}
+		parts = c.PartsOf(revision)
 	}
-	view := newIndexes(s.cfg.Catalogs, r.ns).view(c.PartsOf(revision)).Prefix(string(r.job.Prefix))
+	view := reader.View(r.job.Prefix, parts)
 	array, err := view.Array(ctx)
 	if err != nil {
 		return index.View{}, err
 	}
 	skipped, err := view.FirstSkipped(ctx)
 	r.updateProgress(func(p *kvdv1.JobProgress) {
-		p.Revision = revision.GetId()
+		p.Revision = id
 		p.TotalObjects = array.Summary.Objects
 		p.TotalBytes = array.Summary.Bytes
 		p.Skipped = array.Summary.Skipped
@@ -195,7 +213,7 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 // If a listing's index is damaged, evict cannot find all the objects, but still removes the
 // listing. The chunks that it misses stay cached until newer data displaces them.
 func (s *Service) evict(ctx context.Context, r *run) error {
-	view, dropErr := s.openPrefix(ctx, r)
+	view, dropErr := s.openPrefix(ctx, r, "")
 	if dropErr == nil {
 		dropErr = s.newDispatcher(r).dropEverywhere(ctx, view)
 	}
@@ -205,31 +223,24 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 	if err := s.dropIndexes(ctx, r); err != nil {
 		return err
 	}
-	opened := newIndexes(s.cfg.Catalogs, r.ns)
+	reader := s.cfg.Catalogs.NewReader(r.ns)
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
-		listings, parts := c.Without(r.job.Prefix)
-		if dropErr != nil && catalog.Longest(parts, r.job.Prefix) != nil {
+		update := c.Without(r.job.Prefix)
+		if dropErr != nil && catalog.Longest(update.Parts, r.job.Prefix) != nil {
 			// A damaged index kept the job from finding all the chunks to evict. That is tolerated
 			// if the job removes the damaged listing. This listing, however, covers a wider prefix
 			// than the job's and stays in the catalog, so the job must fail.
 			return dropErr
 		}
-		revision, err := opened.identify(ctx, parts)
-		if err != nil {
+		if err := c.Publish(ctx, reader, update, clock.Latest(s.cfg.Clock)); err != nil {
 			return err
 		}
-		if existing := c.Revision(revision.Id); existing != nil {
-			parts = c.PartsOf(existing)
-		}
-		c.Listings = listings
 		// Once the prefix's listing is removed, nodes look up its objects in the origin one by one,
 		// and cache their sizes and versions. Nodes may still have such entries from before the
 		// prefix was listed. Those may be outdated, so invalidate them.
 		c.Invalidate()
-		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())
 		r.updateProgress(func(p *kvdv1.JobProgress) {
-			p.Revision = revision.Id
 			p.Objects = p.TotalObjects
 			p.Bytes = p.TotalBytes
 		})

@@ -1,0 +1,173 @@
+package server
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// A sharedBucket is a bucket with versioning that several clusters can cache.
+type sharedBucket struct {
+	*versionedDir
+	t *testing.T
+}
+
+const sharedURL = "s3://shared/"
+
+func newSharedBucket(t *testing.T) sharedBucket {
+	b := sharedBucket{newVersionedDir(t), t}
+	for _, key := range []string{"data/train/a", "data/train/b", "data/val/a", "other/a"} {
+		for _, dir := range []string{b.dir, b.oldDir} {
+			require.NoError(t, os.MkdirAll(filepath.Dir(filepath.Join(dir, key)), 0o700))
+		}
+		b.write(t, key, 1)
+	}
+	return b
+}
+
+// cluster starts a cluster whose namespaces begin at the given directories. It returns a function that
+// opens a directory by its URL.
+func (b sharedBucket) cluster(dirs ...string) (open func(dir string) *client.Client) {
+	drivers := func(dir string) (origin.Driver, error) {
+		current, err := origin.DirStore(filepath.Join(b.dir, dir)).Open("")
+		if err != nil {
+			return nil, err
+		}
+		old, err := origin.DirStore(filepath.Join(b.oldDir, dir)).Open("")
+		return &versionedDir{Driver: current, noncurrent: old}, err
+	}
+	store := origin.Store{URL: sharedURL, Open: drivers}
+	c := newCacheFixture(b.t, 1, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })
+	for i, dir := range dirs {
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: fmt.Sprint("n", i), Origin: sharedURL + dir})
+		require.NoError(b.t, err)
+	}
+	return func(dir string) *client.Client { return c.dial(sharedURL + dir) }
+}
+
+func mustAt(t *testing.T, c *client.Client, name string, opts ...client.ReadOption) *client.Client {
+	t.Helper()
+	view, err := c.At(t.Context(), name, opts...)
+	require.NoError(t, err)
+	return view
+}
+
+func TestClustersAgreeOnRevisions(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		b := newSharedBucket(t)
+		wide := b.cluster("")
+		mustAt(t, wide(""), "")
+		id := mustAt(t, wide("data/train"), "").Revision()
+
+		narrow := b.cluster("data/")
+		view := mustAt(t, narrow("data"), id, client.ForPrefix([]byte("train/")))
+		requireNames(t, view, "train/", "train/a train/b")
+
+		b.write(t, "data/train/c", 1)
+		requireNames(t, narrow("data/train"), "", "a b c")
+		newer := mustAt(t, narrow("data/train"), "").Revision()
+		requireNames(t, mustAt(t, wide("data/train"), newer), "", "a b c")
+		requireNames(t, wide("data/train"), "", "a b") // a reader cannot refresh by asking for an ID
+		requireNames(t, mustAt(t, wide("data/train"), id), "", "a b")
+
+		_, err := wide("other").At(t.Context(), newer)
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		revisions, err := wide("other").Revisions(t.Context())
+		require.NoError(t, err)
+		require.Len(t, revisions, 1)
+		require.EqualValues(t, 1, revisions[0].Objects)
+	})
+}
+
+func TestTagBelongsToItsURL(t *testing.T) {
+	for _, namespaces := range [][]string{{""}, {"", "data/train/"}} {
+		virtual(t, func(t *testing.T) {
+			ctx := t.Context()
+			b := newSharedBucket(t)
+			open := b.cluster(namespaces...)
+			data := open("data")
+			train := open("data/train")
+			_, err := data.Tag(ctx, "v1", "")
+			require.NoError(t, err)
+			listing, err := data.Listing(ctx, []byte("train/"))
+			require.NoError(t, err)
+			b.retire(t, "data/train/a")
+			_, err = data.Refresh(ctx, nil, client.RefreshOptions{})
+			require.NoError(t, err)
+
+			view := mustAt(t, train, "v1")
+			require.Equal(t, listing.Revision(), view.Revision())
+			requireNames(t, view, "", "a b")
+			_, err = view.Get(ctx, []byte("a"))
+			require.NoError(t, err, "the tag unlocks the deleted version")
+			revisions, err := train.Revisions(ctx)
+			require.NoError(t, err)
+			tagged := slices.DeleteFunc(revisions, func(r client.RevisionInfo) bool { return len(r.Tags) == 0 })
+			require.Len(t, tagged, 1)
+			require.EqualValues(t, 2, tagged[0].Objects)
+			require.ErrorIs(t, train.DeleteTag(ctx, "v1"), client.ErrUnknownRevision)
+
+			_, err = open("other").At(ctx, "v1")
+			require.ErrorIs(t, err, client.ErrUnknownRevision)
+			for _, c := range []*client.Client{open("other"), train} {
+				_, err = c.Tag(ctx, "v1", "")
+				require.NoError(t, err)
+			}
+			_, err = train.At(ctx, "v1")
+			require.ErrorIs(t, err, client.ErrInvalidTag)
+			require.ErrorContains(t, err, sharedURL+"data/ and "+sharedURL+"data/train/")
+			requireNames(t, mustAt(t, data, "v1"), "", "train/a train/b val/a")
+
+			require.NoError(t, data.DeleteTag(ctx, "v1"))
+			requireNames(t, mustAt(t, train, "v1"), "", "b")
+			requireNames(t, mustAt(t, data, "v1", client.ForPrefix([]byte("train/"))), "train/", "train/b")
+		})
+	}
+}
+
+func TestRevisionFileConcernsOnlyItsReader(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		ctx := t.Context()
+		b := newSharedBucket(t)
+		listing, err := b.cluster("data/")("data").Listing(ctx, nil)
+		require.NoError(t, err)
+		var file bytes.Buffer
+		require.NoError(t, listing.Save(ctx, &file))
+		b.write(t, "data/train/added", 1)
+		b.retire(t, "data/val/a")
+
+		open := b.cluster("", "data/train/")
+		data := open("data")
+		view, err := data.AtFile(ctx, bytes.NewReader(file.Bytes()))
+		require.NoError(t, err)
+		require.Equal(t, listing.Revision(), view.Revision())
+		requireNames(t, view, "", "train/a train/b val/a")
+		_, err = view.Get(ctx, []byte("train/a"))
+		require.NoError(t, err)
+		part, err := open("data/train").AtFile(ctx, bytes.NewReader(file.Bytes()))
+		require.NoError(t, err)
+		requireNames(t, part, "", "a b")
+
+		_, err = view.Get(ctx, []byte("val/a"))
+		require.ErrorIs(t, err, client.ErrChanged, "a file unlocks no deleted version")
+		_, err = view.Tag(ctx, "unlock", view.Revision())
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		_, err = data.At(ctx, view.Revision())
+		require.ErrorIs(t, err, client.ErrUnknownRevision, "a file answers no lookup of its ID")
+		requireNames(t, data, "", "train/a train/added train/b")
+
+		_, err = open("other").AtFile(ctx, bytes.NewReader(file.Bytes()))
+		require.ErrorIs(t, err, client.ErrInvalid)
+		_, err = data.AtFile(ctx, bytes.NewReader(file.Bytes()[:file.Len()-1]))
+		require.ErrorIs(t, err, client.ErrInvalid)
+	})
+}
