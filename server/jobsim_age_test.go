@@ -12,7 +12,7 @@ import (
 // is four times as old, and has been through several rounds of events.
 func TestJobSimulationDoesNotAge(t *testing.T) {
 	testutil.Slow(t)
-	sc := newScenario(1)
+	sc := newPlainScenario(1)
 	sc.versioned = true
 	simulate(t, sc, "go test ./server -run TestJobSimulationDoesNotAge", func(s *simulation) {
 		const warmUp, period = 2 * time.Minute, 3 * time.Minute

@@ -21,6 +21,8 @@ const (
 	stateDir  = "state"
 )
 
+func urlOf(dir string) string { return "s3://" + storeName + "/" + dataDir + "/" + dir + "/" }
+
 type bucketProblem string
 
 const (
@@ -37,15 +39,17 @@ type bucket struct {
 	*server.MemBucket
 	latency, timePerKiB time.Duration
 
-	mu     sync.Mutex
-	faults []*bucketFault
+	mu        sync.Mutex
+	faults    []*bucketFault
+	deniedDir string // where no data may be written; empty if there is none
 }
 
 func newBucket(sc scenario, l *ledger) *bucket {
 	onChange := func(key string, data []byte, exists bool) {
-		// The ledger's keys start with the job's name, which is unique across namespaces.
-		if parts := strings.SplitN(key, "/", 3); parts[0] == dataDir {
-			l.bucketChanged(parts[2], data, exists)
+		for _, j := range sc.jobSpecs {
+			if file, ok := strings.CutPrefix(key, j.objectOf(j.name+"/")); ok {
+				l.bucketChanged(j, j.name+"/"+file, data, exists)
+			}
 		}
 	}
 	return &bucket{MemBucket: server.NewMemBucket(sc.versioned, onChange), latency: sc.latency, timePerKiB: sc.timePerKiB}
@@ -60,6 +64,21 @@ func (b *bucket) inject(f *bucketFault) (end func()) {
 		defer b.mu.Unlock()
 		b.faults = slices.DeleteFunc(b.faults, func(other *bucketFault) bool { return other == f })
 	}
+}
+
+// objectOf returns the name in the bucket of one of the job's keys.
+func (j jobSpec) objectOf(key string) string { return dataDir + "/" + j.dir + "/" + key }
+
+func (b *bucket) setDeniedDir(dir string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.deniedDir = dir
+}
+
+func (b *bucket) denies(key string) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.deniedDir != "" && contains(b.deniedDir, key)
 }
 
 func (b *bucket) problemOf(key string) bucketProblem {
@@ -88,6 +107,9 @@ func (b *bucket) routeFor(alive context.Context) server.BucketRoute {
 			return origin.Answered(fmt.Errorf("%w: the token has expired", origin.ErrDenied))
 		case silent:
 			<-ctx.Done()
+		}
+		if size > 0 && b.denies(key) {
+			return origin.Answered(fmt.Errorf("%w: the bucket's policy forbids it", origin.ErrDenied))
 		}
 		transfer := time.Duration(size>>10) * b.timePerKiB
 		if !syncutil.Sleep(ctx, transfer+latency/2) || ctx.Err() != nil {

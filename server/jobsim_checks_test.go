@@ -2,8 +2,11 @@ package server_test
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 	"time"
+
+	"github.com/kvd-io/kvd/client"
 )
 
 // A promise is something that the guides tell users. This file checks all but the last, which
@@ -20,6 +23,8 @@ const (
 	healthyMeansSave  promise = "a save succeeds if the cluster is healthy"
 	noFalseAlarm      promise = "no loss is reported after a flush or a clean stop"
 	jobsGoOn          promise = "jobs go on once the faults have ended"
+	logsOnlyGrow      promise = "a log keeps what has been uploaded"
+	jobsAreIsolated   promise = "a job is not stopped, fenced or rolled back by a job under another URL"
 	costIsSteady      promise = "work and space do not grow with the cluster's age"
 )
 
@@ -65,11 +70,34 @@ func (l *ledger) checkBucket(job jobSpec) {
 	l.latest[job.name] = latest
 }
 
+// checkLog runs before a log in the bucket is replaced.
+func (l *ledger) checkLog(key string, data []byte) {
+	if old := l.bucket[key]; !bytes.HasPrefix(data, old) {
+		l.violate(logsOnlyGrow, "the %d bytes of %s do not begin with the %d that it had", len(data), key, len(old))
+	}
+}
+
+// checkError runs when a job exits. The errors that need an operator or a restart must have a cause
+// under the job's own root.
+func (l *ledger) checkError(job jobSpec, started time.Time, err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	a := l.accountOf(job.dir)
+	if a.causes != (causes{}) || started.Before(a.fencedAt) {
+		return
+	}
+	for _, alarm := range []error{client.ErrFenced, client.ErrValueLost, client.ErrOriginConflict} {
+		if errors.Is(err, alarm) {
+			l.violate(jobsAreIsolated, "nothing has happened to the files under %s, but %s fails: %v", a.root, job.name, err)
+		}
+	}
+}
+
 // checkResume runs when a job has found the newest of its markers.
 func (l *ledger) checkResume(job jobSpec, found int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	a := l.namespaces[job.namespace]
+	a := l.accountOf(job.dir)
 	if a.outdated {
 		return
 	}
@@ -131,14 +159,14 @@ func promiseOf(a assurance) promise {
 }
 
 // checkFlush runs after each flush that succeeds. No loss excuses one by a client that was open at
-// the time.
+// the time. Only a writer that was opened later need not be told of a rollback.
 func (l *ledger) checkFlush(a *account, c *session, covered int) {
 	for _, w := range a.writes {
-		if !w.isOwed() || w.position > covered {
+		if !w.isOwed() || w.position > covered || !contains(c.dir, w.dir) {
 			continue
 		}
 		openedAfterLoss := !w.lostAt.IsZero() && !c.opened.Before(w.lostAt)
-		mayBeRolledBack := l.rollsBack && a.holdersLost && c.opened.After(w.acked)
+		mayBeRolledBack := c.writable && a.holdersLost && c.opened.After(w.acked)
 		if (openedAfterLoss && w.mayGoUnreported) || mayBeRolledBack {
 			continue
 		}
@@ -159,6 +187,6 @@ func (s *simulation) checkFailedSave(c *session, began time.Time, err error) {
 func (l *ledger) mayBeFenced(c *session) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	a := l.namespaces[c.Namespace()]
+	a := l.accountOf(c.dir)
 	return a.holdersLost || c.opened.Before(a.fencedAt)
 }

@@ -27,7 +27,7 @@ type event struct {
 
 type action interface {
 	fmt.Stringer
-	// run returns once everything that it has broken works again.
+	// run returns once everything that it has broken works again, or is left to the operator.
 	run(s *simulation, o *occurrence)
 }
 
@@ -35,6 +35,10 @@ func (s *simulation) run(e event) {
 	s.logf("EVENT: %s", e)
 	o := s.events.begin(e)
 	e.run(s, o)
+	switch e.action.(type) {
+	case conflict, denial:
+		return // These last until the operator comes.
+	}
 	s.events.end(o)
 	s.logf("ended: %s", e)
 }

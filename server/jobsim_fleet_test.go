@@ -42,6 +42,9 @@ type fleet struct {
 	// replacing admits one call of replaceDisks at a time. Waiting for a mutex would stop the
 	// clock.
 	replacing chan struct{}
+	// monitor is the client of the latest health check, unless that is in use or has failed. New
+	// connections for each check would be much of the cost of a seed.
+	monitor atomic.Pointer[admin.Client]
 
 	mu sync.Mutex // guards the hosts' fields
 }
@@ -102,6 +105,7 @@ func newFleet(t *testing.T, sc scenario, b *bucket, l *ledger, tl *timeline) *fl
 func (f *fleet) close() {
 	f.keepStopped(f.names)
 	f.kill(f.names)
+	f.setMonitor(nil)
 }
 
 // each calls do for the named hosts, and may read and change their fields.
@@ -304,20 +308,40 @@ func (f *fleet) administer(do func(context.Context, *admin.Client) error) error 
 // health is "kvctl cluster health".
 func (f *fleet) health() health.Report {
 	asked := time.Now()
-	report := health.Report{Verdict: health.Unavailable}
-	_ = f.administer(func(ctx context.Context, a *admin.Client) error {
-		cluster, err := a.Report(ctx)
-		if err == nil {
-			report = health.Check(cluster, health.Limits{})
-		}
-		return err
-	})
+	report := f.checkHealth()
 	f.each(f.servers, func(h *host) {
 		if report.Verdict == health.Healthy && h.process != nil && h.blankAt.Before(asked) {
 			h.blankAt = time.Time{}
 		}
 	})
 	return report
+}
+
+func (f *fleet) checkHealth() health.Report {
+	report := health.Report{Verdict: health.Unavailable}
+	a := f.monitor.Swap(nil)
+	if a == nil {
+		var err error
+		if a, err = admin.Dial(f.clientConfig(context.Background(), "operator", "")); err != nil {
+			return report
+		}
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	if cluster, err := a.Report(ctx); err == nil {
+		report = health.Check(cluster, health.Limits{})
+	}
+	f.setMonitor(a)
+	if report.Reachable < len(f.names) {
+		f.setMonitor(nil) // It would keep redialing, or stay bound to a cluster that is gone.
+	}
+	return report
+}
+
+func (f *fleet) setMonitor(a *admin.Client) {
+	if old := f.monitor.Swap(a); old != nil {
+		_ = old.Close() // It has only read.
+	}
 }
 
 // awaitHealth reports whether health comes to meet a condition within a minute.

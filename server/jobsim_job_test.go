@@ -18,25 +18,23 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-const (
-	// callTimeout is how long a job waits for a save, a flush or any other step.
-	callTimeout = 90 * time.Second
-	// stepsPerLog is the number of checkpoints after which a job starts a new log.
-	stepsPerLog = 8
-)
+// callTimeout is how long a job waits for a save, a flush or any other step.
+const callTimeout = 90 * time.Second
 
 // A job's files. Steps are never used twice, not even after a restart.
 func shardKey(job string, step, rank int) string {
 	return fmt.Sprintf("%s/%d/shard-%d", job, step, rank)
 }
-func markerKey(job string, step int) string { return fmt.Sprintf("%s/%d/DONE", job, step) }
-func latestKey(job string) string           { return job + "/latest" }
+func tempKey(job string, step, rank int) string { return fmt.Sprintf("%s/%d/temp-%d", job, step, rank) }
+func markerKey(job string, step int) string     { return fmt.Sprintf("%s/%d/DONE", job, step) }
+func latestKey(job string) string               { return job + "/latest" }
 
 // logKey names a log after its last step, so that it is deleted with that checkpoint.
-func logKey(job string, step int) string {
-	return fmt.Sprintf("%s/%d/log", job, (step/stepsPerLog+1)*stepsPerLog)
+func (j jobSpec) logKey(step int) string {
+	return fmt.Sprintf("%s/%d/log", j.name, (step/j.logEvery+1)*j.logEvery)
 }
 
+func isLog(key string) bool    { return strings.HasSuffix(key, "/log") }
 func isMarker(key string) bool { return strings.HasSuffix(key, "/DONE") }
 
 // parseKey returns the job to which a file belongs, and its step or zero.
@@ -52,6 +50,8 @@ type job struct {
 	jobSpec
 	sim  *simulation
 	step int // the latest that was begun
+	// written passes each acknowledged write to an event that is waiting for one.
+	written chan *write
 
 	missingHosts atomic.Int32 // it does not start while this is positive
 	hurries      atomic.Bool  // it flushes each checkpoint, and does not pause
@@ -73,22 +73,38 @@ type attempt struct {
 	files []string // that it has found or written, and not deleted
 }
 
-// A session is a client of a namespace.
+// A session is a client of a directory.
 type session struct {
 	*client.Client
-	owner  string
-	opened time.Time
+	owner, dir string
+	writable   bool
+	opened     time.Time
 }
 
-func (s *simulation) dial(alive context.Context, owner, host, namespace string) (*session, error) {
-	c, err := client.Dial(alive, s.fleet.clientConfig(alive, host, namespace))
-	return &session{Client: c, owner: owner, opened: time.Now()}, err
+func (s *simulation) dialWriter(alive context.Context, owner, host, dir string) (*session, error) {
+	return s.dial(alive, host, &session{owner: owner, dir: dir, writable: true})
 }
 
-// flush flushes a whole namespace, and checks the result.
+// dialKvctl opens a directory as "kvctl flush" and "kvctl resolve" do.
+func (s *simulation) dialKvctl(alive context.Context, dir string) (*session, error) {
+	return s.dial(alive, "operator", &session{owner: "kvctl", dir: dir})
+}
+
+func (s *simulation) dial(alive context.Context, host string, c *session) (_ *session, err error) {
+	cfg := s.fleet.clientConfig(alive, host, c.dir)
+	if c.dir != namespaceOf(c.dir) {
+		cfg.Namespace = urlOf(c.dir)
+	}
+	cfg.Writable = c.writable
+	c.Client, err = client.Dial(alive, cfg)
+	c.opened = time.Now()
+	return c, err
+}
+
+// flush flushes a session's directory, and checks the result.
 func (s *simulation) flush(ctx context.Context, c *session) error {
 	began := time.Now()
-	covered := s.ledger.callsReturned(c.Namespace())
+	covered := s.ledger.callsReturned(c.dir)
 	err := c.Flush(ctx, nil, nil)
 	if err == nil {
 		s.ledger.flushed(c, covered, s.events.isQuietSince(began))
@@ -96,7 +112,9 @@ func (s *simulation) flush(ctx context.Context, c *session) error {
 	return err
 }
 
-func newJob(s *simulation, spec jobSpec) *job { return &job{jobSpec: spec, sim: s} }
+func newJob(s *simulation, spec jobSpec) *job {
+	return &job{jobSpec: spec, sim: s, written: make(chan *write)}
+}
 
 func (j *job) run(ctx context.Context) {
 	for syncutil.Sleep(ctx, 2*time.Second) {
@@ -104,7 +122,15 @@ func (j *job) run(ctx context.Context) {
 		if a == nil {
 			continue
 		}
+		started := time.Now()
 		err := a.train()
+		for _, rank := range a.ranks {
+			_ = rank.Close() // The job has failed or is leaving anyway.
+		}
+		if err == nil && a.running.Err() == nil {
+			err = do(a.running, "kvctl flush", a.flushWithNewClient)
+		}
+		j.sim.ledger.checkError(j.jobSpec, started, err)
 		j.mu.Lock()
 		if err != nil && a.alive.Err() == nil {
 			if j.lastError == nil || j.lastError.Error() != err.Error() {
@@ -113,9 +139,6 @@ func (j *job) run(ctx context.Context) {
 			j.lastError = err
 		}
 		j.mu.Unlock()
-		for _, rank := range a.ranks {
-			_ = rank.Close() // The job has failed or is leaving anyway.
-		}
 		a.sigkill()
 		close(a.exited)
 	}
@@ -153,10 +176,10 @@ func (j *job) terminate(ctx context.Context) {
 
 func (j *job) kill() { j.latestAttempt().sigkill() }
 
-// train runs until an error, or until it has saved a checkpoint after SIGTERM.
+// train runs until an error, until its last step, or until it has saved a checkpoint after SIGTERM.
 func (a *attempt) train() error {
 	for _, host := range a.hosts {
-		rank, err := a.sim.dial(a.alive, a.name, host, a.namespace)
+		rank, err := a.sim.dialWriter(a.alive, a.name, host, a.dir)
 		if err != nil {
 			return err
 		}
@@ -180,7 +203,20 @@ func (a *attempt) train() error {
 		if err := a.afterSave(began); err != nil && a.running.Err() == nil {
 			return err
 		}
+		if a.endsEvery > 0 && a.step%a.endsEvery == 0 {
+			return nil
+		}
 	}
+}
+
+// flushWithNewClient is the last line of the job's script.
+func (j *job) flushWithNewClient(ctx context.Context) error {
+	c, err := j.sim.dialKvctl(ctx, j.dir)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	return j.sim.flush(ctx, c)
 }
 
 // afterSave appends to the log, deletes older checkpoints, and sometimes flushes.
@@ -271,14 +307,24 @@ func (a *attempt) save(ctx context.Context) error {
 	ranks, ranksCtx := errgroup.WithContext(ctx)
 	for i, rank := range a.ranks {
 		key := shardKey(a.name, a.step, i)
-		a.files = append(a.files, key)
-		ranks.Go(func() error { return a.writeShard(ranksCtx, rank, key) })
+		data := newContents(key, a.shardBytes)
+		if a.renames {
+			key = tempKey(a.name, a.step, i)
+		} else {
+			a.files = append(a.files, key)
+		}
+		ranks.Go(func() error { return a.writeShard(ranksCtx, rank, key, data) })
 	}
 	if err := ranks.Wait(); err != nil {
 		return err
 	}
 	// The ranks meet at a barrier, for which one of them is sometimes very late.
 	a.pause(oneOf[time.Duration](a.pauses, 0, 0, 1, 3, 20) * time.Second)
+	if a.renames {
+		if err := a.renameShards(ctx); err != nil {
+			return err
+		}
+	}
 	marker := markerKey(a.name, a.step)
 	a.files = append(a.files, marker)
 	if err := a.put(ctx, a.ranks[len(a.ranks)-1], marker); err != nil {
@@ -288,8 +334,22 @@ func (a *attempt) save(ctx context.Context) error {
 	return a.put(ctx, a.ranks[0], latestKey(a.name))
 }
 
-func (a *attempt) writeShard(ctx context.Context, rank *session, key string) error {
-	data := newContents(key, a.shardBytes)
+// renameShards has the first rank give all shards their final names.
+func (a *attempt) renameShards(ctx context.Context) error {
+	for i := range a.ranks {
+		temp, final := tempKey(a.name, a.step, i), shardKey(a.name, a.step, i)
+		a.files = append(a.files, final)
+		w := a.sim.ledger.beginRename(temp, final)
+		_, err := a.ranks[0].Rename(ctx, []byte(temp), []byte(final))
+		a.sim.ledger.end(w, err == nil, a.sim.events.stateWasReachable())
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (a *attempt) writeShard(ctx context.Context, rank *session, key string, data []byte) error {
 	return a.write(key, data, func() error {
 		w, err := rank.Create(ctx, []byte(key))
 		if err != nil {
@@ -316,8 +376,11 @@ func (a *attempt) put(ctx context.Context, rank *session, key string) error {
 }
 
 func (a *attempt) appendToLog(ctx context.Context) error {
-	key := logKey(a.name, a.step)
-	line := newContents(fmt.Sprint(key, "@", a.step), inlineBytes/2)
+	key := a.logKey(a.step)
+	line := newContents(fmt.Sprint(key, "@", a.step), a.lineBytes)
+	if len(line) == 0 {
+		line = fmt.Appendln(nil, "step", a.step)
+	}
 	if !slices.Contains(a.files, key) {
 		a.files = append(a.files, key)
 	}
@@ -357,9 +420,15 @@ func (a *attempt) deleteOld(ctx context.Context) error {
 }
 
 // write records a call that writes data to a file, or deletes it if data is nil.
-func (a *attempt) write(key string, data []byte, call func() error) error {
-	w := a.sim.ledger.begin(a.namespace, key, data)
+func (j *job) write(key string, data []byte, call func() error) error {
+	w := j.sim.ledger.begin(key, data)
 	err := call()
-	a.sim.ledger.end(w, err == nil, a.sim.events.stateWasReachable())
+	j.sim.ledger.end(w, err == nil, j.sim.events.stateWasReachable())
+	if err == nil {
+		select {
+		case j.written <- w:
+		default:
+		}
+	}
 	return err
 }

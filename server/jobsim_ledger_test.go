@@ -38,20 +38,21 @@ func tagsOf(data []byte) (tags []tag) {
 // A ledger records what the jobs have written, what the bucket has, and what may have been lost.
 type ledger struct {
 	*timeline
-	rollsBack bool
-	jobs      map[string]jobSpec
+	scenario scenario
+	jobs     map[string]jobSpec
 
 	mu          sync.Mutex
-	namespaces  map[string]*account
-	shards      map[string][]byte // the contents that the jobs gave them
+	accounts    map[string]*account // by root; see scenario.rootOf
+	shards      map[string][]byte   // the contents that the jobs gave them
 	bucket      map[string][]byte
 	latest      map[string]int  // by job, the highest step that its "latest" has had in the bucket
 	staleLatest map[string]int  // by job, the step that it has kept because the operator discarded later ones
 	hadMarker   map[string]bool // by job
 }
 
-// An account is the ledger of one namespace.
+// An account is the ledger of the jobs under one root, which may share their troubles.
 type account struct {
+	root   string
 	writes []*write
 	causes
 	// begun and returned count the calls that write or delete.
@@ -64,19 +65,23 @@ type account struct {
 	fencedAt time.Time
 }
 
-// causes are what has happened to a namespace in this round that justifies a loss or an alarm.
+// causes are what has happened to an account in this round that justifies a loss or an alarm.
 type causes struct {
-	serversLost bool // most servers vanished without enough notice, while it may have been dirty
+	serversLost bool // most servers vanished without enough notice, while its namespace may have been dirty
 	holdersLost bool // two holders of a dirty file did
 	revived     bool // an old cluster came back after its successor
+	conflicted  bool // another program has created one of its files
+	denied      bool // the bucket refuses its files
 }
 
 // A write is a file's contents, or a line of a log.
 type write struct {
-	key   string
-	data  []byte // nil for a delete
-	tags  []tag  // of the blocks that its upload needs
-	owner *account
+	key    string
+	data   []byte // nil for a delete
+	tags   []tag  // of the blocks that its upload needs
+	source *write // that it has renamed, or nil
+	dir    string // of its job
+	owner  *account
 
 	position int       // among the calls that have returned
 	acked    time.Time // zero unless the call has succeeded
@@ -112,9 +117,9 @@ func stepIn(latest []byte) int {
 func newLedger(tl *timeline, sc scenario) *ledger {
 	l := &ledger{
 		timeline:    tl,
-		rollsBack:   sc.rollsBack,
+		scenario:    sc,
 		jobs:        map[string]jobSpec{},
-		namespaces:  map[string]*account{},
+		accounts:    map[string]*account{},
 		shards:      map[string][]byte{},
 		bucket:      map[string][]byte{},
 		latest:      map[string]int{},
@@ -123,24 +128,52 @@ func newLedger(tl *timeline, sc scenario) *ledger {
 	}
 	for _, j := range sc.jobSpecs {
 		l.jobs[j.name] = j
-		l.namespaces[j.namespace] = &account{}
+	}
+	for _, root := range sc.roots() {
+		l.accounts[root] = &account{root: root}
 	}
 	return l
 }
 
+func (l *ledger) accountOf(dir string) *account { return l.accounts[l.scenario.rootOf(dir)] }
+
+func (l *ledger) jobOf(key string) jobSpec {
+	name, _ := parseKey(key)
+	return l.jobs[name]
+}
+
 // begin records the start of a call that writes or appends data, or deletes the file if data is
 // nil.
-func (l *ledger) begin(namespace, key string, data []byte) *write {
+func (l *ledger) begin(key string, data []byte) *write {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	a := l.namespaces[namespace]
+	return l.beginLocked(key, data)
+}
+
+// beginRename is like begin for a call that renames a shard.
+func (l *ledger) beginRename(from, to string) *write {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	w := l.beginLocked(to, newContents(to, l.jobOf(to).shardBytes))
+	for _, source := range w.owner.writes {
+		if source.key == from {
+			source.obsolete = true
+			w.source = source
+			w.holdersLost = source.holdersLost
+		}
+	}
+	return w
+}
+
+func (l *ledger) beginLocked(key string, data []byte) *write {
+	dir := l.jobOf(key).dir
+	a := l.accountOf(dir)
 	a.begun++
 	a.clean = false
-	w := &write{key: key, data: data, tags: tagsOf(data), owner: a}
+	w := &write{key: key, data: data, tags: tagsOf(data), dir: dir, owner: a}
 	for _, earlier := range a.writes {
 		if earlier.key == key {
 			earlier.obsolete = earlier.obsolete || data == nil
-			w.tags = append(w.tags, tagsOf(earlier.data)...) // A log is uploaded whole.
 		}
 	}
 	if data != nil {
@@ -163,28 +196,29 @@ func (l *ledger) end(w *write, succeeded, stateWasReachable bool) {
 	}
 }
 
-func (l *ledger) bucketChanged(key string, data []byte, exists bool) {
+func (l *ledger) bucketChanged(job jobSpec, key string, data []byte, exists bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	name, _ := parseKey(key)
-	job, ok := l.jobs[name]
-	if !ok {
-		return // one of kvd's hidden objects
+	if exists && isLog(key) {
+		l.checkLog(key, data)
 	}
 	delete(l.bucket, key)
 	if exists {
 		l.bucket[key] = data
 	}
-	for _, w := range l.namespaces[job.namespace].writes {
+	for _, w := range l.accountOf(job.dir).writes {
 		w.uploaded = w.uploaded || (exists && w.key == key && w.isIn(data))
+		if w.uploaded && w.source != nil {
+			w.source.uploaded = true
+		}
 	}
 	l.checkBucket(job)
 }
 
-func (l *ledger) callsReturned(namespace string) int {
+func (l *ledger) callsReturned(dir string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.namespaces[namespace].returned
+	return l.accountOf(dir).returned
 }
 
 // flushed records that a flush has succeeded, which began after the given number of calls had
@@ -192,9 +226,9 @@ func (l *ledger) callsReturned(namespace string) int {
 func (l *ledger) flushed(c *session, covered int, quiet bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	a := l.namespaces[c.Namespace()]
+	a := l.accountOf(c.dir)
 	l.checkFlush(a, c, covered)
-	a.clean = a.clean || (quiet && covered == a.begun)
+	a.clean = a.clean || (quiet && c.dir == a.root && covered == a.begun)
 }
 
 // An assurance is a user's reason to believe that a disk is dispensable.
@@ -222,7 +256,7 @@ func (d disk) has(t tag) bool { return d.tags[t] }
 func (l *ledger) disksVanished(disks []disk, endsCluster bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, a := range l.namespaces {
+	for _, a := range l.accounts {
 		if endsCluster {
 			l.endCluster(a, disks)
 		} else {
@@ -232,14 +266,19 @@ func (l *ledger) disksVanished(disks []disk, endsCluster bool) {
 }
 
 func (l *ledger) endCluster(a *account, disks []disk) {
+	// A successor knows only which namespaces had uploads left.
+	dirty := false
+	for _, other := range l.accounts {
+		dirty = dirty || (namespaceOf(other.root) == namespaceOf(a.root) && !other.clean)
+	}
 	servers := slices.DeleteFunc(slices.Clone(disks), func(d disk) bool { return !d.isServer })
 	if slices.ContainsFunc(servers, func(d disk) bool { return d.assurance == noAssurance }) {
-		a.serversLost = a.serversLost || !a.clean
+		a.serversLost = a.serversLost || dirty
 	} else {
 		l.checkServersLeftNothing(a, servers)
 		// A server that has run out of time may have had unacknowledged writes.
 		unclean := slices.ContainsFunc(servers, func(d disk) bool { return d.assurance != exitedCleanly })
-		a.serversLost = a.serversLost || (unclean && !a.clean)
+		a.serversLost = a.serversLost || (unclean && dirty)
 	}
 	a.fencedAt = time.Now()
 	a.outdated = false
@@ -264,7 +303,8 @@ func (l *ledger) loseCopies(a *account, disks []disk) {
 				w.holdersLost++
 			}
 		}
-		if w.isOwed() && !excused {
+		copyable := w.source != nil && w.source.uploaded // inside the bucket
+		if w.isOwed() && !excused && !copyable {
 			l.checkCopyRemains(w, disks)
 		}
 		a.holdersLost = a.holdersLost || w.holdersLost >= 2
@@ -275,23 +315,29 @@ func (l *ledger) loseCopies(a *account, disks []disk) {
 func (l *ledger) revived(recovered bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, a := range l.namespaces {
-		a.causes = causes{serversLost: true, holdersLost: true, revived: true}
+	for _, a := range l.accounts {
+		a.serversLost, a.holdersLost, a.revived = true, true, true
 		a.outdated = !recovered
 	}
 }
 
-func (l *ledger) causesOf(namespace string) causes {
+func (l *ledger) causesOf(dir string) causes {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.namespaces[namespace].causes
+	return l.accountOf(dir).causes
+}
+
+func (l *ledger) addCause(dir string, set func(*causes)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	set(&l.accountOf(dir).causes)
 }
 
 // giveUp records that the operator accepts the loss of the matching writes.
-func (l *ledger) giveUp(namespace string, match func(*write) bool) {
+func (l *ledger) giveUp(dir string, match func(*write) bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, w := range l.namespaces[namespace].writes {
+	for _, w := range l.accountOf(dir).writes {
 		if w.uploaded || !match(w) {
 			continue
 		}
@@ -302,22 +348,22 @@ func (l *ledger) giveUp(namespace string, match func(*write) bool) {
 	}
 }
 
-func (l *ledger) lossAcknowledged(namespace string) {
-	l.giveUp(namespace, func(w *write) bool { return !w.lostAt.IsZero() })
+func (l *ledger) lossAcknowledged(dir string) {
+	l.giveUp(dir, func(w *write) bool { return w.owner.holdersLost || !w.lostAt.IsZero() })
 }
 
-func (l *ledger) rollingBack(namespace string) {
-	l.giveUp(namespace, func(*write) bool { return true })
+func (l *ledger) rollingBack(dir string) {
+	l.giveUp(dir, func(*write) bool { return true })
 }
 
 // discarding records "kvctl resolve --discard", which fences no client.
-func (l *ledger) discarding(namespace, key string) {
+func (l *ledger) discarding(dir, key string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if job, _ := parseKey(key); key == latestKey(job) {
 		l.staleLatest[job] = l.latest[job]
 	}
-	for _, w := range l.namespaces[namespace].writes {
+	for _, w := range l.accountOf(dir).writes {
 		w.obsolete = w.obsolete || w.key == key
 	}
 }
@@ -326,7 +372,7 @@ func (l *ledger) discarding(namespace, key string) {
 func (l *ledger) endRound() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, a := range l.namespaces {
+	for _, a := range l.accounts {
 		a.writes = slices.DeleteFunc(a.writes, func(w *write) bool {
 			return w.obsolete || (!w.uploaded && (a.holdersLost || !w.lostAt.IsZero()))
 		})
@@ -361,6 +407,17 @@ func (l *eventLog) end(o *occurrence) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	o.ended = time.Now()
+}
+
+// endRound ends the events that have lasted until the operator came.
+func (l *eventLog) endRound() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, o := range l.occurrences {
+		if o.ended.IsZero() {
+			o.ended = time.Now()
+		}
+	}
 }
 
 // disrupt records that something happens now which may fail the saves in progress.
@@ -403,7 +460,7 @@ func (l *eventLog) isAlone(stop *occurrence, needsBucket bool) bool {
 		switch o.action.(type) {
 		case clockSkew:
 			return false
-		case bucketFault:
+		case bucketFault, conflict, denial:
 			return needsBucket
 		}
 		return o != stop

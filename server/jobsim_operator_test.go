@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -20,14 +22,14 @@ const settleTimeout = 4 * time.Minute
 // what the guides say about an alarm, provided that the ledger knows a cause for it.
 type operator struct {
 	*simulation
-	// earlier has a client of each namespace that was opened before the round, and writes nothing.
+	// earlier has a writer of each root that was opened before the round, and writes nothing.
 	earlier []*session
 }
 
 func newOperator(s *simulation) *operator {
 	o := &operator{simulation: s}
-	for _, namespace := range s.namespaces() {
-		c, err := s.dial(s.t.Context(), "an idle process", "operator", namespace)
+	for _, root := range s.roots() {
+		c, err := s.dialWriter(s.t.Context(), "an idle process", "operator", root)
 		require.NoError(s.t, err)
 		o.earlier = append(o.earlier, c)
 	}
@@ -41,10 +43,13 @@ func (o *operator) settle() {
 		defer j.hurries.Store(false)
 	}
 	began := time.Now()
-	o.await(began, func() error {
+	o.awaitSparedJobs(began)
+	o.bucket.setDeniedDir("")
+	arrived := time.Now()
+	o.await(jobsGoOn, arrived, func() error {
 		var problems []error
-		for _, namespace := range o.namespaces() {
-			problems = append(problems, o.attend(namespace))
+		for _, root := range o.roots() {
+			problems = append(problems, o.attend(root))
 		}
 		for _, j := range o.jobs {
 			problems = append(problems, j.hasFlushedSince(began))
@@ -57,18 +62,35 @@ func (o *operator) settle() {
 		cancel()
 		require.NoError(o.t, c.Close())
 	}
-	o.await(began, func() error {
+	o.await(jobsGoOn, arrived, func() error {
 		if report := o.fleet.health(); report.Verdict != health.Healthy {
 			return errors.New(describeHealth(report))
 		}
 		return nil
 	})
 	o.ledger.endRound()
+	o.events.endRound()
 	o.logf("the round is over")
 }
 
+// awaitSparedJobs leaves the troubles of some jobs as they are until each of the others has flushed
+// a checkpoint that it began after the given time.
+func (o *operator) awaitSparedJobs(ended time.Time) {
+	isTroubled := func(j *job) bool { return o.ledger.causesOf(j.dir) != causes{} }
+	spared := slices.DeleteFunc(slices.Clone(o.jobs), isTroubled)
+	if len(spared) == 0 || len(spared) == len(o.jobs) {
+		return
+	}
+	o.await(jobsAreIsolated, ended, func() (err error) {
+		for _, j := range spared {
+			err = errors.Join(err, j.hasFlushedSince(ended))
+		}
+		return err
+	})
+}
+
 // await waits until there is no problem, at most until settleTimeout after the faults have ended.
-func (o *operator) await(ended time.Time, problem func() error) {
+func (o *operator) await(p promise, ended time.Time, problem func() error) {
 	for !o.failed() {
 		time.Sleep(2 * time.Second)
 		err := problem()
@@ -76,7 +98,7 @@ func (o *operator) await(ended time.Time, problem func() error) {
 			return
 		}
 		if time.Since(ended) > settleTimeout {
-			o.violate(jobsGoOn, "%v after the last fault: %v", settleTimeout, err)
+			o.violate(p, "%v after the last fault: %v", settleTimeout, err)
 		}
 	}
 }
@@ -92,30 +114,49 @@ func (j *job) hasFlushedSince(t time.Time) error {
 
 // attend runs "kvctl flush", and answers the alarm that it may raise. It returns nil if there is
 // none.
-func (o *operator) attend(namespace string) error {
+func (o *operator) attend(root string) error {
 	ctx, cancel := context.WithTimeout(o.t.Context(), 20*time.Second)
 	defer cancel()
-	c, err := o.dial(ctx, "kvctl", "operator", namespace)
+	c, err := o.dialKvctl(ctx, root)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
 	alarm := o.flush(ctx, c)
-	causes := o.ledger.causesOf(namespace)
+	causes := o.ledger.causesOf(root)
 	switch {
-	case errors.Is(alarm, client.ErrPossibleLoss) && !causes.serversLost && !causes.holdersLost && !causes.revived:
-		o.violate(noFalseAlarm, "the servers left namespace %s clean, but: %v", namespace, alarm)
+	case errors.Is(alarm, client.ErrPossibleLoss) && !causes.serversLost && !causes.holdersLost:
+		o.violate(noFalseAlarm, "nothing under %s can have been lost, but: %v", root, alarm)
 	case errors.Is(alarm, client.ErrPossibleLoss):
-		o.logf("the operator acknowledges a possible loss in %s", namespace)
-		o.ledger.lossAcknowledged(namespace)
-		err = c.AcknowledgeLoss(ctx)
+		err = o.acknowledge(ctx, c)
 	case errors.Is(alarm, client.ErrValueLost) && causes.holdersLost && !o.rollsBack:
-		o.logf("the operator rolls %s back", namespace)
+		o.logf("the operator rolls %s back", root)
 		err = o.rollBack(ctx, c)
-	case errors.Is(alarm, client.ErrOriginConflict) && causes.revived:
+	case errors.Is(alarm, client.ErrOriginConflict) && (causes.revived || causes.conflicted):
 		err = o.keepWhatTheBucketHas(ctx, c)
 	}
 	return errors.Join(alarm, err)
+}
+
+// acknowledge accepts the losses under a session's directory or, if kvd cannot tell them from those
+// of other directories, in its whole namespace.
+func (o *operator) acknowledge(ctx context.Context, c *session) error {
+	o.logf("the operator acknowledges a loss in %s", c.dir)
+	for _, root := range o.roots() {
+		if contains(c.dir, root) {
+			o.ledger.lossAcknowledged(root)
+		}
+	}
+	err := c.AcknowledgeLoss(ctx)
+	if !errors.Is(err, client.ErrPossibleLoss) || c.dir == namespaceOf(c.dir) {
+		return err
+	}
+	whole, err := o.dialKvctl(ctx, namespaceOf(c.dir))
+	if err != nil {
+		return err
+	}
+	defer whole.Close()
+	return o.acknowledge(ctx, whole)
 }
 
 func (o *operator) rollBack(ctx context.Context, c *session) error {
@@ -123,26 +164,30 @@ func (o *operator) rollBack(ctx context.Context, c *session) error {
 	if err != nil {
 		return err
 	}
-	o.ledger.rollingBack(c.Namespace())
+	o.ledger.rollingBack(c.dir)
 	return c.RollBack(ctx, plan)
 }
 
-// keepWhatTheBucketHas answers a conflict with a rollback if kvd offers one, and otherwise discards
-// the changes of the one key.
+// keepWhatTheBucketHas answers a conflict with a rollback if kvd offers one after a revival, and
+// otherwise discards the changes of the one key.
 func (o *operator) keepWhatTheBucketHas(ctx context.Context, c *session) error {
 	plan, err := c.PlanRollback(ctx)
 	if err != nil {
 		return err
 	}
-	if plan.Changes > 0 {
-		o.logf("the operator rolls back the recovered changes of %s", c.Namespace())
+	if plan.Changes > 0 && o.ledger.causesOf(c.dir).revived {
+		o.logf("the operator rolls back the recovered changes of %s", c.dir)
 		return o.rollBack(ctx, c)
 	}
 	backlog, err := c.Backlog(ctx)
 	if err != nil {
 		return err
 	}
-	o.logf("the operator discards the changes of %s, which conflict", backlog.BlockedKey)
-	o.ledger.discarding(c.Namespace(), backlog.BlockedKey)
-	return c.Resolve(ctx, []byte(backlog.BlockedKey), client.Discard)
+	key := strings.TrimPrefix(backlog.BlockedKey, c.Prefix())
+	if !errors.Is(backlog.Err, client.ErrOriginConflict) {
+		return backlog.Err
+	}
+	o.logf("the operator discards the changes of %s, which conflict", key)
+	o.ledger.discarding(c.dir, key[strings.Index(key, "job-"):])
+	return c.Resolve(ctx, []byte(key), client.Discard)
 }

@@ -18,6 +18,7 @@ const (
 	jobStream
 	pauseStream
 	eventStream
+	sharingStream
 )
 
 // A scenario is everything that a seed chooses.
@@ -36,6 +37,8 @@ type scenario struct {
 	// pieceChunks is the size of a piece. A client sends four chunks at a time, so a larger one
 	// stays open.
 	pieceChunks int
+	// troubled says that most rounds have an event that is aimed at one job.
+	troubled bool
 }
 
 // A hostSpec describes a server, or a GPU host with a cache node.
@@ -45,13 +48,28 @@ type hostSpec struct {
 }
 
 type jobSpec struct {
-	name, namespace string
-	hosts           []string // of the ranks
-	shardBytes      int
-	saveTime        time.Duration // how long the ranks take to produce their shards
-	keep            int           // checkpoints
-	flushEvery      int           // checkpoints
-	pauses          *rand.Rand
+	name string
+	// dir is the directory that the job opens, relative to dataDir. Its first element names the
+	// namespace. The job's keys are relative to dir, and begin with its name.
+	dir        string
+	hosts      []string // of the ranks
+	shardBytes int
+	saveTime   time.Duration // how long the ranks take to produce their shards
+	keep       int           // checkpoints
+	flushEvery int           // checkpoints
+	endsEvery  int           // checkpoints, or zero if the job runs forever
+	logEvery   int           // checkpoints after which it starts a new log
+	lineBytes  int           // that it appends to the log after each checkpoint
+	renames    bool          // it writes its shards under temporary names
+	pauses     *rand.Rand
+}
+
+// contains reports whether the directory inner is outer, or inside it.
+func contains(outer, inner string) bool { return strings.HasPrefix(inner+"/", outer+"/") }
+
+func namespaceOf(dir string) string {
+	namespace, _, _ := strings.Cut(dir, "/")
+	return namespace
 }
 
 func (sc scenario) stream(id uint64) *rand.Rand { return rand.New(rand.NewPCG(sc.seed, id)) }
@@ -68,7 +86,36 @@ func shuffled(r *rand.Rand, hosts []string) []string {
 	return hosts
 }
 
+// newScenario returns a scenario in which jobs with different habits open equal, sibling or nested
+// directories.
 func newScenario(seed uint64) scenario {
+	sc := newPlainScenario(seed)
+	sc.troubled = true
+	sc.jobSpecs = nil
+	r := sc.stream(sharingStream)
+	dirs := oneOf(r,
+		[]string{"runs", "runs"},
+		[]string{"runs", "other"},
+		[]string{"runs/a", "runs/b"},
+		[]string{"runs/a", "runs/ab"},
+		[]string{"runs/a/1", "runs/a/2"},
+		[]string{"runs/a", "runs/a/eval", "runs/b"},
+		[]string{"runs/a", "runs/b", "runs"},
+	)
+	for i, dir := range dirs {
+		j := sc.newJobSpec(uint64(i), dir)
+		j.hosts = oneOf(r, j.hosts, j.hosts[:1])
+		j.endsEvery = oneOf(r, 0, 4, 7)
+		j.logEvery = oneOf(r, 8, 16)
+		j.lineBytes = oneOf(r, 0, 0, blockBytes, inlineBytes/2)
+		j.renames = oneOf(r, false, true)
+		sc.jobSpecs = append(sc.jobSpecs, j)
+	}
+	return sc
+}
+
+// newPlainScenario returns a scenario in which two jobs open whole namespaces.
+func newPlainScenario(seed uint64) scenario {
 	sc := scenario{seed: seed}
 	r := sc.stream(fleetStream)
 	for i, zone := range oneOf(r, []string{"a", "a", "a"}, []string{"a", "b", "c"}, []string{"c", "c", "c"}) {
@@ -89,17 +136,19 @@ func newScenario(seed uint64) scenario {
 	return sc
 }
 
-func (sc scenario) newJobSpec(i uint64, namespace string) jobSpec {
+func (sc scenario) newJobSpec(i uint64, dir string) jobSpec {
 	r := sc.stream(jobStream + i)
 	hosts := shuffled(r, sc.hostsWhere(isGPUHost))
 	return jobSpec{
 		name:       fmt.Sprint("job-", i+1),
-		namespace:  namespace,
+		dir:        dir,
 		hosts:      hosts[:min(len(hosts), oneOf(r, 2, 2, 3))],
 		shardBytes: oneOf(r, inlineBytes/2, 4*inlineBytes, 8*inlineBytes, 16*inlineBytes),
 		saveTime:   oneOf(r, 0, time.Second, 4*time.Second, 16*time.Second),
 		keep:       oneOf(r, 1, 2),
 		flushEvery: oneOf(r, 1, 2, 5),
+		logEvery:   8,
+		lineBytes:  inlineBytes / 2,
 		pauses:     sc.stream(pauseStream + i),
 	}
 }
@@ -119,13 +168,32 @@ func (sc scenario) hostsWhere(match func(hostSpec) bool) (names []string) {
 
 func (sc scenario) namespaces() (names []string) {
 	for _, j := range sc.jobSpecs {
-		names = append(names, j.namespace)
+		names = append(names, namespaceOf(j.dir))
 	}
 	return slices.Compact(names)
 }
 
+// rootOf returns the outermost directory that a job opens and that contains dir. Jobs with different
+// roots are independent.
+func (sc scenario) rootOf(dir string) string {
+	for _, j := range sc.jobSpecs {
+		if contains(j.dir, dir) {
+			dir = j.dir
+		}
+	}
+	return dir
+}
+
+func (sc scenario) roots() (dirs []string) {
+	for _, j := range sc.jobSpecs {
+		dirs = append(dirs, sc.rootOf(j.dir))
+	}
+	slices.Sort(dirs)
+	return slices.Compact(dirs)
+}
+
 // round returns the events of a round: one that stops nodes, usually during a fault, and sometimes
-// a third.
+// a third. An event that is aimed at one job may join or replace them.
 func (sc scenario) round(number int) []event {
 	stream := func(i int) *rand.Rand { return sc.stream(eventStream + uint64(number<<8+i)) }
 	r := stream(0)
@@ -136,7 +204,22 @@ func (sc scenario) round(number int) []event {
 	if r.IntN(3) == 0 {
 		events = append(events, oneOf(r, sc.newStop, sc.newStop, sc.newFault)(stream(3)))
 	}
+	if sc.troubled && r.IntN(3) > 0 {
+		others := oneOf(r, nil, nil, events[1:], events)
+		events = append(others, sc.newTrouble(stream(4)))
+	}
 	return events
+}
+
+// newTrouble returns an event that is aimed at one job.
+func (sc scenario) newTrouble(r *rand.Rand) event {
+	job := r.IntN(len(sc.jobSpecs))
+	loss := holderLoss{job: job, file: oneOf(r, anyFile, anyFile, dirtyLog, uploadedLog), killsJobs: oneOf(r, false, true)}
+	return event{
+		at:     seconds(r, 5, 20),
+		length: seconds(r, 1, 10),
+		action: oneOf[action](r, conflict{job}, denial{job}, loss, loss, loss),
+	}
 }
 
 // newStop returns an event that stops nodes.
@@ -199,8 +282,9 @@ func (sc scenario) String() string {
 	fmt.Fprintf(&b, "\nnamespaces: listed %t, automatic rollback %t, pieces of %d chunks",
 		sc.listed, sc.rollsBack, sc.pieceChunks)
 	for _, j := range sc.jobSpecs {
-		fmt.Fprintf(&b, "\n%s: namespace %s, ranks on %v, shards of %d KiB in %v, keeps %d, flushes every %d",
-			j.name, j.namespace, j.hosts, j.shardBytes>>10, j.saveTime, j.keep, j.flushEvery)
+		fmt.Fprintf(&b, "\n%s: opens %s, ranks on %v, shards of %d KiB in %v, keeps %d, flushes every %d",
+			j.name, j.dir, j.hosts, j.shardBytes>>10, j.saveTime, j.keep, j.flushEvery)
+		fmt.Fprintf(&b, ", ends every %d, renames %t, logs %d x %d bytes", j.endsEvery, j.renames, j.logEvery, j.lineBytes)
 	}
 	return b.String()
 }

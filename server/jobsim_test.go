@@ -8,12 +8,14 @@ package server_test
 // see: results of calls, exit statuses, health, the bucket and the files on the disks.
 //
 // A seed chooses a scenario: a fleet, jobs, and rounds of overlapping events. In each round, the
-// jobs run while the events happen. Once those have ended, an operator answers the alarms that are
-// justified, and every job must save and flush a checkpoint again. The files are:
+// jobs run while the events happen. Once those have ended, the jobs that they have spared must save
+// and flush a checkpoint without help. Then an operator answers the alarms that are justified, and
+// the others must too. The files are:
 //
 //	jobsim_scenario_test.go  what a seed chooses
 //	jobsim_job_test.go       the training job
 //	jobsim_events_test.go    preemptions, crashes, restarts and faults
+//	jobsim_trouble_test.go   conflicts, denials and losses that are aimed at one job
 //	jobsim_fleet_test.go     hosts, their disks and their processes
 //	jobsim_network_test.go   their connections
 //	jobsim_bucket_test.go    the bucket and its faults
@@ -57,7 +59,10 @@ func TestJobSimulation(t *testing.T) {
 	first := testutil.Seed(t)
 	seed := first
 	for ; seed == first || time.Now().Before(deadline); seed++ {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulateSeed(t, seed, roundsPerSeed) })
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			command := fmt.Sprintf("KVD_SEED=%d go test ./server -run 'TestJobSimulation$'", seed)
+			simulateRounds(t, newScenario(seed), roundsPerSeed, command)
+		})
 	}
 	fmt.Printf("simulated %d seeds, starting at %d\n", seed-first, first)
 }
@@ -65,30 +70,34 @@ func TestJobSimulation(t *testing.T) {
 // TestJobSimulationRegressions runs seeds that have found bugs.
 func TestJobSimulationRegressions(t *testing.T) {
 	for _, c := range []struct {
-		name  string
-		seed  uint64
-		short bool
+		name     string
+		scenario scenario
+		short    bool
 	}{
-		{"PreemptedPartnersTakeTheLastCopies", 3432, true},
-		{"SaveLosesBothHoldersOfAnOpenPiece", 24825, false},
-		{"MarkerFollowsLostDataToASuccessor", 316, true},
-		{"FlushSucceedsAfterAnUnrecordedLoss", 1395, false},
-		{"FlushedNamespaceReportsALoss", 1073, false},
-		{"RevivedClusterUndoesItsSuccessor", 1800, false},
+		{"PreemptedPartnersTakeTheLastCopies", newPlainScenario(3432), true},
+		{"SaveLosesBothHoldersOfAnOpenPiece", newPlainScenario(24825), false},
+		{"MarkerFollowsLostDataToASuccessor", newPlainScenario(316), true},
+		{"FlushSucceedsAfterAnUnrecordedLoss", newPlainScenario(1395), false},
+		{"FlushedNamespaceReportsALoss", newPlainScenario(1073), false},
+		{"RevivedClusterUndoesItsSuccessor", newPlainScenario(1800), false},
+		{"ConflictStopsAnotherJob", newScenario(7), true},
+		{"DenialStopsAnotherJob", newScenario(17), false},
+		{"LostLogStopsAnotherJob", newScenario(62), false},
+		{"FlushSucceedsAfterARollback", newScenario(25), false},
+		{"AcknowledgementHidesAnotherJobsLoss", newScenario(13), false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if !c.short {
 				testutil.Slow(t)
 			}
 			// Each of these bugs shows in the first round.
-			simulateSeed(t, c.seed, 1)
+			simulateRounds(t, c.scenario, 1, "go test ./server -run "+t.Name())
 		})
 	}
 }
 
-func simulateSeed(t *testing.T, seed uint64, rounds int) {
-	command := fmt.Sprintf("KVD_SEED=%d go test ./server -run 'TestJobSimulation$'", seed)
-	simulate(t, newScenario(seed), command, func(s *simulation) {
+func simulateRounds(t *testing.T, sc scenario, rounds int, command string) {
+	simulate(t, sc, command, func(s *simulation) {
 		for i := range rounds {
 			s.runRound(s.round(i))
 		}
@@ -111,6 +120,7 @@ type simulation struct {
 // test with the timeline and the command that repeats the run.
 func simulate(t *testing.T, sc scenario, command string, f func(*simulation)) {
 	server.Virtual(t, func(t *testing.T) {
+		server.VirtualNetwork().BufferBytes = 8 << 10 // Clearing larger ones would take a tenth of the time.
 		s := &simulation{scenario: sc, timeline: newTimeline(t), t: t}
 		defer func() {
 			if s.failed() || t.Failed() {
@@ -141,8 +151,7 @@ func (s *simulation) createNamespaces() {
 	require.True(s.t, s.fleet.awaitHealthy(), "the cluster did not start")
 	for _, name := range s.namespaces() {
 		require.NoError(s.t, s.fleet.administer(func(ctx context.Context, a *admin.Client) error {
-			url := "s3://" + storeName + "/" + dataDir + "/" + name
-			spec := admin.NamespaceSpec{Name: name, Origin: url, Writable: true}
+			spec := admin.NamespaceSpec{Name: name, Origin: urlOf(name), Writable: true}
 			if s.rollsBack {
 				spec.RollbackAfter = rollbackAfter
 			}
@@ -150,7 +159,7 @@ func (s *simulation) createNamespaces() {
 			return err
 		}))
 		if s.listed {
-			c, err := s.dial(s.t.Context(), "kvctl", "operator", name)
+			c, err := s.dialKvctl(s.t.Context(), name)
 			require.NoError(s.t, err)
 			_, err = c.Refresh(s.t.Context(), nil, client.RefreshOptions{})
 			require.NoError(s.t, errors.Join(err, c.Close()))
