@@ -9,11 +9,14 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/stats"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
@@ -231,7 +234,22 @@ func TestVerifyFindsADamagedCopy(t *testing.T) {
 	})
 }
 
+// A secretRecorder is a stats.Handler that remembers the secret of the latest client to open a piece.
+type secretRecorder struct{ secret atomic.Value }
+
+func (r *secretRecorder) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
+	if info.FullMethodName == kvdv1.Pieces_Open_FullMethodName {
+		r.secret.Store(metadata.ValueFromIncomingContext(ctx, kvdv1.ClientSecretHeader)[0])
+	}
+	return ctx
+}
+
+func (*secretRecorder) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+func (*secretRecorder) HandleRPC(context.Context, stats.RPCStats)                         {}
+func (*secretRecorder) HandleConn(context.Context, stats.ConnStats)                       {}
+
 func TestOnlyTheWriterAddsChunks(t *testing.T) {
+	var recorder secretRecorder
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		writer, err := w.dialFrom(0).Create(w.ctx, []byte("k"))
 		require.NoError(t, err)
@@ -240,6 +258,7 @@ func TestOnlyTheWriterAddsChunks(t *testing.T) {
 		require.NoError(t, err)
 		time.Sleep(time.Second)
 		p := w.records()[0]
+		caller := w.ctx
 		send := func(token string, holder int, change func(*kvdv1.WriteChunksRequest)) error {
 			c := p.GetCopies()[holder]
 			req := &kvdv1.WriteChunksRequest{Data: make([]byte, smallChunk)}
@@ -250,7 +269,7 @@ func TestOnlyTheWriterAddsChunks(t *testing.T) {
 				Checksums:   []uint64{layout.ValueSum(req.Data)},
 			}
 			change(req)
-			_, err := kvdv1.NewHolderClient(w.conns[c.GetNodeId()-1]).Write(as(w.ctx, token), req)
+			_, err := kvdv1.NewHolderClient(w.conns[c.GetNodeId()-1]).Write(as(caller, token), req)
 			return err
 		}
 		at := func(index int64) func(*kvdv1.WriteChunksRequest) {
@@ -260,6 +279,8 @@ func TestOnlyTheWriterAddsChunks(t *testing.T) {
 		for _, grant := range []string{"runs:read,write", "runs:read", "data:read,write"} {
 			requireReason(t, send(g.token(0, grant), 0, at(4)), kvdv1.ErrorDetail_REASON_DENIED, grant)
 		}
+		requireReason(t, send(writableRoot, 0, at(4)), kvdv1.ErrorDetail_REASON_DENIED, "another client of the token")
+		caller = metadata.AppendToOutgoingContext(w.ctx, kvdv1.ClientSecretHeader, recorder.secret.Load().(string))
 		requireReason(t, send(writableRoot, 1, at(4)), kvdv1.ErrorDetail_REASON_DENIED, "the second holder")
 		for i, change := range []func(*kvdv1.WriteChunksRequest){
 			at(0), at(-1), at(12), at(1 << 62),
@@ -276,7 +297,7 @@ func TestOnlyTheWriterAddsChunks(t *testing.T) {
 
 		require.NoError(t, writer.Close())
 		w.readFrom(1, "k", value)
-	}, longPieces)
+	}, longPieces, func(cfg *Config) { cfg.ObserveRPCs(&recorder) })
 }
 
 // Each buffer has room for one batch, which both partners fill at the same time.
