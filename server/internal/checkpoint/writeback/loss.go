@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -348,14 +349,52 @@ func (u *uploader) watchLosses(ctx context.Context, after func() time.Duration) 
 		u.dependents.anyLost.Store(len(groups) > 0)
 		previous := since
 		since = map[uint64]time.Time{}
+		var due [][]*kvdv1.Change
 		for _, lost := range groups {
 			oldest := lost[0].Index
 			since[oldest] = cmp.Or(previous[oldest], time.Now())
 			if limit := after(); limit > 0 && time.Since(since[oldest]) >= limit {
-				u.rollBackUnattended(ctx, lost)
+				due = append(due, lost)
 			}
 		}
+		for _, lost := range u.mergeRollbacks(due) {
+			u.rollBackUnattended(ctx, lost)
+		}
 	}
+}
+
+// mergeRollbacks joins the groups of lost changes whose rollbacks have a key in common, as they can if
+// a writer's directory contains both. Each could otherwise wait forever for an earlier change that the
+// other's loss holds back. Unrelated groups stay apart, so that one that must wait delays no other.
+func (u *uploader) mergeRollbacks(groups [][]*kvdv1.Change) (merged [][]*kvdv1.Change) {
+	type rollback struct {
+		lost []*kvdv1.Change
+		keys map[string]bool
+	}
+	var disjoint []rollback
+	for _, lost := range groups {
+		plan, _ := u.queue.PlanRollback(indexesOf(lost)) // as in lostChanges
+		joined := rollback{lost: lost, keys: map[string]bool{}}
+		for _, c := range plan.Discarded {
+			joined.keys[string(c.Key)] = true
+		}
+		var others []rollback
+		for _, r := range disjoint {
+			if slices.ContainsFunc(plan.Discarded, func(c *kvdv1.Change) bool { return r.keys[string(c.Key)] }) {
+				joined.lost = slices.Concat(joined.lost, r.lost)
+				maps.Copy(joined.keys, r.keys)
+			} else {
+				others = append(others, r)
+			}
+		}
+		others = append(others, joined)
+		disjoint = others
+	}
+	for _, r := range disjoint {
+		slices.SortFunc(r.lost, func(a, b *kvdv1.Change) int { return cmp.Compare(a.Index, b.Index) })
+		merged = append(merged, r.lost)
+	}
+	return merged
 }
 
 func (u *uploader) rollBackUnattended(ctx context.Context, lost []*kvdv1.Change) {
@@ -367,7 +406,9 @@ func (u *uploader) rollBackUnattended(ctx context.Context, lost []*kvdv1.Change)
 	}
 	switch {
 	case done:
-		u.log.Warn("rolled back because of --rollback-after; restart the job", "url", u.url+string(lost[0].Directory))
+		for _, changes := range byDirectory(lost) {
+			u.log.Warn("rolled back because of --rollback-after; restart the job", "url", u.url+string(changes[0].Directory))
+		}
 	case err != nil && ctx.Err() == nil:
 		u.log.Warn("failed to roll back; will retry", "err", err)
 	}

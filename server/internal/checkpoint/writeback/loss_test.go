@@ -1,6 +1,7 @@
 package writeback
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -239,5 +240,31 @@ func TestRollbackScope(t *testing.T) {
 		for _, directory := range []string{"team/b/", "other/"} {
 			require.False(w.t, isFenced(directory), directory)
 		}
+	})
+}
+
+// A writer of the whole namespace makes the second "latest" of each job wait for the other's loss.
+func TestUnattendedRollbackOfTiedDirectories(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.elect()
+		w.setFault(func(string, string) error { return origin.ErrUnavailable })
+		for _, dir := range []string{"a/", "b/"} {
+			w.putLarge(dir+"data", "data of "+dir, "", declaring(dir))
+			w.put(dir+"latest", "first", declaring(dir))
+			w.setDown("data of "+dir, true)
+		}
+		w.put("summary", "of both")
+		w.put("a/latest", "second", declaring("a/"))
+		w.put("b/latest", "second", declaring("b/"))
+		pass(health.DeadAfter / 2)
+		w.setFault(nil)
+		w.settle()
+		require.EqualValues(w.t, 7, w.backlog().Changes)
+
+		ctx, cancel := context.WithTimeout(w.t.Context(), time.Minute)
+		defer cancel()
+		w.uploader.watchLosses(ctx, func() time.Duration { return time.Second })
+		require.Zero(w.t, w.backlog().Changes)
+		require.Empty(w.t, w.contents())
 	})
 }
