@@ -80,7 +80,8 @@ func (l holderLoss) run(s *simulation, o *occurrence) {
 	}
 	if l.file == uploadedLog && j.lineBytes > 0 {
 		_ = do(s.t.Context(), "flush", j.flushWithNewClient) // If it fails, the log's end is lost too.
-		l.awaitWrite(s.fleet, j)                             // The next line comes from another rank, and may have other holders.
+		// The next line comes from another rank, and may have other holders.
+		l.awaitWrite(s.fleet, j)
 	}
 	if l.killsJobs {
 		crash{hosts: holders, wipes: true}.run(s, o)

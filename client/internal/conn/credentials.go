@@ -175,7 +175,8 @@ func (b *bearer) token(maxAge time.Duration) string {
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
 func (b *bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	return map[string]string{"authorization": "Bearer " + b.token(tokenCheckInterval), kvdv1.ClientSecretHeader: b.secret}, nil
+	token := b.token(tokenCheckInterval)
+	return map[string]string{"authorization": "Bearer " + token, kvdv1.ClientSecretHeader: b.secret}, nil
 }
 
 // RequireTransportSecurity returns false because CheckPlaintext decides for each address whether
