@@ -50,7 +50,6 @@ func OpenDirect(rawURL string, opts Options) (*Direct, error) {
 	if err := createDirectory(store.URL); err != nil {
 		return nil, fmt.Errorf("%w: create %s: %w", client.ErrOrigin, store.URL, err)
 	}
-	opts.writable = true
 	d := &Direct{url: store.URL, opts: opts, store: store}
 	if u, _ := objecturl.Parse(rawURL); u.Query != "" { // NewStore has checked the URL
 		d.url += "?" + u.Query

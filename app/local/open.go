@@ -54,8 +54,6 @@ type Options struct {
 	Confined bool
 	// CheckWritable makes [Direct.Dial] write a test object, so that a job fails before its first save.
 	CheckWritable bool
-
-	writable bool // see Store.Writable
 }
 
 // A Handle keeps a cache running for one URL.
@@ -119,7 +117,6 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	store.Writable = opts.writable
 	root, err := Root()
 	if err != nil {
 		return nil, NewFailure(err)

@@ -21,8 +21,6 @@ type Store struct {
 	Settings      cloud.Settings
 	// ConfinedTo, if set, is the canonical URL of a directory that symbolic links must not lead out of.
 	ConfinedTo string
-	// Writable means that the client also writes under its URL, which may thus have no objects yet.
-	Writable bool
 	// Service selects the cache. It is equal for two stores only if a URL names the same objects in both, and empty for
 	// the providers' public services.
 	Service string

@@ -91,9 +91,6 @@ type Store struct {
 	Locate func(path string) Location
 	// Classifier is shared by the store's drivers. It is nil unless the store has credentials.
 	Classifier *Classifier
-	// MayBeEmpty lets a [Requester] list an origin that has no objects, which is otherwise taken for
-	// a misspelling.
-	MayBeEmpty bool
 
 	unconfined bool // see Unconfined
 }

@@ -91,7 +91,7 @@ func (o *Origin) For(ctx context.Context) *Origin {
 			driver = failingDriver{err: fmt.Errorf("%w: %w", ErrMisconfigured, err)}
 		}
 		own := newOrigin(o.url, o.location, driver, o.memory.pool)
-		own.mayBeEmpty = r.store.MayBeEmpty
+		own.mayBeEmpty = o.mayBeEmpty
 		own.LimitConnections(o.throttle.connections)
 		r.origins[o.url] = own
 	}

@@ -62,6 +62,8 @@ type cache struct {
 	record local.Record // as it is on disk
 	// empty means that the cache is known to have neither URLs nor users, as after a misspelled URL.
 	empty bool
+	// used means that the cache is older than this process, or has been seen to have objects or listings.
+	used bool
 
 	node   *server.Node
 	admin  *admin.Client
@@ -92,6 +94,7 @@ func ServeCache(ctx context.Context, path string) error {
 	}
 	_, err = os.Stat(dir.Entry(dataName))
 	c.empty = errors.Is(err, fs.ErrNotExist)
+	c.used = !c.empty
 	go local.Serve(listener, c.receive)
 	var first *call
 	select {
@@ -254,33 +257,35 @@ func (c *cache) answer(ctx context.Context, received *call) (stopping bool) {
 
 // update records what is cached.
 func (c *cache) update(ctx context.Context) {
-	cached, err := c.listCached(ctx)
+	cached, unused, err := c.listCached(ctx)
 	if err != nil {
 		c.log.Warn("failed to list the cached URLs", "err", err)
 		return
 	}
-	c.empty = len(cached) == 0 && c.users.idle()
+	c.empty = unused && c.users.idle()
 	record := c.record
 	record.Cached = cached
 	c.save(record)
 }
 
-func (c *cache) listCached(ctx context.Context) ([]local.CachedURL, error) {
+// listCached also reports whether nothing has ever been read or listed.
+func (c *cache) listCached(ctx context.Context) (cached []local.CachedURL, unused bool, err error) {
 	namespaces, err := c.admin.Namespaces(ctx)
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
-	usage, _, err := c.admin.Usage(ctx)
+	usage, missing, err := c.admin.Usage(ctx)
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
-	var cached []local.CachedURL
 	for _, ns := range namespaces {
 		if ns.Origin != "" {
 			cached = append(cached, local.CachedURL{URL: ns.Origin, DiskBytes: usage[ns.ID].DiskTierBytes})
+			u := usage[ns.ID]
+			c.used = c.used || len(missing) > 0 || u.ReadFromOrigin > 0 || u.Keys > 0 || u.DiskTierBytes > 0
 		}
 	}
-	return cached, nil
+	return cached, len(cached) == 0 || !c.used, nil
 }
 
 // save writes the record if it has changed.

@@ -110,7 +110,7 @@ func storeOf(req local.Request, credentials cloud.CredentialSource) origin.Store
 		}
 		return store.Open("")
 	}
-	return origin.Store{URL: root, Open: open, MayBeEmpty: req.Store.Writable}
+	return origin.Store{URL: root, Open: open}
 }
 
 // userCredentials is a [cloud.CredentialSource] that asks a user's process. It keeps the answer until that expires or

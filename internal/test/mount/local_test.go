@@ -117,7 +117,7 @@ func TestFrontEndsShareTheLocalCache(t *testing.T) {
 
 	status := runLocal(t, kvdBin, "status")
 	require.Regexp(t, tagged.dir+` +s3://bucket/set\n`, status)
-	require.Regexp(t, `s3://bucket/set/ +3.0 MiB`, status)
+	require.Regexp(t, `s3://bucket/ +3.0 MiB`, status)
 	require.Regexp(t, `used by mount \S+:`+current.dir, status)
 	runLocal(t, kvdBin, "unmount", tagged.dir)
 	if !testing.Short() {
