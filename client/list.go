@@ -38,7 +38,7 @@ const (
 // no quorum. Their items have no Handle. Names that kvd cannot serve are always omitted; see
 // [CountSkipped].
 //
-// If the namespace [Client.WritesBack], List shows its writes and deletes on top of the current revision,
+// Where clients have written under the prefix, List shows their writes and deletes on top of the current revision,
 // or of the origin itself if the prefix is not listed. It then creates no revision and is no snapshot.
 //
 // An origin's directory markers, which are empty objects whose keys end in a slash, are listed only with

@@ -53,19 +53,19 @@ func (c *Client) Timeline() Timeline { return conn.FormatTimeline(c.objects.Info
 //	LastReplaced string // the key of the latest
 type Backlog = conn.Backlog
 
-// Backlog describes all dirty writes and deletes. It is zero unless [Client.WritesBack].
+// Backlog describes all dirty writes and deletes in the Client's namespace.
 func (c *Client) Backlog(ctx context.Context) (Backlog, error) { return c.objects.Backlog(ctx) }
 
 // HasUnlistedWrites reports whether the current revision may lack writes or deletes, because they had not
-// reached the origin when one of its prefixes was last listed. It does not consider their keys. It returns
-// false unless [Client.WritesBack].
+// reached the origin when one of its prefixes was last listed. It returns false if nobody has written
+// under the Client's URL.
 func (c *Client) HasUnlistedWrites(ctx context.Context) (bool, error) {
 	return c.objects.HasUnlistedWrites(ctx)
 }
 
 // Flush waits until the origin has every write and delete under prefix that was acknowledged before the
-// call. That implies waiting for the earlier ones under other prefixes. Unless [Client.WritesBack], it
-// returns nil at once.
+// call. That includes those of other clients, whatever their grants, so the Client need not be writable.
+// Without an origin, or at a revision, it returns nil at once.
 //
 // If progress is not nil, Flush calls it several times per second with what it still waits for.
 //

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -83,12 +84,26 @@ func skippedResult(s client.Skipped) map[string]any {
 }
 
 // listing describes the listing of the prefix in the request's first field. The response body holds
-// the position of the key in each further field.
+// the position of the key in each further field. With the argument unless_written, there is no result
+// if clients write under the prefix.
 func (c *conn) listing(ctx context.Context) error {
 	if len(c.req.fields) == 0 {
 		return errMalformed
 	}
+	var args struct {
+		UnlessWritten bool `json:"unless_written"`
+	}
+	if len(c.req.args) > 0 {
+		if err := c.req.decodeArgs(&args); err != nil {
+			return err
+		}
+	}
 	prefix := c.req.field(0)
+	if args.UnlessWritten {
+		if written, err := frontend.CheckWritten(ctx, c.client, string(prefix)); err != nil || written {
+			return err
+		}
+	}
 	ctx, dog := watchListing(ctx, c.backend.client, string(prefix), c.req.timeout)
 	defer dog.stop()
 	listing, err := c.openListing(ctx, prefix)

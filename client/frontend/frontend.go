@@ -73,3 +73,9 @@ func CacheListings(c *client.Client, maxAge time.Duration) *client.Client {
 func IsWritten(c *client.Client, prefix string) bool {
 	return stack.Of(c).Objects.IsWritten(c.Prefix() + prefix)
 }
+
+// CheckWritten is like [IsWritten], but asks the cluster. If it returns true, a revision can lack what
+// [client.Client.List] shows.
+func CheckWritten(ctx context.Context, c *client.Client, prefix string) (bool, error) {
+	return stack.Of(c).Objects.CheckWritten(ctx, c.Prefix()+prefix)
+}

@@ -24,7 +24,7 @@ flags replace them, so copying a key onto itself changes its attributes.
 With --prefix, copy every key that starts with SOURCE, replacing that part with DESTINATION.
 Each key is copied atomically, but the set is not. Keys that already match are not written
 again, so a second run resumes the first.`,
-		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best --writable
+		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best
   kvctl cp ckpt/200 ckpt/best --if-version 41
   kvctl cp --prefix run-7/ run-8/ --if-absent`,
 	})
@@ -43,7 +43,7 @@ in the meantime. If kvctl is interrupted, the value may be under both keys, but 
 With --prefix, rename every key that starts with SOURCE, replacing that part with DESTINATION.
 Readers can see some keys renamed and others not. A second run resumes the first.`,
 		Example: `  kvctl mv ckpt/100.tmp ckpt/100 --if-absent
-  kvctl mv --prefix s3://bucket/runs/staging s3://bucket/runs/final --writable`,
+  kvctl mv --prefix s3://bucket/runs/staging s3://bucket/runs/final`,
 	})
 }
 

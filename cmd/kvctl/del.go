@@ -27,7 +27,7 @@ atomic, and keys written meanwhile may remain. In a writable cache namespace, th
 at a time from the newest, so that a marker leaves the bucket before its shards.`,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41
-  kvctl del --prefix s3://bucket/runs/step-100 --writable`,
+  kvctl del --prefix s3://bucket/runs/step-100`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case cmd.Flags().Changed("prefix") && prefix == "": // often an unset shell variable

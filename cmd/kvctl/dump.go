@@ -83,7 +83,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 	return cmd
 }
 
-// dumpSource returns the client from which to dump a prefix. In a read-only cache namespace, that
+// dumpSource returns the client from which to dump a prefix. Unless clients write there, that
 // is a view of a revision that lists the whole prefix.
 func (s *settings) dumpSource(ctx context.Context, c *client.Client, revision, prefix string) (*client.Client, error) {
 	if revision != "" {
@@ -95,13 +95,10 @@ func (s *settings) dumpSource(ctx context.Context, c *client.Client, revision, p
 	} else if err := frontend.CatchUp(ctx, c, []byte(prefix)); err != nil {
 		return nil, err
 	}
-	if c.Writable() || frontend.IsWritten(c, prefix) {
-		return c, nil
+	if written, err := frontend.CheckWritten(ctx, c, prefix); err != nil || written || c.Writable() {
+		return c, err
 	}
 	listing, err := c.Listing(ctx, []byte(prefix))
-	if err == nil {
-		err = checkCurrent(ctx, c, prefix)
-	}
 	if err != nil {
 		return nil, err
 	}
@@ -205,13 +202,4 @@ func (d *dumper) download(name string, r *client.Reader, flag int) (err error) {
 		return err
 	}
 	return copyVerified(io.MultiWriter(f, d.progress), r, hash)
-}
-
-// checkCurrent fails if some keys with the prefix are writable through another URL. The user has not asked
-// for a revision, which would have outdated versions of those.
-func checkCurrent(ctx context.Context, c *client.Client, prefix string) error {
-	for _, err := range c.List(ctx, []byte(prefix), client.KeysOnly(), client.Limit(1)) {
-		return err
-	}
-	return nil
 }

@@ -53,6 +53,7 @@ recovery or restore may have lost some. The error names the files and the kvctl 
 }
 
 func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
+	url := c.Origin() + c.Prefix()
 	start := time.Now()
 	p := &flushProgress{bar: newProgress(cmd.ErrOrStderr(), "flush")}
 	err := c.Flush(ctx, prefix, p.update)
@@ -60,7 +61,7 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		if p.left.Err == nil && time.Since(p.updated) < answerInterval {
 			// The request that the deadline cut short says nothing about its node.
-			err = fmt.Errorf("%s is slow or does not answer", c.Origin())
+			err = fmt.Errorf("%s is slow or does not answer", url)
 		}
 		err = fmt.Errorf("%w: timed out: %v", client.ErrUnavailable, err) // whatever the bucket's last error was
 	}
@@ -76,12 +77,12 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 			"note: namespace %s has so far replaced %s that other programs wrote, most recently %s\n",
 			s.namespace, plural(uint64(p.left.Replaced), "object"), printableKey([]byte(p.left.LastReplaced)))
 	}
-	result := map[string]any{"origin": c.Origin(), "changes": p.first.Changes, "bytes": p.first.Bytes}
+	result := map[string]any{"origin": url, "changes": p.first.Changes, "bytes": p.first.Bytes}
 	if p.first.Changes == 0 {
-		return s.printResult(cmd, result, "%s is up to date", c.Origin())
+		return s.printResult(cmd, result, "%s is up to date", url)
 	}
 	return s.printResult(cmd, result, "flushed %s to %s in %v",
-		backlogText(p.first), c.Origin(), time.Since(start).Round(time.Millisecond))
+		backlogText(p.first), url, time.Since(start).Round(time.Millisecond))
 }
 
 // flushProgress shows the backlogs that a flush reports.

@@ -31,7 +31,7 @@ input. Values that already match are not written again, so a second run resumes 
 Symbolic links are followed in a directory and skipped in an archive. A file that cannot be
 loaded is reported and leaves its key unchanged. Requires read and write permission.`,
 		Example: `  kvctl load ./imagenet/train --prefix train/
-  kvctl load shard-000.tar --prefix s3://bucket/extracted --writable
+  kvctl load shard-000.tar --prefix s3://bucket/extracted
   zcat shard-*.tar.gz | kvctl load -`,
 		Args: exactArgs("SOURCE"),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -328,7 +328,7 @@ func (s *settings) config() client.Config {
 	cfg := client.Config{
 		Endpoints:      s.endpoints,
 		Namespace:      s.namespace,
-		Writable:       s.writable,
+		Writable:       s.writable || s.writesToURL(),
 		ClusterID:      s.clusterID,
 		Transport:      s.transport,
 		RequireRDMA:    s.rdma,

@@ -25,7 +25,7 @@ func newPut(s *settings) *cobra.Command {
 The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.`,
 		Example: `  kvctl put greeting hello
   gzip -c data | kvctl put data.gz -
-  kvctl put s3://bucket/runs/model.bin --writable --file ./model.bin
+  kvctl put s3://bucket/runs/model.bin --file ./model.bin
   kvctl put cat.jpg --file cat.jpg --content-type image/jpeg --metadata label=cat
   kvctl put run-7/owner me --if-absent
   kvctl put config v2 --if-version 41

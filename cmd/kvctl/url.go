@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -209,8 +210,13 @@ func parseObjectURL(cmd *cobra.Command, arg string) (objecturl.URL, error) {
 	return u, nil
 }
 
-// writing adds --writable to a command that writes. As in Python and the mount, a URL is read-only without it.
+// writing adds --writable to a command that writes.
 func (s *settings) writing(cmd *cobra.Command) *cobra.Command {
-	cmd.Flags().BoolVar(&s.writable, "writable", false, "allow changes to the URL's bucket")
+	cmd.Flags().BoolVar(&s.writable, "writable", false, "write to the bucket; implied by a URL")
 	return cmd
+}
+
+// writesToURL reports whether the command changes the objects of a URL.
+func (s *settings) writesToURL() bool {
+	return objecturl.Is(s.namespace) && s.command != nil && slices.Contains(writeCommands, s.command.Name())
 }

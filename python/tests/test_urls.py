@@ -48,6 +48,16 @@ def test_writable_url(origin, key, write):
     assert (origin / key / "1/model").read_bytes() == b"weights"
 
 
+def test_reader_lists_what_is_written_inside_its_url(origin, key, write):
+    write({"data/a": b""})
+    with kvd.Client(f"file://{origin}/{key}") as reader:
+        assert [info.key for info in reader.list()] == ["data/a"]
+        with kvd.Client(f"file://{origin}/{key}/runs", writable=True) as runs:
+            runs.put("model", b"weights")
+        assert [info.key for info in reader.list()] == ["data/a", "runs/model"]
+        assert all(info.revision for info in reader.list("data/"))
+
+
 def test_unreachable_cluster_is_an_error(origin, monkeypatch):
     monkeypatch.setenv("KVD_ENDPOINTS", f"127.0.0.1:{free_port()}")
     with pytest.raises(kvd.UnavailableError):

@@ -179,6 +179,15 @@ func (ns *Namespace) IsWritten(prefix string) bool {
 	return head != nil && (head.Written.Overlaps(prefix) || head.External.Overlaps(prefix))
 }
 
+// CheckWritten is like IsWritten, but reads the head first.
+func (ns *Namespace) CheckWritten(ctx context.Context, prefix string) (bool, error) {
+	if !ns.hasQueue() {
+		return false, nil
+	}
+	_, err := ns.origin.head(ctx, read.Newest)
+	return ns.IsWritten(prefix), err
+}
+
 // dirty reports whether an object was written to the namespace and has not reached its origin yet.
 func (ns *Namespace) dirty(ctx context.Context, o *Object, consistency read.Consistency) (bool, error) {
 	f, ok := ns.finder.(*writableFinder)

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -277,16 +278,23 @@ func (ns *Namespace) HasUnlistedWrites(ctx context.Context) (bool, error) {
 	if !ok {
 		return false, nil
 	}
+	prefix := ns.Info().Prefix
+	if written, err := ns.CheckWritten(ctx, prefix); !written || err != nil {
+		return false, err
+	}
 	// A change that leaves the backlog raises the watermark, so this order misses none.
-	backlog, err := ns.Backlog(ctx)
-	if err != nil || backlog.Changes > 0 {
-		return backlog.Changes > 0, err
+	req := &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID, Prefix: []byte(prefix)}
+	backlog, err := ns.backlog(ctx, "get backlog", req)
+	if err != nil || backlog.GetChanges() > 0 {
+		return backlog.GetChanges() > 0, err
 	}
 	watermarks, err := f.watermarks(ctx, read.Linearizable)
 	if err != nil {
 		return false, err
 	}
 	catalog, err := ns.origin.revisions.Catalog(ctx, read.Linearizable)
-	isOlder := func(l *kvdv1.Listing) bool { return l.GetWatermark() < watermarks.Under(l.GetPrefix()) }
+	isOlder := func(l *kvdv1.Listing) bool {
+		return objecturl.Overlap(string(l.GetPrefix()), prefix) && l.GetWatermark() < watermarks.Under(l.GetPrefix())
+	}
 	return slices.ContainsFunc(catalog.GetListings(), isOlder), err
 }

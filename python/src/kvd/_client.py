@@ -525,11 +525,12 @@ class Client:
             if self._follows_revisions and not delimiter and limit is None:
                 # Choose the revision first, so that a dataset of the items knows which it reads.
                 with contextlib.suppress(ExhaustedError):  # there is no room for a revision
-                    listing = self._open_listing(fields[0], scope)
-                    if not listing["length"]:
+                    listing = self._open_listing(fields[0], scope, unless_written=True)
+                    if listing and not listing["length"]:
                         warn_of_skipped_names(self.namespace, **listing["skipped"])
                         return
-                    scope = scope._replace(revision=listing["revision"].encode())
+                    if listing:
+                        scope = scope._replace(revision=listing["revision"].encode())
             revision = scope.revision_id
             while True:
                 last = None
@@ -608,7 +609,7 @@ class Client:
 
     @property
     def _follows_revisions(self) -> bool:
-        """Whether this client sees exactly the current revision."""
+        """Whether this client sees the current revision, except where others write."""
         return bool(self.origin) and not self.revision and not self._pool.writes_back
 
     def flush(
@@ -832,10 +833,16 @@ class Client:
         skipped: dict[str, Any] = trailers[-1]["result"]
         return skipped
 
-    def _open_listing(self, prefix: bytes, scope: Scope) -> dict[str, Any]:
-        """Describe the listing of a prefix, which it makes first if necessary."""
-        _, trailer = self._pool.run(Connection.call, Op.LISTING, [prefix], None, scope)
-        listing: dict[str, Any] = trailer["result"]
+    def _open_listing(
+        self, prefix: bytes, scope: Scope, unless_written: bool = False
+    ) -> dict[str, Any]:
+        """Describe the listing of a prefix, which it makes first if necessary.
+
+        With `unless_written`, the result is empty if clients write there, as it would lack files.
+        """
+        args = {"unless_written": unless_written}
+        _, trailer = self._pool.run(Connection.call, Op.LISTING, [prefix], args, scope)
+        listing: dict[str, Any] = trailer.get("result", {})
         return listing
 
     def _call(self, op: int, *names: Key) -> Any:
