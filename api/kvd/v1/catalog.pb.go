@@ -485,10 +485,8 @@ type IndexPart struct {
 	Index      uint64                 `protobuf:"fixed64,2,opt,name=index,proto3" json:"index,omitempty"` // See layout.IndexKey.
 	IndexBytes int64                  `protobuf:"varint,3,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
 	// The index.Summary of the index's entries with the prefix.
-	Objects       int64  `protobuf:"varint,4,opt,name=objects,proto3" json:"objects,omitempty"`
-	Bytes         int64  `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	HashLow       uint64 `protobuf:"fixed64,6,opt,name=hash_low,json=hashLow,proto3" json:"hash_low,omitempty"`
-	HashHigh      uint64 `protobuf:"fixed64,7,opt,name=hash_high,json=hashHigh,proto3" json:"hash_high,omitempty"`
+	Objects       int64 `protobuf:"varint,4,opt,name=objects,proto3" json:"objects,omitempty"`
+	Bytes         int64 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -554,20 +552,6 @@ func (x *IndexPart) GetObjects() int64 {
 func (x *IndexPart) GetBytes() int64 {
 	if x != nil {
 		return x.Bytes
-	}
-	return 0
-}
-
-func (x *IndexPart) GetHashLow() uint64 {
-	if x != nil {
-		return x.HashLow
-	}
-	return 0
-}
-
-func (x *IndexPart) GetHashHigh() uint64 {
-	if x != nil {
-		return x.HashHigh
 	}
 	return 0
 }
@@ -1067,16 +1051,14 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x0fcreated_unix_ms\x18\x05 \x01(\x03R\rcreatedUnixMs\x12&\n" +
 	"\x0fretired_unix_ms\x18\x06 \x01(\x03R\rretiredUnixMs\x12/\n" +
 	"\x14leased_until_unix_ms\x18\a \x01(\x03R\x11leasedUntilUnixMs\x12\x16\n" +
-	"\x06prefix\x18\b \x01(\fR\x06prefix\"\xc2\x01\n" +
+	"\x06prefix\x18\b \x01(\fR\x06prefix\"\x8a\x01\n" +
 	"\tIndexPart\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x06R\x05index\x12\x1f\n" +
 	"\vindex_bytes\x18\x03 \x01(\x03R\n" +
 	"indexBytes\x12\x18\n" +
 	"\aobjects\x18\x04 \x01(\x03R\aobjects\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x03R\x05bytes\x12\x19\n" +
-	"\bhash_low\x18\x06 \x01(\x06R\ahashLow\x12\x1b\n" +
-	"\thash_high\x18\a \x01(\x06R\bhashHigh\"\xbc\x01\n" +
+	"\x05bytes\x18\x05 \x01(\x03R\x05bytes\"\xbc\x01\n" +
 	"\aListing\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05order\x18\x02 \x01(\x04R\x05order\x12&\n" +

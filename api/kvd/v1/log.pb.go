@@ -33,7 +33,6 @@ type Command struct {
 	//
 	//	*Command_Put
 	//	*Command_Delete
-	//	*Command_OpenWriter
 	//	*Command_Expire
 	//	*Command_PrepareHash
 	//	*Command_Catalog
@@ -117,15 +116,6 @@ func (x *Command) GetDelete() *DeleteOp {
 	if x != nil {
 		if x, ok := x.Op.(*Command_Delete); ok {
 			return x.Delete
-		}
-	}
-	return nil
-}
-
-func (x *Command) GetOpenWriter() *OpenWriterOp {
-	if x != nil {
-		if x, ok := x.Op.(*Command_OpenWriter); ok {
-			return x.OpenWriter
 		}
 	}
 	return nil
@@ -269,10 +259,6 @@ type Command_Delete struct {
 	Delete *DeleteOp `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
 }
 
-type Command_OpenWriter struct {
-	OpenWriter *OpenWriterOp `protobuf:"bytes,4,opt,name=open_writer,json=openWriter,proto3,oneof"`
-}
-
 type Command_Expire struct {
 	Expire *ExpireOp `protobuf:"bytes,5,opt,name=expire,proto3,oneof"`
 }
@@ -332,8 +318,6 @@ type Command_State struct {
 func (*Command_Put) isCommand_Op() {}
 
 func (*Command_Delete) isCommand_Op() {}
-
-func (*Command_OpenWriter) isCommand_Op() {}
 
 func (*Command_Expire) isCommand_Op() {}
 
@@ -753,50 +737,6 @@ func (*PrepareHashOp) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_log_proto_rawDescGZIP(), []int{3}
 }
 
-type OpenWriterOp struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Owner         string                 `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"` // Identifies the calling client; empty if authentication is disabled.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *OpenWriterOp) Reset() {
-	*x = OpenWriterOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *OpenWriterOp) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*OpenWriterOp) ProtoMessage() {}
-
-func (x *OpenWriterOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use OpenWriterOp.ProtoReflect.Descriptor instead.
-func (*OpenWriterOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *OpenWriterOp) GetOwner() string {
-	if x != nil {
-		return x.Owner
-	}
-	return ""
-}
-
 // ExpireOp removes expired keys and idle writers. Each key carries the version that expired, so a
 // newer write is not removed.
 type ExpireOp struct {
@@ -812,7 +752,7 @@ type ExpireOp struct {
 
 func (x *ExpireOp) Reset() {
 	*x = ExpireOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[5]
+	mi := &file_kvd_v1_log_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -824,7 +764,7 @@ func (x *ExpireOp) String() string {
 func (*ExpireOp) ProtoMessage() {}
 
 func (x *ExpireOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[5]
+	mi := &file_kvd_v1_log_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -837,7 +777,7 @@ func (x *ExpireOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOp.ProtoReflect.Descriptor instead.
 func (*ExpireOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ExpireOp) GetKeys() []*ExpireOp_Key {
@@ -885,7 +825,7 @@ type NamespaceOp struct {
 
 func (x *NamespaceOp) Reset() {
 	*x = NamespaceOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[6]
+	mi := &file_kvd_v1_log_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -897,7 +837,7 @@ func (x *NamespaceOp) String() string {
 func (*NamespaceOp) ProtoMessage() {}
 
 func (x *NamespaceOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[6]
+	mi := &file_kvd_v1_log_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -910,7 +850,7 @@ func (x *NamespaceOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceOp.ProtoReflect.Descriptor instead.
 func (*NamespaceOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *NamespaceOp) GetCreate() *NamespaceInfo {
@@ -969,7 +909,7 @@ type ShardLoss struct {
 
 func (x *ShardLoss) Reset() {
 	*x = ShardLoss{}
-	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	mi := &file_kvd_v1_log_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -981,7 +921,7 @@ func (x *ShardLoss) String() string {
 func (*ShardLoss) ProtoMessage() {}
 
 func (x *ShardLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[7]
+	mi := &file_kvd_v1_log_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -994,7 +934,7 @@ func (x *ShardLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLoss.ProtoReflect.Descriptor instead.
 func (*ShardLoss) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardLoss) GetShards() []uint32 {
@@ -1042,7 +982,7 @@ type StateOp struct {
 
 func (x *StateOp) Reset() {
 	*x = StateOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1054,7 +994,7 @@ func (x *StateOp) String() string {
 func (*StateOp) ProtoMessage() {}
 
 func (x *StateOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1067,7 +1007,7 @@ func (x *StateOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateOp.ProtoReflect.Descriptor instead.
 func (*StateOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StateOp) GetPrevious() *StateLease {
@@ -1133,7 +1073,7 @@ type TokenOp struct {
 
 func (x *TokenOp) Reset() {
 	*x = TokenOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1145,7 +1085,7 @@ func (x *TokenOp) String() string {
 func (*TokenOp) ProtoMessage() {}
 
 func (x *TokenOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1158,7 +1098,7 @@ func (x *TokenOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenOp.ProtoReflect.Descriptor instead.
 func (*TokenOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TokenOp) GetCreate() *TokenRecord {
@@ -1200,7 +1140,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1152,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1165,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *TokenRecord) GetInfo() *TokenInfo {
@@ -1251,7 +1191,7 @@ type TokenExpiry struct {
 
 func (x *TokenExpiry) Reset() {
 	*x = TokenExpiry{}
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1263,7 +1203,7 @@ func (x *TokenExpiry) String() string {
 func (*TokenExpiry) ProtoMessage() {}
 
 func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1276,7 +1216,7 @@ func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenExpiry.ProtoReflect.Descriptor instead.
 func (*TokenExpiry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TokenExpiry) GetIds() []string {
@@ -1302,7 +1242,7 @@ type NodeOp struct {
 
 func (x *NodeOp) Reset() {
 	*x = NodeOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1314,7 +1254,7 @@ func (x *NodeOp) String() string {
 func (*NodeOp) ProtoMessage() {}
 
 func (x *NodeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1327,7 +1267,7 @@ func (x *NodeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeOp.ProtoReflect.Descriptor instead.
 func (*NodeOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NodeOp) GetChange() isNodeOp_Change {
@@ -1416,7 +1356,7 @@ type NodeStateChange struct {
 
 func (x *NodeStateChange) Reset() {
 	*x = NodeStateChange{}
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1428,7 +1368,7 @@ func (x *NodeStateChange) String() string {
 func (*NodeStateChange) ProtoMessage() {}
 
 func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1441,7 +1381,7 @@ func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStateChange.ProtoReflect.Descriptor instead.
 func (*NodeStateChange) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeStateChange) GetNodeId() uint64 {
@@ -1491,7 +1431,7 @@ type ShardOp struct {
 
 func (x *ShardOp) Reset() {
 	*x = ShardOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1503,7 +1443,7 @@ func (x *ShardOp) String() string {
 func (*ShardOp) ProtoMessage() {}
 
 func (x *ShardOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1516,7 +1456,7 @@ func (x *ShardOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardOp.ProtoReflect.Descriptor instead.
 func (*ShardOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShardOp) GetPlacements() []*DesiredPlacement {
@@ -1544,7 +1484,7 @@ type DesiredPlacement struct {
 
 func (x *DesiredPlacement) Reset() {
 	*x = DesiredPlacement{}
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1556,7 +1496,7 @@ func (x *DesiredPlacement) String() string {
 func (*DesiredPlacement) ProtoMessage() {}
 
 func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1569,7 +1509,7 @@ func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DesiredPlacement.ProtoReflect.Descriptor instead.
 func (*DesiredPlacement) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DesiredPlacement) GetShard() uint32 {
@@ -1600,7 +1540,7 @@ type ShardReport struct {
 
 func (x *ShardReport) Reset() {
 	*x = ShardReport{}
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1552,7 @@ func (x *ShardReport) String() string {
 func (*ShardReport) ProtoMessage() {}
 
 func (x *ShardReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1565,7 @@ func (x *ShardReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardReport.ProtoReflect.Descriptor instead.
 func (*ShardReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ShardReport) GetShard() uint32 {
@@ -1674,7 +1614,7 @@ type ShardRecord struct {
 
 func (x *ShardRecord) Reset() {
 	*x = ShardRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[17]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +1626,7 @@ func (x *ShardRecord) String() string {
 func (*ShardRecord) ProtoMessage() {}
 
 func (x *ShardRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[17]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +1639,7 @@ func (x *ShardRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRecord.ProtoReflect.Descriptor instead.
 func (*ShardRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ShardRecord) GetDesired() *DesiredPlacement {
@@ -1727,7 +1667,7 @@ type ExpireOp_Key struct {
 
 func (x *ExpireOp_Key) Reset() {
 	*x = ExpireOp_Key{}
-	mi := &file_kvd_v1_log_proto_msgTypes[18]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1739,7 +1679,7 @@ func (x *ExpireOp_Key) String() string {
 func (*ExpireOp_Key) ProtoMessage() {}
 
 func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[18]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1752,7 +1692,7 @@ func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOp_Key.ProtoReflect.Descriptor instead.
 func (*ExpireOp_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{5, 0}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{4, 0}
 }
 
 func (x *ExpireOp_Key) GetNamespaceId() uint32 {
@@ -1780,15 +1720,13 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xdb\x06\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xa2\x06\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
 	" \x01(\rR\x06format\x12!\n" +
 	"\x03put\x18\x02 \x01(\v2\r.kvd.v1.PutOpH\x00R\x03put\x12*\n" +
-	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x127\n" +
-	"\vopen_writer\x18\x04 \x01(\v2\x14.kvd.v1.OpenWriterOpH\x00R\n" +
-	"openWriter\x12*\n" +
+	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x12*\n" +
 	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x12:\n" +
 	"\fprepare_hash\x18\x10 \x01(\v2\x15.kvd.v1.PrepareHashOpH\x00R\vprepareHash\x12-\n" +
 	"\acatalog\x18\x1c \x01(\v2\x11.kvd.v1.CatalogOpH\x00R\acatalog\x12*\n" +
@@ -1851,9 +1789,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"generation\x18= \x01(\x04R\n" +
 	"generation\x12\x1c\n" +
 	"\tdirectory\x18F \x01(\fR\tdirectory\"\x0f\n" +
-	"\rPrepareHashOp\"$\n" +
-	"\fOpenWriterOp\x12\x14\n" +
-	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xf6\x01\n" +
+	"\rPrepareHashOp\"\xf6\x01\n" +
 	"\bExpireOp\x12(\n" +
 	"\x04keys\x18\x01 \x03(\v2\x14.kvd.v1.ExpireOp.KeyR\x04keys\x12\x18\n" +
 	"\awriters\x18\x02 \x03(\x04R\awriters\x12:\n" +
@@ -1940,100 +1876,98 @@ func file_kvd_v1_log_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_log_proto_rawDescData
 }
 
-var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_kvd_v1_log_proto_goTypes = []any{
 	(*Command)(nil),                // 0: kvd.v1.Command
 	(*PutOp)(nil),                  // 1: kvd.v1.PutOp
 	(*DeleteOp)(nil),               // 2: kvd.v1.DeleteOp
 	(*PrepareHashOp)(nil),          // 3: kvd.v1.PrepareHashOp
-	(*OpenWriterOp)(nil),           // 4: kvd.v1.OpenWriterOp
-	(*ExpireOp)(nil),               // 5: kvd.v1.ExpireOp
-	(*NamespaceOp)(nil),            // 6: kvd.v1.NamespaceOp
-	(*ShardLoss)(nil),              // 7: kvd.v1.ShardLoss
-	(*StateOp)(nil),                // 8: kvd.v1.StateOp
-	(*TokenOp)(nil),                // 9: kvd.v1.TokenOp
-	(*TokenRecord)(nil),            // 10: kvd.v1.TokenRecord
-	(*TokenExpiry)(nil),            // 11: kvd.v1.TokenExpiry
-	(*NodeOp)(nil),                 // 12: kvd.v1.NodeOp
-	(*NodeStateChange)(nil),        // 13: kvd.v1.NodeStateChange
-	(*ShardOp)(nil),                // 14: kvd.v1.ShardOp
-	(*DesiredPlacement)(nil),       // 15: kvd.v1.DesiredPlacement
-	(*ShardReport)(nil),            // 16: kvd.v1.ShardReport
-	(*ShardRecord)(nil),            // 17: kvd.v1.ShardRecord
-	(*ExpireOp_Key)(nil),           // 18: kvd.v1.ExpireOp.Key
-	(*CatalogOp)(nil),              // 19: kvd.v1.CatalogOp
-	(*UploadOp)(nil),               // 20: kvd.v1.UploadOp
-	(*SweepOp)(nil),                // 21: kvd.v1.SweepOp
-	(*WriteBackOp)(nil),            // 22: kvd.v1.WriteBackOp
-	(*LockOp)(nil),                 // 23: kvd.v1.LockOp
-	(*ExpireLeasesOp)(nil),         // 24: kvd.v1.ExpireLeasesOp
-	(*PieceOp)(nil),                // 25: kvd.v1.PieceOp
-	(*Precondition)(nil),           // 26: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 27: kvd.v1.WriterStamp
-	(*Arrival)(nil),                // 28: kvd.v1.Arrival
-	(*Increment)(nil),              // 29: kvd.v1.Increment
-	(*CopySource)(nil),             // 30: kvd.v1.CopySource
-	(*NamespaceInfo)(nil),          // 31: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 32: kvd.v1.UpdateNamespaceRequest
-	(*OwnershipOp)(nil),            // 33: kvd.v1.OwnershipOp
-	(*StateLease)(nil),             // 34: kvd.v1.StateLease
-	(*GrantAccountRequest)(nil),    // 35: kvd.v1.GrantAccountRequest
-	(*TokenInfo)(nil),              // 36: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 37: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 38: kvd.v1.NodeState
+	(*ExpireOp)(nil),               // 4: kvd.v1.ExpireOp
+	(*NamespaceOp)(nil),            // 5: kvd.v1.NamespaceOp
+	(*ShardLoss)(nil),              // 6: kvd.v1.ShardLoss
+	(*StateOp)(nil),                // 7: kvd.v1.StateOp
+	(*TokenOp)(nil),                // 8: kvd.v1.TokenOp
+	(*TokenRecord)(nil),            // 9: kvd.v1.TokenRecord
+	(*TokenExpiry)(nil),            // 10: kvd.v1.TokenExpiry
+	(*NodeOp)(nil),                 // 11: kvd.v1.NodeOp
+	(*NodeStateChange)(nil),        // 12: kvd.v1.NodeStateChange
+	(*ShardOp)(nil),                // 13: kvd.v1.ShardOp
+	(*DesiredPlacement)(nil),       // 14: kvd.v1.DesiredPlacement
+	(*ShardReport)(nil),            // 15: kvd.v1.ShardReport
+	(*ShardRecord)(nil),            // 16: kvd.v1.ShardRecord
+	(*ExpireOp_Key)(nil),           // 17: kvd.v1.ExpireOp.Key
+	(*CatalogOp)(nil),              // 18: kvd.v1.CatalogOp
+	(*UploadOp)(nil),               // 19: kvd.v1.UploadOp
+	(*SweepOp)(nil),                // 20: kvd.v1.SweepOp
+	(*WriteBackOp)(nil),            // 21: kvd.v1.WriteBackOp
+	(*LockOp)(nil),                 // 22: kvd.v1.LockOp
+	(*ExpireLeasesOp)(nil),         // 23: kvd.v1.ExpireLeasesOp
+	(*PieceOp)(nil),                // 24: kvd.v1.PieceOp
+	(*Precondition)(nil),           // 25: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 26: kvd.v1.WriterStamp
+	(*Arrival)(nil),                // 27: kvd.v1.Arrival
+	(*Increment)(nil),              // 28: kvd.v1.Increment
+	(*CopySource)(nil),             // 29: kvd.v1.CopySource
+	(*NamespaceInfo)(nil),          // 30: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 31: kvd.v1.UpdateNamespaceRequest
+	(*OwnershipOp)(nil),            // 32: kvd.v1.OwnershipOp
+	(*StateLease)(nil),             // 33: kvd.v1.StateLease
+	(*GrantAccountRequest)(nil),    // 34: kvd.v1.GrantAccountRequest
+	(*TokenInfo)(nil),              // 35: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 36: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 37: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
 	2,  // 1: kvd.v1.Command.delete:type_name -> kvd.v1.DeleteOp
-	4,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
-	5,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
-	3,  // 4: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
-	19, // 5: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
-	20, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
-	21, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
-	22, // 8: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
-	23, // 9: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
-	24, // 10: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
-	25, // 11: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
-	6,  // 12: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	9,  // 13: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	12, // 14: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	14, // 15: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	8,  // 16: kvd.v1.Command.state:type_name -> kvd.v1.StateOp
-	26, // 17: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	27, // 18: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	28, // 19: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	29, // 20: kvd.v1.PutOp.increment:type_name -> kvd.v1.Increment
-	30, // 21: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
-	26, // 22: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	27, // 23: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	28, // 24: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	18, // 25: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	31, // 26: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	32, // 27: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	7,  // 28: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
-	33, // 29: kvd.v1.NamespaceOp.ownership:type_name -> kvd.v1.OwnershipOp
-	34, // 30: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
-	34, // 31: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
-	31, // 32: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
-	10, // 33: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
-	10, // 34: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	11, // 35: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	35, // 36: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
-	36, // 37: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	37, // 38: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	37, // 39: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	13, // 40: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	38, // 41: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	15, // 42: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	16, // 43: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	15, // 44: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	16, // 45: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	46, // [46:46] is the sub-list for method output_type
-	46, // [46:46] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	4,  // 2: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
+	3,  // 3: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
+	18, // 4: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
+	19, // 5: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
+	20, // 6: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
+	21, // 7: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
+	22, // 8: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
+	23, // 9: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
+	24, // 10: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
+	5,  // 11: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	8,  // 12: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	11, // 13: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	13, // 14: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	7,  // 15: kvd.v1.Command.state:type_name -> kvd.v1.StateOp
+	25, // 16: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	26, // 17: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	27, // 18: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
+	28, // 19: kvd.v1.PutOp.increment:type_name -> kvd.v1.Increment
+	29, // 20: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
+	25, // 21: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	26, // 22: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	27, // 23: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	17, // 24: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	30, // 25: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	31, // 26: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	6,  // 27: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
+	32, // 28: kvd.v1.NamespaceOp.ownership:type_name -> kvd.v1.OwnershipOp
+	33, // 29: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
+	33, // 30: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
+	30, // 31: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
+	9,  // 32: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
+	9,  // 33: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	10, // 34: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	34, // 35: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
+	35, // 36: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	36, // 37: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	36, // 38: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	12, // 39: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	37, // 40: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	14, // 41: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	15, // 42: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	14, // 43: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	15, // 44: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -2054,7 +1988,6 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_Put)(nil),
 		(*Command_Delete)(nil),
-		(*Command_OpenWriter)(nil),
 		(*Command_Expire)(nil),
 		(*Command_PrepareHash)(nil),
 		(*Command_Catalog)(nil),
@@ -2070,7 +2003,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Shard)(nil),
 		(*Command_State)(nil),
 	}
-	file_kvd_v1_log_proto_msgTypes[12].OneofWrappers = []any{
+	file_kvd_v1_log_proto_msgTypes[11].OneofWrappers = []any{
 		(*NodeOp_Join)(nil),
 		(*NodeOp_Update)(nil),
 		(*NodeOp_StateChange)(nil),
@@ -2082,7 +2015,7 @@ func file_kvd_v1_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_log_proto_rawDesc), len(file_kvd_v1_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -225,7 +225,6 @@ type FindOverlapsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Revision      string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // An ID or a tag to look for, if not empty.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -272,13 +271,6 @@ func (x *FindOverlapsRequest) GetPrefix() []byte {
 		return x.Prefix
 	}
 	return nil
-}
-
-func (x *FindOverlapsRequest) GetRevision() string {
-	if x != nil {
-		return x.Revision
-	}
-	return ""
 }
 
 type FindOverlapsResponse struct {
@@ -330,9 +322,8 @@ type Overlap struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Url           string                 `protobuf:"bytes,3,opt,name=url,proto3" json:"url,omitempty"`                                     // Of the namespace's origin.
-	Prefix        []byte                 `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`                               // Of the shared objects' keys in this namespace.
-	HasRevision   bool                   `protobuf:"varint,5,opt,name=has_revision,json=hasRevision,proto3" json:"has_revision,omitempty"` // Never set if the caller may not read the namespace.
+	Url           string                 `protobuf:"bytes,3,opt,name=url,proto3" json:"url,omitempty"`       // Of the namespace's origin.
+	Prefix        []byte                 `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"` // Of the shared objects' keys in this namespace.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -393,13 +384,6 @@ func (x *Overlap) GetPrefix() []byte {
 		return x.Prefix
 	}
 	return nil
-}
-
-func (x *Overlap) GetHasRevision() bool {
-	if x != nil {
-		return x.HasRevision
-	}
-	return false
 }
 
 type TagRequest struct {
@@ -948,19 +932,17 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x10CancelJobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x06R\x02id\"\x13\n" +
-	"\x11CancelJobResponse\"l\n" +
+	"\x11CancelJobResponse\"P\n" +
 	"\x13FindOverlapsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\tR\brevision\"C\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"C\n" +
 	"\x14FindOverlapsResponse\x12+\n" +
-	"\boverlaps\x18\x01 \x03(\v2\x0f.kvd.v1.OverlapR\boverlaps\"\x97\x01\n" +
+	"\boverlaps\x18\x01 \x03(\v2\x0f.kvd.v1.OverlapR\boverlaps\"t\n" +
 	"\aOverlap\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x10\n" +
 	"\x03url\x18\x03 \x01(\tR\x03url\x12\x16\n" +
-	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12!\n" +
-	"\fhas_revision\x18\x05 \x01(\bR\vhasRevision\"\xa0\x01\n" +
+	"\x06prefix\x18\x04 \x01(\fR\x06prefix\"\xa0\x01\n" +
 	"\n" +
 	"TagRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
