@@ -46,14 +46,6 @@ func (c *Client) Close() error {
 	return c.cluster.Close()
 }
 
-// ClusterID returns the ID of the cluster that the Client is bound to.
-func (c *Client) ClusterID() string {
-	if c.direct != nil {
-		return ""
-	}
-	return c.cluster.ID()
-}
-
 // Origin returns the URL that the namespace caches, which ends in a slash, or "" if it is replicated.
 //
 // Reads in a cache namespace may wait for the origin. Only the context's deadline limits that wait;

@@ -88,7 +88,7 @@ type Config struct {
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
 	// Nodes of any other cluster reject requests with ErrWrongCluster. See [Dial] for successors.
 	ClusterID string
-	// Timeline, if set, makes the Client stand in for the one that returned it from [Client.Timeline], so
+	// Timeline, if set, makes the Client stand in for the one that was opened on it, so
 	// that it is fenced whenever that one would be. It is for programs that dial again on behalf of a
 	// job that keeps running.
 	Timeline Timeline

@@ -18,7 +18,7 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVe
 //
 // In a namespace that [Client.WritesBack], a value that only the origin has is copied inside the origin.
 // If another program changes src there before that, the copy is lost: reading it gives [ErrChanged], and
-// uploads stop until [Client.Resolve]. A copy onto itself that sets no attribute changes only the
+// uploads stop until "kvctl resolve". A copy onto itself that sets no attribute changes only the
 // modification time, and only in the cluster.
 //
 // Copy reads src and then writes dst, each atomically. It returns [ErrNotFound] if src does not

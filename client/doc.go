@@ -1,9 +1,4 @@
-// Package client is the Go client for kvd's data API. For cluster administration, see
-// [github.com/kvd-io/kvd/client/admin], and for diagnostics [github.com/kvd-io/kvd/client/diag].
-//
-// A [Client] accesses one namespace of one cluster. It reads values directly from server memory
-// with one-sided READs and confirms them against a Raft quorum. It uses gRPC for writes, listings
-// and reads that cannot be completed one-sided.
+// Package client is the Go SDK of kvd.
 //
 //	c, err := client.Dial(ctx, client.Config{Endpoints: []string{"127.0.0.1:7400"}})
 //	...
@@ -11,12 +6,38 @@
 //	version, err := c.Put(ctx, []byte("greeting"), []byte("hello"))
 //	v, err := c.Get(ctx, []byte("greeting"))
 //
-// # Reading
+// A [Client] accesses the keys of one namespace of the store or, if Config.Namespace is a URL, the
+// files under that URL. It reads values straight from the nodes' memory, and writes over gRPC.
 //
-//   - [Client.Get] returns one value in new memory.
-//   - [Client.GetInto] stores it in the caller's buffer and allocates nothing.
-//   - [Client.GetMany] reads a batch of keys or of listed items, optionally into one buffer.
-//   - [Client.Open] streams a value of any size, or reads parts of it.
+// # Keys and values
+//
+// [Client.Put], [Client.Get], [Client.Delete] and [Client.Stat] take one key, and [Client.List] a
+// prefix. [IfAbsent] and [IfVersion] make a write conditional, and [TTL] lets its value expire.
+//
+// [Client.PutMany], [Client.GetMany] and [Client.DeleteMany] take a batch. GetMany and
+// [Client.GetInto] can fill the caller's buffer, which [Client.RegisterMemory] opens to an RDMA device.
+//
+// # Coordinating processes
+//
+// [Client.Wait] waits for a key to change, [Client.Add] counts, and [Client.Lock] elects one holder.
+//
+// # Large values
+//
+// [Client.Open] and [Client.Create] stream a value of any size, and [Client.GetRanges] reads parts of
+// many. [Client.Copy], [Client.Rename] and [Client.Append] do not transfer the existing bytes.
+// [Client.CreateMultipart] lets several processes write one value.
+//
+// # Reading a dataset
+//
+// The bucket or directory behind a URL is its origin, and a revision is an immutable listing of the
+// URL. [Client.Refresh] makes a revision, [Client.Tag] names it, and [Client.At] and [Client.AtFile]
+// read it. [Client.Listing] numbers its files, and [Client.Diff] compares it with another.
+// [Client.Warm], [Client.Prefetch], [Client.Release] and [Client.Evict] control what is cached.
+//
+// # Saving to a bucket
+//
+// With Config.Writable, writes under a URL return once two nodes have them, and reach the origin later.
+// [Client.Flush] waits for that, and [Client.Backlog] says what is left.
 //
 // # Guarantees
 //
@@ -33,4 +54,9 @@
 //
 // Use [errors.Is] to compare errors with this package's Err variables, and [Retryable] to decide
 // whether to repeat a call.
+//
+// # Other packages
+//
+// [github.com/kvd-io/kvd/client/admin] administers a cluster, [github.com/kvd-io/kvd/client/diag]
+// explains how a key is read, and [github.com/kvd-io/kvd/client/clientprom] exports [Client.Stats].
 package client

@@ -76,7 +76,7 @@ var (
 	// ErrOrigin and ErrUnavailable.
 	ErrOriginUnavailable = conn.ErrOriginUnavailable
 	// ErrOriginConflict means that someone else has changed a key in the origin while the cluster had
-	// a conditional change of it. See [Client.Resolve]. It wraps ErrOrigin.
+	// a conditional change of it. See "kvctl resolve". It wraps ErrOrigin.
 	ErrOriginConflict = conn.ErrOriginConflict
 	// ErrOriginArchived means that an object must be restored in the origin before it can be read. It
 	// wraps ErrOrigin.
@@ -102,7 +102,7 @@ var (
 	// over. It wraps ErrReadOnly.
 	ErrReplaced = conn.ErrReplaced
 	// ErrPossibleLoss means that the origin may lack acknowledged writes, because a rollback has discarded
-	// them, or the cluster was lost or restored. It lasts until [Client.AcknowledgeLoss], or until the
+	// them, or the cluster was lost or restored. It lasts until "kvctl resolve --acknowledge", or until the
 	// discarded keys have been replaced.
 	ErrPossibleLoss = conn.ErrPossibleLoss
 	// ErrFenced means that the Client was opened before writes may have been lost, and so can no longer
@@ -111,7 +111,7 @@ var (
 	ErrFenced = conn.ErrFenced
 	// ErrValueLost means that a written value has not reached the origin, and that no node which answers
 	// has all of it. Reads of that value, flushes and all writes to the namespace fail with it until a
-	// holder returns or an operator calls [Client.RollBack]. It wraps ErrCorrupt.
+	// holder returns or a writer runs "kvctl resolve --rollback". It wraps ErrCorrupt.
 	ErrValueLost = conn.ErrValueLost
 	// ErrInvalidKey means that the namespace's origin cannot store a key. It wraps ErrInvalid.
 	ErrInvalidKey = conn.ErrInvalidKey

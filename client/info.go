@@ -25,7 +25,7 @@ type Info struct {
 	Expires time.Time // zero if the value does not expire
 	// ModTime is when the value was written, in whole milliseconds by the clock of its shard's
 	// leader, unless the writer chose a time with [ModTime]. In a cache namespace it is the origin's
-	// time. Clocks can go backward, so it does not order writes; see [Client.ListInWriteOrder].
+	// time. Clocks can go backward, so it does not order writes; see [Item.WriteOrder].
 	ModTime time.Time
 	// ETag changes whenever the contents do. Unlike Version, it survives a rename and a restore
 	// from backup. It is an opaque string of ASCII letters, digits and hyphens, without the quotes

@@ -98,7 +98,7 @@ func IfAbsent() WriteOption { return IfVersion(0) }
 
 // IfVersion makes a write fail with [ErrConflict] unless the key has the given version, or is absent if
 // that is zero. In a namespace that [Client.WritesBack], the upload has the same condition: if another
-// program has changed or deleted the object in the origin, uploads stop until [Client.Resolve].
+// program has changed or deleted the object in the origin, uploads stop until "kvctl resolve".
 func IfVersion(version uint64) WriteOption {
 	o := IfUnchanged(version)
 	o.explicit = true
@@ -137,8 +137,7 @@ type Item struct {
 	ETag    string
 	Dirty   bool // as in [Info]
 	// WriteOrder increases with each write to a namespace that [Client.WritesBack]. It is zero for a
-	// value that was only found in the origin, and in other namespaces. [Client.ListInWriteOrder]
-	// instead numbers all of its items from 1.
+	// value that was only found in the origin, and in other namespaces.
 	WriteOrder uint64
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool

@@ -36,7 +36,7 @@ func ForPrefix(prefix []byte) ReadOption { return ReadOption{prefix: string(pref
 //
 // Gets, listings and readers of the view see the revision's keys and versions, whatever happens to
 // the origin. An object that was replaced or deleted, and is not cached, is [ErrChanged], unless the
-// revision has a tag and the origin has kept that version; see [Client.Versioning].
+// revision has a tag and the origin has kept that version.
 // A key outside the revision's prefix is [ErrNotListed], and so is a prefix of which the revision lists
 // only a part. A revision does not fix attributes: if the same bytes were written to a key more than
 // once, the view may report the content type and metadata of any of those writes.
@@ -535,40 +535,6 @@ func (c *Client) requireInCache(ctx context.Context, origin object.Origin, s *re
 			"use the current revision for this operation", ErrUnknownRevision, s.ID, c.Origin(), s.Prefix)
 	}
 	return err
-}
-
-// Versioning says whether tagged revisions stay readable after their objects are replaced or deleted.
-type Versioning struct {
-	// Enabled means that the origin keeps such versions until its own rules expire them, and that the
-	// node can read them.
-	Enabled bool `json:"enabled"`
-	// Doubt, if not empty, says why the node cannot confirm or rule that out, and gives a remedy.
-	Doubt string `json:"doubt,omitempty"`
-}
-
-// Warning returns what the creator of a tag should be told, or "" if versioning is enabled.
-func (v Versioning) Warning() string {
-	switch {
-	case v.Enabled:
-		return ""
-	case v.Doubt != "":
-		return "the tag may not keep its bytes if objects are replaced or deleted: " + v.Doubt
-	}
-	return "the bucket has no versioning, so the tag does not keep the bytes of objects that are replaced or deleted"
-}
-
-// Versioning has a node ask the origin of a cache namespace. It requires write permission.
-func (c *Client) Versioning(ctx context.Context) (Versioning, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return Versioning{}, err
-	}
-	origin, err := c.objects.Origin("get versioning")
-	if err != nil {
-		return Versioning{}, err
-	}
-	resp, err := origin.Versioning(ctx)
-	return Versioning{Enabled: resp.GetEnabled(), Doubt: resp.GetDoubt()}, err
 }
 
 // DeleteTag removes a tag of the Client's URL, or returns [ErrUnknownRevision]. It requires write permission.

@@ -13,6 +13,7 @@ func init() {
 		view.objects = objects
 		return &view
 	}
+	stack.Items = func(c any, items []object.Item) any { return c.(*Client).itemsOf(items) }
 	stack.Reserved = func(r *lock.Reservation) any {
 		option := IfAbsent()
 		option.reservation = r

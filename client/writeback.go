@@ -3,9 +3,7 @@ package client
 import (
 	"context"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/object"
 )
 
 // WritesBack reports whether the Client is writable and has an origin.
@@ -32,10 +30,6 @@ type Timeline = conn.Timeline
 // MaxTimelineSize is the length in bytes of the longest [Timeline].
 const MaxTimelineSize = 128
 
-// Timeline returns the Client's timeline, which never changes. It is Config.Timeline if that is set, and
-// otherwise empty unless [Client.WritesBack].
-func (c *Client) Timeline() Timeline { return conn.FormatTimeline(c.objects.Info().Timeline) }
-
 // Backlog describes writes and deletes that the origin does not have yet. Its fields are:
 //
 //	Changes    int64         // the number of writes and deletes
@@ -55,13 +49,6 @@ type Backlog = conn.Backlog
 
 // Backlog describes all dirty writes and deletes in the Client's namespace.
 func (c *Client) Backlog(ctx context.Context) (Backlog, error) { return c.objects.Backlog(ctx) }
-
-// HasUnlistedWrites reports whether the current revision may lack writes or deletes, because they had not
-// reached the origin when one of its prefixes was last listed. It returns false if nobody has written
-// under the Client's URL.
-func (c *Client) HasUnlistedWrites(ctx context.Context) (bool, error) {
-	return c.objects.HasUnlistedWrites(ctx)
-}
 
 // Flush waits until the origin has every write and delete under prefix that was acknowledged before the
 // call. That includes those of other clients, whatever their grants, so the Client need not be writable.
@@ -83,79 +70,3 @@ func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog
 	}
 	return err
 }
-
-// ListInWriteOrder returns the keys under prefix, without values, from the oldest to the newest. It is
-// meant for a namespace that [Client.WritesBack]: copying them one by one in this order, or deleting them
-// in the reverse, never leaves the origin with a marker that lacks the files written before it.
-//
-// Objects that were not written through the Client's cluster come first, by their time in the origin.
-// Without a cluster, the write time in kvd's metadata breaks ties. Items whose order remains unknown have
-// the same [Item.WriteOrder].
-//
-// If include is not nil, it selects the keys to return. ListInWriteOrder also describes the names under
-// prefix that the listing omits, which a copy would leave behind.
-func (c *Client) ListInWriteOrder(
-	ctx context.Context, prefix []byte, include func(key []byte) bool,
-) ([]Item, Skipped, error) {
-	var skipped object.Skipped
-	query := object.Query{Prefix: c.fullPrefix(prefix), Consistency: c.readOptions(nil).Consistency, Skipped: &skipped}
-	items, err := c.objects.ListInWriteOrder(ctx, query, func(key []byte) bool {
-		return include == nil || include(key[len(c.prefix):])
-	})
-	return c.itemsOf(items), Skipped(skipped), err
-}
-
-// A Resolution decides a conflict between a dirty change and the origin.
-type Resolution int
-
-const (
-	// Overwrite applies the change to whatever the origin has now.
-	Overwrite = Resolution(kvdv1.ResolveRequest_RESOLUTION_OVERWRITE)
-	// Discard drops all dirty changes of the key, which then has the origin's value. It also works
-	// for a key that is blocked for another reason, such as a name that the origin rejects.
-	//
-	// If the key's oldest changes have lost their data, as a copy does whose source has left the origin,
-	// Discard drops only those, and the later ones are uploaded. While the origin is down, it assumes
-	// that of a first change that is such a copy.
-	Discard = Resolution(kvdv1.ResolveRequest_RESOLUTION_DISCARD)
-)
-
-// Resolve unblocks a key that [Backlog] reports, even while the origin is down. Unlike there, the key does not
-// include [Client.Prefix]. Resolve returns [ErrNotFound] if the key has no dirty change, and requires
-// permission to write.
-func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
-	return c.objects.Resolve(ctx, c.fullPrefix(key), kvdv1.ResolveRequest_Resolution(r))
-}
-
-// A Rollback describes the changes that [Client.RollBack] discards: those under the Client's URL that have lost
-// their data (see [ErrValueLost]), and all that wait for them. Its fields are:
-//
-//	Changes int64 // their number; zero if none is lost
-//	Bytes   int64 // their size
-//	Earlier int64 // the number of earlier changes of the same keys, which are kept
-//	Listed  []struct {
-//		Key    string
-//		Delete bool
-//		Size   int64 // in bytes
-//		Lost   bool
-//	} // the oldest 1,000, in order
-type Rollback = object.Rollback
-
-// PlanRollback describes what a rollback would discard. It requires permission to write.
-func (c *Client) PlanRollback(ctx context.Context) (Rollback, error) {
-	return c.objects.PlanRollback(ctx)
-}
-
-// RollBack waits until the origin has a plan's earlier changes, and then discards the plan's at once, so that
-// each of their keys has what the origin has. It fences the Clients whose URLs contain one of those keys,
-// including this one.
-//
-// If the plan is outdated, as it is once a holder has returned, it discards nothing and returns [ErrConflict].
-func (c *Client) RollBack(ctx context.Context, plan Rollback) error {
-	return c.objects.RollBack(ctx, plan)
-}
-
-// AcknowledgeLoss ends the reports of [ErrPossibleLoss] under the Client's URL. It recovers nothing, ends no
-// fence, and requires permission to write. If a loss may also concern keys outside the URL, it returns that
-// error, which names the URL to use.
-func (c *Client) AcknowledgeLoss(ctx context.Context) error { return c.objects.AcknowledgeLoss(ctx) }

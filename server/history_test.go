@@ -17,6 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -211,12 +212,12 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		require.ErrorContains(t, err, fmt.Sprint("tagged revision ", view.Revision()))
 		require.ErrorIs(t, get(view, "archived"), client.ErrOriginArchived)
 
-		versioning := func(of *client.Client) client.Versioning {
-			v, err := of.Versioning(c.ctx)
+		versioning := func(of *client.Client) frontend.Versioning {
+			v, err := frontend.VersioningOf(c.ctx, of)
 			require.NoError(t, err)
 			return v
 		}
-		require.Equal(t, client.Versioning{}, versioning(c.sdk))
+		require.Equal(t, frontend.Versioning{}, versioning(c.sdk))
 		d.hidden.Store(true)
 		require.False(t, versioning(sdk).Enabled)
 		require.Contains(t, versioning(sdk).Doubt, "access denied")
@@ -321,7 +322,7 @@ func TestUnlistedWrites(t *testing.T) {
 		ctx := t.Context()
 		sdk := dialDriver(t, newVersionedDir(t), 1)
 		unlisted := func() bool {
-			has, err := sdk.HasUnlistedWrites(ctx)
+			has, err := frontend.HasUnlistedWrites(ctx, sdk)
 			require.NoError(t, err)
 			return has
 		}

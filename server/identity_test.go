@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -122,10 +123,10 @@ func TestSourceChangesBeforeTheCopy(t *testing.T) {
 		_, err := w.runs.Get(w.ctx, []byte("c"))
 		require.ErrorIs(t, err, client.ErrChanged)
 		require.ErrorContains(t, w.runs.Flush(w.ctx, nil, nil), `"b" is a copy of "a"`)
-		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("b"), client.Overwrite), client.ErrInvalid)
+		require.ErrorIs(t, frontend.Resolve(w.ctx, w.runs, []byte("b"), frontend.Overwrite), client.ErrInvalid)
 		for _, key := range []string{"b", "c"} {
 			require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, key)
-			require.NoError(t, w.runs.Resolve(w.ctx, []byte(key), client.Discard))
+			require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte(key), frontend.Discard))
 		}
 		w.flush()
 		w.requireOrigin(map[string][]byte{"a": randomValue(20)})

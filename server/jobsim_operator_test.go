@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // settleTimeout is how long after the end of all faults the jobs must work again. A request to the
@@ -147,7 +148,7 @@ func (o *operator) acknowledge(ctx context.Context, c *session) error {
 			o.ledger.lossAcknowledged(root)
 		}
 	}
-	err := c.AcknowledgeLoss(ctx)
+	err := frontend.AcknowledgeLoss(ctx, c.Client)
 	if !errors.Is(err, client.ErrPossibleLoss) || c.dir == namespaceOf(c.dir) {
 		return err
 	}
@@ -160,18 +161,18 @@ func (o *operator) acknowledge(ctx context.Context, c *session) error {
 }
 
 func (o *operator) rollBack(ctx context.Context, c *session) error {
-	plan, err := c.PlanRollback(ctx)
+	plan, err := frontend.PlanRollback(ctx, c.Client)
 	if err != nil {
 		return err
 	}
 	o.ledger.rollingBack(c.dir)
-	return c.RollBack(ctx, plan)
+	return frontend.RollBack(ctx, c.Client, plan)
 }
 
 // keepWhatTheBucketHas answers a conflict with a rollback if kvd offers one after a revival, and
 // otherwise discards the changes of the one key.
 func (o *operator) keepWhatTheBucketHas(ctx context.Context, c *session) error {
-	plan, err := c.PlanRollback(ctx)
+	plan, err := frontend.PlanRollback(ctx, c.Client)
 	if err != nil {
 		return err
 	}
@@ -189,5 +190,5 @@ func (o *operator) keepWhatTheBucketHas(ctx context.Context, c *session) error {
 	}
 	o.logf("the operator discards the changes of %s, which conflict", key)
 	o.ledger.discarding(c.dir, key[strings.Index(key, "job-"):])
-	return c.Resolve(ctx, []byte(key), client.Discard)
+	return frontend.Resolve(ctx, c.Client, []byte(key), frontend.Discard)
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -80,10 +81,10 @@ func TestRollBackALostCheckpoint(t *testing.T) {
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
 		old := randomValue(2 * smallPiece)
 		w.loseCheckpoint(old, randomValue(3*smallPiece))
-		plan, err := w.runs.PlanRollback(w.ctx)
+		plan, err := frontend.PlanRollback(w.ctx, w.runs)
 		require.NoError(t, err)
 		require.EqualValues(t, 3, plan.Changes)
-		require.NoError(t, w.runs.RollBack(w.ctx, plan))
+		require.NoError(t, frontend.RollBack(w.ctx, w.runs, plan))
 
 		require.Equal(t, []string{"old/data"}, w.names(""))
 		w.requireValue("old/data", old)
@@ -94,7 +95,7 @@ func TestRollBackALostCheckpoint(t *testing.T) {
 		w.runs = w.dial("runs")
 		w.store("next", old)
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
-		require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
+		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, w.runs))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})
 	})
@@ -120,7 +121,7 @@ func TestNamespaceRollsBackByItself(t *testing.T) {
 		require.Equal(t, []string{"old/data"}, w.names(""))
 		w.store("next", old)
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
-		require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
+		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, w.runs))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"old/data": old, "next": old})
 	})
@@ -130,11 +131,11 @@ func TestReturningHolderEndsALoss(t *testing.T) {
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
 		lost := randomValue(3 * smallPiece)
 		w.loseCheckpoint(randomValue(2*smallPiece), lost)
-		plan, err := w.runs.PlanRollback(w.ctx)
+		plan, err := frontend.PlanRollback(w.ctx, w.runs)
 		require.NoError(t, err)
 		w.mustStart(3)
 		within(t, 10*time.Second, "a flush", func() bool { return w.runs.Flush(w.ctx, nil, nil) == nil })
-		require.ErrorIs(t, w.runs.RollBack(w.ctx, plan), client.ErrConflict)
+		require.ErrorIs(t, frontend.RollBack(w.ctx, w.runs, plan), client.ErrConflict)
 		w.requireOrigin(map[string][]byte{"new/data": lost, "new/done": nil})
 	})
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -84,7 +85,7 @@ func TestLossConcernsOnlyItsDirectory(t *testing.T) {
 		w.awaitReason(health.ValueLost)
 		require.ErrorIs(t, b.put("refused", nil), client.ErrValueLost)
 		require.NoError(t, a.put("during", value))
-		plan, err := a.PlanRollback(w.ctx)
+		plan, err := frontend.PlanRollback(w.ctx, a.Client)
 		require.NoError(t, err)
 		require.Zero(t, plan.Changes)
 
@@ -109,11 +110,11 @@ func TestLossConcernsOnlyItsDirectory(t *testing.T) {
 		restarted := w.openDirectory(0, "b/", true)
 		require.NoError(t, restarted.put("final.pt", value))
 		require.NoError(t, restarted.flush())
-		require.NoError(t, a.AcknowledgeLoss(w.ctx))
+		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, a.Client))
 		script := w.openDirectory(0, "b/", false)
 		require.ErrorContains(t, script.flush(), `changes of "b/done" in`)
 
-		require.NoError(t, script.AcknowledgeLoss(w.ctx))
+		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, script.Client))
 		require.NoError(t, gateway.put("b/marker", nil))
 		require.NoError(t, script.flush())
 		require.ErrorIs(t, b.put("done", nil), client.ErrFenced)
@@ -194,10 +195,10 @@ func TestOnlyDeletesWaitForALostLog(t *testing.T) {
 		require.NoError(t, job.put("checkpoint", nil))
 		require.ErrorIs(t, job.delete("checkpoint"), client.ErrValueLost)
 
-		plan, err := job.PlanRollback(w.ctx)
+		plan, err := frontend.PlanRollback(w.ctx, job.Client)
 		require.NoError(t, err)
 		require.EqualValues(t, 1, plan.Changes)
-		require.NoError(t, job.RollBack(w.ctx, plan))
+		require.NoError(t, frontend.RollBack(w.ctx, job.Client, plan))
 		job = w.openDirectory(2, "a/", true)
 		require.NoError(t, job.append("log", []byte("more")))
 		require.NoError(t, job.flush())

@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
@@ -583,7 +584,7 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 			c.mustStart(i)
 		}
 		c.requireEpoch(running, 20)
-		require.Equal(t, c.nodes[0].ClusterID(), running.ClusterID())
+		require.Equal(t, c.nodes[0].ClusterID(), frontend.ClusterID(running))
 		c.requireSamples("", 21)
 	})
 }

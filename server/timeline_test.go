@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -72,7 +73,7 @@ func (c *stateCluster) commit(runs *client.Client, key string) {
 func (c *stateCluster) acknowledgeLoss() {
 	c.t.Helper()
 	runs := c.dial("runs")
-	require.NoError(c.t, runs.AcknowledgeLoss(c.ctx))
+	require.NoError(c.t, frontend.AcknowledgeLoss(c.ctx, runs))
 	require.NoError(c.t, runs.Close())
 }
 
@@ -103,12 +104,12 @@ func TestTakeoverFencesEarlierClients(t *testing.T) {
 
 		restarted := c.dial("runs")
 		require.False(t, c.holds())
-		require.ErrorContains(t, c.redial(idle.Timeline()).Flush(c.ctx, nil, nil), "until the lease")
+		require.ErrorContains(t, c.redial(frontend.Timeline(idle)).Flush(c.ctx, nil, nil), "until the lease")
 		c.awaitReasons(health.PossibleLoss)
 		c.acknowledgeLoss()
 		requireFenced(t, writer, "step-1")
 		requireFenced(t, idle, "step-1")
-		requireFenced(t, c.redial(idle.Timeline()), "step-1")
+		requireFenced(t, c.redial(frontend.Timeline(idle)), "step-1")
 		require.Contains(t, c.fencedClients(), "idle rank")
 		c.commit(restarted, "step-3")
 
@@ -198,7 +199,7 @@ func TestRevivedClusterDoesNotVouchForItsSuccessor(t *testing.T) {
 	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)
-		timeline := old.dial("runs").Timeline()
+		timeline := frontend.Timeline(old.dial("runs"))
 		old.terminate()
 		next := s.start(1)
 		runs := next.redial(timeline)
@@ -225,7 +226,7 @@ func TestUnrelatedClusterFencesEarlierClients(t *testing.T) {
 			old.commit(runs, "step-1")
 			old.terminate()
 			next := s.startFirst(1, func(cfg *Config) { cfg.State = state })
-			requireFenced(t, next.redial(runs.Timeline()), "step-1")
+			requireFenced(t, next.redial(frontend.Timeline(runs)), "step-1")
 		})
 	}
 }
@@ -244,13 +245,13 @@ func TestRollbackOutlastsACleanStop(t *testing.T) {
 		require.NoError(t, os.RemoveAll(filepath.Join(c.cfgs[0].DataDir, "pieces")))
 		setHook(c.files, nil)
 		c.run()
-		var plan client.Rollback
+		var plan frontend.Rollback
 		within(t, 2*time.Minute, "the loss is noticed", func() bool {
 			time.Sleep(time.Second)
-			plan, _ = runs.PlanRollback(c.ctx)
+			plan, _ = frontend.PlanRollback(c.ctx, runs)
 			return plan.Changes > 0
 		})
-		require.NoError(t, runs.RollBack(c.ctx, plan))
+		require.NoError(t, frontend.RollBack(c.ctx, runs, plan))
 		later := c.dial("runs")
 		c.terminate()
 		c.wipe()
@@ -306,7 +307,7 @@ func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
 		require.NoError(t, err)
 		revived.run()
 		within(t, 2*testLease, "the takeover", func() bool { return revived.holds() })
-		requireFenced(t, revived.redial(runs.Timeline()), "earlier")
+		requireFenced(t, revived.redial(frontend.Timeline(runs)), "earlier")
 		runs = revived.dial("runs")
 		within(t, time.Minute, "a conflict", func() bool {
 			return errors.Is(revived.flush(runs, time.Minute), client.ErrOriginConflict)
@@ -314,7 +315,7 @@ func TestRevivedClusterKeepsItsSuccessorsObjects(t *testing.T) {
 		requireLatest("900")
 
 		// Its own writes come after the successor's.
-		require.NoError(t, runs.Resolve(revived.ctx, []byte("latest"), client.Discard))
+		require.NoError(t, frontend.Resolve(revived.ctx, runs, []byte("latest"), frontend.Discard))
 		revived.acknowledgeLoss()
 		put(runs, "1000")
 		require.NoError(t, revived.flush(runs, time.Minute))
@@ -366,7 +367,7 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 
 		first := recoverFrom(old)
 		requireConflict(first, "notes")
-		require.NoError(t, first.dial("runs").Resolve(first.ctx, []byte("notes"), client.Overwrite))
+		require.NoError(t, frontend.Resolve(first.ctx, first.dial("runs"), []byte("notes"), frontend.Overwrite))
 		requireConflict(first, "step-1/DONE")
 		require.True(t, s.has("runs/notes"))
 		first.kill()
@@ -375,10 +376,10 @@ func TestLateRecoveryUploadsNothingByItself(t *testing.T) {
 		c := recoverFrom(first)
 		requireConflict(c, "step-1/DONE")
 		runs = c.dial("runs")
-		plan, err := runs.PlanRollback(c.ctx)
+		plan, err := frontend.PlanRollback(c.ctx, runs)
 		require.NoError(t, err)
 		require.EqualValues(t, 2, plan.Changes)
-		require.NoError(t, runs.RollBack(c.ctx, plan))
+		require.NoError(t, frontend.RollBack(c.ctx, runs, plan))
 		c.acknowledgeLoss()
 		requireFenced(t, runs, "notes")
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -360,7 +361,7 @@ func TestURLInsideANamespace(t *testing.T) {
 			require.ErrorContains(t, err, "names an object")
 		}
 		require.Equal(t, "out:a/model/", u.place("out/a/model/"))
-		require.ErrorIs(t, run.Resolve(u.ctx, []byte("model"), client.Discard), client.ErrInvalid)
+		require.ErrorIs(t, frontend.Resolve(u.ctx, run, []byte("model"), frontend.Discard), client.ErrInvalid)
 	})
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -81,7 +82,7 @@ func testDrivesLoseNothing(t *testing.T, fault faultfs.Fault) {
 		time.Sleep(40 * time.Second) // longer than unreachable holders get
 
 		require.NotContains(t, w.healthCodes(), health.ValueLost)
-		plan, err := w.runs.PlanRollback(w.ctx)
+		plan, err := frontend.PlanRollback(w.ctx, w.runs)
 		require.NoError(t, err)
 		require.Zero(t, plan.Changes)
 		_, err = w.runs.Get(w.ctx, []byte("data"))

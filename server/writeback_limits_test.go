@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
@@ -258,7 +259,7 @@ func TestPossibleLossIsReportedUntilAcknowledged(t *testing.T) {
 			require.NotNil(t, left[0].GetLoss())
 			require.Empty(t, w.nodes[0].cluster.Namespaces.ByName("data").GetPossibleLoss())
 
-			require.NoError(t, w.runs.AcknowledgeLoss(w.ctx))
+			require.NoError(t, frontend.AcknowledgeLoss(w.ctx, w.runs))
 			w.flush()
 			require.NotContains(t, w.healthCodes(), health.PossibleLoss)
 		})

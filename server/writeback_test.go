@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
@@ -457,16 +458,16 @@ func TestOutsideChangesBlockConditionalWrites(t *testing.T) {
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, "a refresh decides nothing")
 		w.requireValue("ours", []byte("written"))
 
-		require.ErrorIs(t, w.runs.Resolve(w.ctx, []byte("clean"), client.Discard), client.ErrNotFound)
-		require.NoError(t, w.runs.Resolve(w.ctx, []byte("ours"), client.Overwrite))
+		require.ErrorIs(t, frontend.Resolve(w.ctx, w.runs, []byte("clean"), frontend.Discard), client.ErrNotFound)
+		require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte("ours"), frontend.Overwrite))
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
-		require.NoError(t, w.runs.Resolve(w.ctx, []byte("theirs"), client.Discard))
+		require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte("theirs"), frontend.Discard))
 		w.flush()
 		w.requireValue("theirs", randomValue(20))
 
 		w.store("ours/below-a-file", nil)
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
-		require.NoError(t, w.runs.Resolve(w.ctx, []byte("ours/below-a-file"), client.Discard))
+		require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte("ours/below-a-file"), frontend.Discard))
 		w.flush()
 		w.requireOrigin(map[string][]byte{"ours": []byte("written"), "theirs": randomValue(20), "marker": nil})
 	})

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 
@@ -121,13 +122,13 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 		set.release(b)
 		return nil, err
 	}
-	if s.Timeline == b.client.Timeline() {
+	if s.Timeline == frontend.Timeline(b.client) {
 		return b, nil
 	}
 	// A new Python client of a writable namespace must not inherit the timeline of an earlier one, which
 	// may be fenced. Its backend is therefore filed under the timeline that it got, where no new client
 	// finds it, and yields to an older backend with the same one.
-	s.Timeline = b.client.Timeline()
+	s.Timeline = frontend.Timeline(b.client)
 	set.mu.Lock()
 	b.key = s
 	set.mu.Unlock()

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -201,7 +202,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	}
 	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
-	cluster := c.client.ClusterID()
+	cluster := frontend.ClusterID(c.client)
 	if c.backend.node != nil {
 		c.unwatch = context.AfterFunc(c.backend.node.handle.Lost(), c.cancel)
 		cluster = "" // each host has its own, but their ranks must still compare their listings
@@ -209,7 +210,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.resp.Result = map[string]any{
 		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"url":         c.client.Origin() + c.client.Prefix(),
-		"writes_back": c.client.WritesBack(), "timeline": c.client.Timeline(),
+		"writes_back": c.client.WritesBack(), "timeline": frontend.Timeline(c.client),
 	}
 	return nil
 }

@@ -67,11 +67,11 @@ func (c *conn) tag(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	versioning, err := c.client.Versioning(ctx)
+	versioning, err := frontend.VersioningOf(ctx, c.client)
 	if err != nil { // the tag exists all the same
 		versioning.Doubt = err.Error()
 	}
-	unlisted, err := c.client.HasUnlistedWrites(ctx)
+	unlisted, err := frontend.HasUnlistedWrites(ctx, c.client)
 	c.resp.Result = map[string]any{
 		"revision":        id,
 		"warning":         versioning.Warning(),

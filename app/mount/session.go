@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // A Session connects a serving process to its [Supervisor] and to the kernel. It lasts until the
@@ -151,7 +152,7 @@ func (s *Session) attach(point Point, cfg Config) error {
 	}
 	s.state.readOnly = cfg.ReadOnly
 	copy(s.state.revision[:], cfg.Client.Revision())
-	copy(s.state.timeline[:], cfg.Client.Timeline())
+	copy(s.state.timeline[:], frontend.Timeline(cfg.Client))
 	copy(s.state.point[:], point.path)
 	return nil
 }

@@ -33,7 +33,7 @@ type NamespaceSpec struct {
 	// nodes' drives, and at least 64 GiB.
 	DirtyLimit uint64
 	// RollbackAfter makes a Writable namespace roll back by itself once a write has counted as lost for
-	// that long. See [client.Client.RollBack]. Zero means never.
+	// that long. See "kvctl resolve --rollback". Zero means never.
 	RollbackAfter time.Duration
 	// RefreshEvery makes a cache namespace refresh its listed prefixes periodically. Zero means never.
 	RefreshEvery time.Duration
@@ -67,7 +67,7 @@ type Namespace struct {
 	Evict                      bool
 	RequireTLS, PlaintextReads bool
 	// PossibleLoss names the event that may have lost writes before they reached the origin. It is
-	// empty if there was none, or after [client.Client.AcknowledgeLoss].
+	// empty if there was none, or after "kvctl resolve --acknowledge".
 	PossibleLoss string
 	// OriginalName is set if the namespace was created for a URL, and named later. It is the name that
 	// was derived from the URL, which still works, and which the namespace's metrics have.

@@ -79,3 +79,12 @@ func IsWritten(c *client.Client, prefix string) bool {
 func CheckWritten(ctx context.Context, c *client.Client, prefix string) (bool, error) {
 	return stack.Of(c).Objects.CheckWritten(ctx, c.Prefix()+prefix)
 }
+
+// ClusterID returns the ID of the cluster that the Client is bound to, or "" if there is none.
+func ClusterID(c *client.Client) string {
+	layers := stack.Of(c)
+	if layers.Direct != nil {
+		return ""
+	}
+	return layers.Cluster.ID()
+}

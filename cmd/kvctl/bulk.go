@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/machine"
 )
 
@@ -160,9 +161,9 @@ func (j *job) record(name string, size int64, err error) {
 	}
 }
 
-// listInWriteOrder is like Client.ListInWriteOrder, but warns of the names that the listing omits.
+// listInWriteOrder is like frontend.ListInWriteOrder, but warns of the names that the listing omits.
 func (j *job) listInWriteOrder(prefix string) ([]client.Item, error) {
-	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
+	items, skipped, err := frontend.ListInWriteOrder(j.ctx, j.client, []byte(prefix), nil)
 	if skipped.Count > 0 {
 		j.progress.warn(skippedError(skipped))
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 func newCp(s *settings) *cobra.Command {
@@ -139,7 +140,7 @@ func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
 	if !c.rename {
 		return j.listInWriteOrder(prefix)
 	}
-	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
+	items, skipped, err := frontend.ListInWriteOrder(j.ctx, j.client, []byte(prefix), nil)
 	if err == nil && skipped.Count > 0 {
 		return nil, fmt.Errorf("mv %q would leave behind %s that kvd cannot serve, such as %s; "+
 			"fix that in the bucket and run kvctl refresh on its URL, or rename the directory there",
@@ -148,7 +149,7 @@ func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
 	return items, err
 }
 
-// inOrder copies or renames the items of Client.ListInWriteOrder. It stops at the first error, because
+// inOrder copies or renames the items of frontend.ListInWriteOrder. It stops at the first error, because
 // a later item may mark the earlier ones as complete.
 func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
 	for i, it := range items {

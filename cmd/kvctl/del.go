@@ -71,7 +71,7 @@ at a time from the newest, so that a marker leaves the bucket before its shards.
 	return cmd
 }
 
-// deleteNewestFirst deletes the items of Client.ListInWriteOrder, except those that have changed since.
+// deleteNewestFirst deletes the items of frontend.ListInWriteOrder, except those that have changed since.
 func deleteNewestFirst(j *job, items []client.Item) error {
 	for _, it := range slices.Backward(items) {
 		_, err := j.client.Delete(j.ctx, it.Key, client.IfUnchanged(it.Version))

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/shellword"
 )
 
@@ -214,7 +215,7 @@ Requires permission to write.`,
 }
 
 func (s *settings) acknowledgeLoss(ctx context.Context, cmd *cobra.Command, c *client.Client) error {
-	if err := c.AcknowledgeLoss(ctx); err != nil {
+	if err := frontend.AcknowledgeLoss(ctx, c); err != nil {
 		return err
 	}
 	url := c.Origin() + c.Prefix()
@@ -224,7 +225,7 @@ func (s *settings) acknowledgeLoss(ctx context.Context, cmd *cobra.Command, c *c
 // rollBack is kvctl resolve --rollback. ctx limits only the plan, because the operator and the bucket take
 // their time.
 func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.Client, yes bool) error {
-	plan, err := c.PlanRollback(ctx)
+	plan, err := frontend.PlanRollback(ctx, c)
 	if err != nil {
 		return err
 	}
@@ -243,7 +244,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	}
 	waiting, cancel := s.waitContext(cmd)
 	defer cancel()
-	if err := c.RollBack(waiting, plan); err != nil {
+	if err := frontend.RollBack(waiting, c, plan); err != nil {
 		return err
 	}
 	fmt.Fprintf(out, "note: restart the job and its mounts, which are now fenced, "+
@@ -251,7 +252,7 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	return s.printResult(cmd, plan, "discarded %s; those files are now as %s has them", amount, url)
 }
 
-func printRollback(out io.Writer, plan client.Rollback) {
+func printRollback(out io.Writer, plan frontend.Rollback) {
 	for _, c := range plan.Listed {
 		key := printableKey([]byte(c.Key))
 		switch {
@@ -275,12 +276,12 @@ type resolved struct {
 }
 
 func overwriteKey(ctx context.Context, c *client.Client, key []byte) (resolved, error) {
-	return resolved{"cluster", "kept the cluster's version of %s"}, c.Resolve(ctx, key, client.Overwrite)
+	return resolved{"cluster", "kept the cluster's version of %s"}, frontend.Resolve(ctx, c, key, frontend.Overwrite)
 }
 
 func discardKey(ctx context.Context, c *client.Client, key []byte) (resolved, error) {
 	before := peek(ctx, c, key)
-	if err := c.Resolve(ctx, key, client.Discard); err != nil {
+	if err := frontend.Resolve(ctx, c, key, frontend.Discard); err != nil {
 		return resolved{}, err
 	}
 	return describeDiscard(before, peek(ctx, c, key)), nil

@@ -228,7 +228,7 @@ types or metadata. Requires write permission.`,
 				if len(args) == 1 {
 					s.warnUnlistedWrites(ctx, cmd, c)
 				}
-				versioning, err := c.Versioning(ctx)
+				versioning, err := frontend.VersioningOf(ctx, c)
 				if err != nil { // the tag exists all the same
 					versioning.Doubt = err.Error()
 				}
@@ -242,13 +242,13 @@ types or metadata. Requires write permission.`,
 
 // warnUnlistedWrites warns unless the current revision is known to have all writes.
 func (s *settings) warnUnlistedWrites(ctx context.Context, cmd *cobra.Command, c *client.Client) {
-	if unlisted, err := c.HasUnlistedWrites(ctx); unlisted || err != nil {
+	if unlisted, err := frontend.HasUnlistedWrites(ctx, c); unlisted || err != nil {
 		fmt.Fprintf(cmd.ErrOrStderr(), "warning: the revision may lack what was written after its last refresh; "+
 			"to include that, run %s flush and %[1]s refresh before you tag\n", cliflags.Kvctl(s.namespace))
 	}
 }
 
-func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning client.Versioning) error {
+func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning frontend.Versioning) error {
 	result := map[string]any{"tag": name, "revision": id, "versioning": versioning}
 	text := fmt.Sprintf("tagged revision %s as %s", id, name)
 	if versioning.Enabled {

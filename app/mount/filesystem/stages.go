@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// renameStages divides the result of client.Client.ListInWriteOrder into stages. The files of a stage
+// renameStages divides the result of frontend.ListInWriteOrder into stages. The files of a stage
 // have no known order among them, so a rename handles them in parallel.
 func renameStages(items []client.Item) (stages [][]client.Item) {
 	start := 0

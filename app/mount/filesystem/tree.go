@@ -405,7 +405,7 @@ func (t tree) renameDir(from, to string) error {
 // neither directory has a completion marker without its files. Any file may be such a marker, so it
 // copies the files in the order of their writes, and deletes the originals in reverse.
 func (t tree) renameDirInOrder(from, to string) error {
-	items, skipped, err := t.client.ListInWriteOrder(context.Background(), []byte(from), nil)
+	items, skipped, err := frontend.ListInWriteOrder(context.Background(), t.client, []byte(from), nil)
 	if err != nil {
 		return err
 	}

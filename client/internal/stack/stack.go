@@ -13,13 +13,15 @@ import (
 	"github.com/kvd-io/kvd/client/internal/session"
 )
 
-// Package client sets these functions when it is initialized. Each any is a *client.Client, except
-// for the result of Reserved.
+// Package client sets these functions when it is initialized. Its types appear as any, because it
+// imports this package.
 var (
 	// Of returns a client's layers.
 	Of func(client any) Layers
 	// View returns a view of a client that has other objects.
 	View func(client any, objects *object.Namespace) any
+	// Items converts listed items to a []client.Item.
+	Items func(client any, items []object.Item) any
 	// Reserved returns the client.WriteOption for the put of a reserved key.
 	Reserved func(*lock.Reservation) any
 )

@@ -22,6 +22,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -85,7 +86,9 @@ func TestDifferentialCluster(t *testing.T) {
 	ns := ownCluster(t, 1, "--store="+d.bucket.url("")).namespace(t, spec)
 	d.mount = func(int) *mounted { return ns.mount("--ttl", shortTTL.String()) }
 	d.flush = func() error { return ns.Flush(t.Context(), nil, nil) }
-	d.discard = func(key string) { require.NoError(t, ns.Resolve(t.Context(), []byte(key), client.Discard)) }
+	d.discard = func(key string) {
+		require.NoError(t, frontend.Resolve(t.Context(), ns.Client, []byte(key), frontend.Discard))
+	}
 	refresh := func(prefix string) {
 		_, err := ns.Refresh(t.Context(), []byte(prefix), client.RefreshOptions{Force: true})
 		require.NoError(t, err)

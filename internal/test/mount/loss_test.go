@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -210,7 +211,7 @@ func (s *lossScenario) loseEverything() {
 	require.Equal(s.t, lists, s.samplesServer.Counts().Lists)
 
 	s.awaitHealth(s.cluster, health.Degraded, health.PossibleLoss)
-	require.NoError(s.t, s.runs.AcknowledgeLoss(s.t.Context()))
+	require.NoError(s.t, frontend.AcknowledgeLoss(s.t.Context(), s.runs.Client))
 	require.Equal(s.t, absent, s.runs.stored("lost"))
 	requireSame(s.t, checkpointOf("with-the-servers-back"), s.runs.stored("with-the-servers-back"))
 	require.ErrorIs(s.t, s.runs.Flush(s.t.Context(), nil, nil), client.ErrFenced)
@@ -241,7 +242,7 @@ func (s *lossScenario) replaceWhilePaused() {
 	require.NoError(s.t, err)
 	defer func() { _ = runs.Close() }()
 	s.awaitHealth(successor, health.Degraded, health.PossibleLoss)
-	require.NoError(s.t, runs.AcknowledgeLoss(s.t.Context()))
+	require.NoError(s.t, frontend.AcknowledgeLoss(s.t.Context(), runs))
 	s.save(runs, "in-the-second-successor")
 
 	before := s.runsServer.Counts()

@@ -1,0 +1,109 @@
+package frontend
+
+import (
+	"context"
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/stack"
+)
+
+// Timeline returns the Client's timeline, which never changes. It is Config.Timeline if that is set, and
+// otherwise empty unless [client.Client.WritesBack].
+func Timeline(c *client.Client) client.Timeline {
+	return conn.FormatTimeline(stack.Of(c).Objects.Info().Timeline)
+}
+
+// HasUnlistedWrites reports whether the current revision may lack writes or deletes, because they had not
+// reached the origin when one of its prefixes was last listed. It returns false if nobody has written
+// under the Client's URL.
+func HasUnlistedWrites(ctx context.Context, c *client.Client) (bool, error) {
+	return stack.Of(c).Objects.HasUnlistedWrites(ctx)
+}
+
+// ListInWriteOrder returns the keys under prefix, without values, from the oldest to the newest. It is
+// meant for a namespace that [client.Client.WritesBack]: copying them one by one in this order, or deleting them
+// in the reverse, never leaves the origin with a marker that lacks the files written before it.
+//
+// Objects that were not written through the Client's cluster come first, by their time in the origin.
+// Without a cluster, the write time in kvd's metadata breaks ties. Items whose order remains unknown have
+// the same [client.Item.WriteOrder], which here counts from 1.
+//
+// If include is not nil, it selects the keys to return. ListInWriteOrder also describes the names under
+// prefix that the listing omits, which a copy would leave behind.
+func ListInWriteOrder(
+	ctx context.Context, c *client.Client, prefix []byte, include func(key []byte) bool,
+) ([]client.Item, client.Skipped, error) {
+	layers := stack.Of(c)
+	var skipped object.Skipped
+	query := object.Query{
+		Prefix:      slices.Concat(layers.Prefix, prefix),
+		Consistency: layers.Objects.DefaultConsistency(),
+		Skipped:     &skipped,
+	}
+	items, err := layers.Objects.ListInWriteOrder(ctx, query, func(key []byte) bool {
+		return include == nil || include(key[len(layers.Prefix):])
+	})
+	return stack.Items(c, items).([]client.Item), client.Skipped(skipped), err
+}
+
+// A Resolution decides a conflict between a dirty change and the origin.
+type Resolution int
+
+const (
+	// Overwrite applies the change to whatever the origin has now.
+	Overwrite = Resolution(kvdv1.ResolveRequest_RESOLUTION_OVERWRITE)
+	// Discard drops all dirty changes of the key, which then has the origin's value. It also works
+	// for a key that is blocked for another reason, such as a name that the origin rejects.
+	//
+	// If the key's oldest changes have lost their data, as a copy does whose source has left the origin,
+	// Discard drops only those, and the later ones are uploaded. While the origin is down, it assumes
+	// that of a first change that is such a copy.
+	Discard = Resolution(kvdv1.ResolveRequest_RESOLUTION_DISCARD)
+)
+
+// Resolve unblocks a key that [client.Backlog] reports, even while the origin is down. Unlike there, the key does not
+// include [client.Client.Prefix]. Resolve returns [client.ErrNotFound] if the key has no dirty change, and requires
+// permission to write.
+func Resolve(ctx context.Context, c *client.Client, key []byte, r Resolution) error {
+	layers := stack.Of(c)
+	return layers.Objects.Resolve(ctx, slices.Concat(layers.Prefix, key), kvdv1.ResolveRequest_Resolution(r))
+}
+
+// A Rollback describes the changes that [RollBack] discards: those under the Client's URL that have lost
+// their data (see [client.ErrValueLost]), and all that wait for them. Its fields are:
+//
+//	Changes int64 // their number; zero if none is lost
+//	Bytes   int64 // their size
+//	Earlier int64 // the number of earlier changes of the same keys, which are kept
+//	Listed  []struct {
+//		Key    string
+//		Delete bool
+//		Size   int64 // in bytes
+//		Lost   bool
+//	} // the oldest 1,000, in order
+type Rollback = object.Rollback
+
+// PlanRollback describes what a rollback would discard. It requires permission to write.
+func PlanRollback(ctx context.Context, c *client.Client) (Rollback, error) {
+	return stack.Of(c).Objects.PlanRollback(ctx)
+}
+
+// RollBack waits until the origin has a plan's earlier changes, and then discards the plan's at once, so that
+// each of their keys has what the origin has. It fences the Clients whose URLs contain one of those keys,
+// including this one.
+//
+// If the plan is outdated, as it is once a holder has returned, it discards nothing and returns [client.ErrConflict].
+func RollBack(ctx context.Context, c *client.Client, plan Rollback) error {
+	return stack.Of(c).Objects.RollBack(ctx, plan)
+}
+
+// AcknowledgeLoss ends the reports of [client.ErrPossibleLoss] under the Client's URL. It recovers nothing, ends no
+// fence, and requires permission to write. If a loss may also concern keys outside the URL, it returns that
+// error, which names the URL to use.
+func AcknowledgeLoss(ctx context.Context, c *client.Client) error {
+	return stack.Of(c).Objects.AcknowledgeLoss(ctx)
+}
