@@ -1705,10 +1705,7 @@ type NamespaceInfo struct {
 	// When a namespace with an origin was created. Only a node that joined later owns chunks that
 	// another node may have cached before.
 	CreatedUnixMs int64 `protobuf:"varint,40,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
-	// One more than the generation of the cluster that last began a rollback of the namespace, or zero.
-	// A successor fences the clients of lower generations.
-	MinGeneration uint64 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`
-	RolledBack    bool   `protobuf:"varint,80,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // Set before the first rollback. Until then, the namespace's Losses are empty.
+	RolledBack    bool  `protobuf:"varint,80,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // Set before the first rollback. Until then, the namespace's Losses are empty.
 	// How long a write may count as lost before the namespace rolls back by itself; zero means never.
 	RollbackAfterMs uint64          `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
 	Ownership       *WriteOwnership `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"` // Unset until the namespace first acquires a prefix.
@@ -1861,13 +1858,6 @@ func (x *NamespaceInfo) GetPossibleLoss() string {
 func (x *NamespaceInfo) GetCreatedUnixMs() int64 {
 	if x != nil {
 		return x.CreatedUnixMs
-	}
-	return 0
-}
-
-func (x *NamespaceInfo) GetMinGeneration() uint64 {
-	if x != nil {
-		return x.MinGeneration
 	}
 	return 0
 }
@@ -2045,7 +2035,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xe9\x05\n" +
+	"intervalMs\"\xc2\x05\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2065,8 +2055,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12#\n" +
 	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss\x12&\n" +
-	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs\x12%\n" +
-	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12\x1f\n" +
+	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs\x12\x1f\n" +
 	"\vrolled_back\x18P \x01(\bR\n" +
 	"rolledBack\x12*\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x124\n" +

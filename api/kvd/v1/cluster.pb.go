@@ -1845,7 +1845,6 @@ type UpdateNamespaceRequest struct {
 	RefreshEveryMs    *uint64                `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3,oneof" json:"refresh_every_ms,omitempty"`
 	DirtyLimitBytes   *uint64                `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3,oneof" json:"dirty_limit_bytes,omitempty"`
 	PossibleLoss      *string                `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3,oneof" json:"possible_loss,omitempty"` // Empty to acknowledge the loss.
-	MinGeneration     uint64                 `protobuf:"varint,60,opt,name=min_generation,json=minGeneration,proto3" json:"min_generation,omitempty"`   // Ignored unless it is higher than the namespace's.
 	RolledBack        bool                   `protobuf:"varint,80,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`            // Ignored unless it is set.
 	RollbackAfterMs   *uint64                `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3,oneof" json:"rollback_after_ms,omitempty"`
 	unknownFields     protoimpl.UnknownFields
@@ -1929,13 +1928,6 @@ func (x *UpdateNamespaceRequest) GetPossibleLoss() string {
 		return *x.PossibleLoss
 	}
 	return ""
-}
-
-func (x *UpdateNamespaceRequest) GetMinGeneration() uint64 {
-	if x != nil {
-		return x.MinGeneration
-	}
-	return 0
 }
 
 func (x *UpdateNamespaceRequest) GetRolledBack() bool {
@@ -3407,7 +3399,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x12%\n" +
 	"\x0eorigin_checked\x18Z \x01(\bR\roriginChecked\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xe6\x04\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xbf\x04\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
 	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
@@ -3415,8 +3407,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01\x12-\n" +
 	"\x10refresh_every_ms\x18\x14 \x01(\x04H\x03R\x0erefreshEveryMs\x88\x01\x01\x12/\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x04R\x0fdirtyLimitBytes\x88\x01\x01\x12(\n" +
-	"\rpossible_loss\x18\x1e \x01(\tH\x05R\fpossibleLoss\x88\x01\x01\x12%\n" +
-	"\x0emin_generation\x18< \x01(\x04R\rminGeneration\x12\x1f\n" +
+	"\rpossible_loss\x18\x1e \x01(\tH\x05R\fpossibleLoss\x88\x01\x01\x12\x1f\n" +
 	"\vrolled_back\x18P \x01(\bR\n" +
 	"rolledBack\x12/\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04H\x06R\x0frollbackAfterMs\x88\x01\x01B\x11\n" +
