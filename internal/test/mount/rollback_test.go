@@ -38,11 +38,10 @@ func newTeam(t *testing.T) team {
 	return team{namespace: runs, t: t, bucket: bucket, store: store}
 }
 
-// shell runs a command line with the team's token, and answers its question with yes.
+// shell runs a command line with the team's token.
 func (m team) shell(line string) (output string, err error) {
-	cmd := m.job(m.t, "script", "--quiet", "--return", "--command", line, os.DevNull)
+	cmd := m.job(m.t, "bash", "-c", "exec 2>&1; "+line)
 	cmd.Env = append(cmd.Env, "PATH="+filepath.Dir(kvctlBin)+":"+os.Getenv("PATH"))
-	cmd.Stdin = strings.NewReader("y\n")
 	out, err := cmd.Output()
 	return string(out), err
 }
@@ -101,7 +100,7 @@ func TestRemediesForALoss(t *testing.T) {
 	const flush = "kvctl flush " + guideURL + "/run-42"
 	rollBack := m.guideRemedy(m.fails(flush), "--rollback")
 	require.Contains(t, m.fails("kvd unmount "+early.dir), "final.pt")
-	note := m.succeeds(rollBack)
+	note := m.succeeds("echo y | script --quiet --return --command '" + rollBack + "' /dev/null") // it needs a terminal
 
 	writeFile(t, healthy.path("after"), "kept")
 	m.succeeds("kvctl flush " + guideURL + "/run-41")
