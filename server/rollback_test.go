@@ -130,6 +130,21 @@ func TestLossConcernsOnlyItsDirectory(t *testing.T) {
 	})
 }
 
+func TestFlushOfAReaderWaitsForWritersBelow(t *testing.T) {
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		reader := w.openDirectory(0, "", false)
+		require.NoError(t, w.openDirectory(0, "run-1/", true).put("model", nil))
+		ctx, cancel := context.WithTimeout(w.ctx, 10*time.Second)
+		defer cancel()
+		require.NoError(t, reader.Flush(ctx, []byte("run-2/"), nil))
+		require.ErrorIs(t, reader.Flush(ctx, []byte("run-1/"), nil), context.DeadlineExceeded)
+
+		w.refusal.Store(nil)
+		require.NoError(t, reader.Flush(w.ctx, []byte("run-1/"), nil))
+		w.requireOrigin(map[string][]byte{"run-1/model": nil})
+	})
+}
+
 // uploadLog uploads a log whose holders are the nodes at the indexes 1 and 3, and blocks further uploads.
 func (w placedFixture) uploadLog() []byte {
 	log := randomValue(3 * smallPiece)
