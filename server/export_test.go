@@ -7,11 +7,13 @@ import (
 	"google.golang.org/grpc/stats"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// This file lets the job simulation, in package server_test, use this package's virtual clusters.
+// This file lets the simulations in package server_test use this package's virtual clusters.
 
 var (
 	Virtual     = virtual
@@ -30,6 +32,28 @@ func VirtualConfig(t *testing.T, isServer bool) (cfg Config, skew *atomic.Int64)
 		cfg.Role = kvdv1.Role_ROLE_CACHE
 	}
 	return cfg, &wrong.offset
+}
+
+// StartWithStore starts a virtual cluster that requires tokens, and returns an operator's configuration.
+func StartWithStore(t *testing.T, nodes int, store origin.Store, change ...func(*Config)) client.Config {
+	auth := AuthConfig{
+		Mode:           AuthTokens,
+		RootTokenFile:  secretFile(t, writableRoot),
+		PeerSecretFile: secretFile(t, peerSecret),
+		AllowPlaintext: true,
+	}
+	c := startCluster(t, nodes, 2, append(change, func(cfg *Config) {
+		cfg.Auth = auth
+		cfg.Stores = []origin.Store{store}
+	})...)
+	return client.Config{
+		Endpoints:           c.cfgs[0].Join,
+		Dialer:              testDial,
+		Transport:           client.TransportGRPC,
+		Token:               writableRoot,
+		AllowPlaintextToken: true,
+		Logger:              testLogger(t),
+	}
 }
 
 // ObserveRPCs makes the node tell h about the RPCs that it serves.

@@ -1,0 +1,22 @@
+// Package urlmodel checks that what a user sees at a URL depends only on that URL, the user's rights
+// and the data, and not on who came first.
+//
+// A seed chooses users with equal, nested and separate grants. They open, list, read, write, tag,
+// refresh and flush nested URLs, one step at a time, while grants are added and revoked and another
+// program adds objects to the bucket. Each result is compared with a model: a map of objects and a
+// list of tags, which knows no namespaces. Users with grants on the same URL are a team. Operators share
+// the caches of the tenants whose URLs they open, so each of their sessions is a team of its own,
+// unless the cluster has no tenants. The model allows only
+// these differences from a single map:
+//
+//   - A team may see older versions of what another team has written, until a flush.
+//   - A team may miss an object that another program has added, until it refreshes.
+//   - A writer may be refused, and a flush may fail, while another team writes an overlapping URL.
+//   - A tag may lose the bytes of an object that was replaced, because the bucket has no versioning.
+//
+// No listing, tag or error may reveal anything outside a user's grant, and no error may mention a
+// namespace.
+//
+// TestURLModel in package server runs the model in virtual time. The test of the same name in
+// internal/test/mount runs it through mounts, Python and kvctl.
+package urlmodel

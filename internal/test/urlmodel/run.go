@@ -1,0 +1,208 @@
+package urlmodel
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/objecturl"
+)
+
+// stepTimeout only ends a step that hangs.
+const stepTimeout = 2 * time.Minute
+
+// dirs are the directories of the bucket. Their names occur in no message, so that an error which
+// reveals one is noticed. One name is a prefix of its sibling's.
+var dirs = []string{
+	"",
+	"vision/",
+	"vision/pets/",
+	"vision/pets/cats/",
+	"vision/pets/dogs/",
+	"vision/trials/",
+	"vision/trials/alpha/",
+	"vision/trials2/",
+	"speech/",
+	"speech/clips/",
+}
+
+// A Bucket gives access to an origin behind the cluster's back.
+type Bucket interface {
+	// Add creates an object.
+	Add(key string, data []byte) error
+	// Contents returns the data of an object, or nil if there is none.
+	Contents(key string) []byte
+}
+
+// Config describes a run.
+type Config struct {
+	Seed  uint64
+	Steps int
+	// Bucket is empty at first. URL is its URL, and ends in a slash.
+	Bucket Bucket
+	URL    string
+	// Operator connects to a new cluster that requires tokens. It has an operator's Token.
+	Operator client.Config
+	// Open opens a session, as [OpenSDK] does.
+	Open func(context.Context, client.Config) (Session, error)
+	// MaxPause is the longest time for which all users are idle.
+	MaxPause time.Duration
+}
+
+// A user has a token with one grant.
+type user struct {
+	name           string
+	token, tokenID string
+	dir            string // of the grant
+	mayWrite       bool
+}
+
+// A handle is an open session.
+type handle struct {
+	Session
+	id       int
+	user     *user
+	team     string
+	dir      string
+	writable bool
+}
+
+func (h *handle) String() string { return fmt.Sprintf("#%d (%s at /%s)", h.id, h.user.name, h.dir) }
+
+type run struct {
+	cfg     Config
+	t       *testing.T
+	rand    *rand.Rand
+	admin   *admin.Client
+	model   model
+	users   []*user // the operator first
+	handles []*handle
+	serial  int
+	granted map[string]bool   // the directories that have ever had a grant
+	ids     map[string]string // of revisions, by directory and objects
+	history []string
+
+	hasTenants bool
+}
+
+// Run takes the steps that a seed chooses. At the first result that the model does not allow, it fails
+// the test and logs the steps so far.
+func Run(t *testing.T, cfg Config) {
+	operator, err := admin.Dial(cfg.Operator)
+	require.NoError(t, err)
+	r := &run{
+		cfg:     cfg,
+		t:       t,
+		rand:    rand.New(rand.NewPCG(cfg.Seed, 0)),
+		admin:   operator,
+		model:   model{objects: map[string]*object{}},
+		users:   []*user{{name: "operator", token: cfg.Operator.Token, mayWrite: true}},
+		granted: map[string]bool{"": true},
+		ids:     map[string]string{},
+	}
+	defer r.stop()
+	r.fillBucket()
+	r.hasTenants = !r.oneIn(6)
+	if r.hasTenants {
+		r.take(r.grant)
+	}
+	steps := r.chooseSteps()
+	for range cfg.Steps {
+		r.take(pick(r, steps))
+	}
+	r.take(r.finish)
+}
+
+func (r *run) stop() {
+	if r.t.Failed() {
+		r.t.Logf("the steps of seed %d:\n%s", r.cfg.Seed, strings.Join(r.history, "\n"))
+	}
+	for _, h := range r.handles {
+		_ = h.Close() // only a failed run leaves handles
+	}
+	require.NoError(r.t, r.admin.Close())
+}
+
+// fillBucket gives each directory an object that never changes, and one that may.
+func (r *run) fillBucket() {
+	for _, dir := range dirs {
+		for _, name := range []string{"fixed", writtenNames[0]} {
+			v := r.model.newVersion()
+			r.model.object(dir + name).versions = []version{v}
+			require.NoError(r.t, r.cfg.Bucket.Add(dir+name, []byte(valueOf(v))))
+		}
+	}
+}
+
+func (r *run) take(s step) {
+	ctx, cancel := context.WithTimeout(r.t.Context(), stepTimeout)
+	defer cancel()
+	s(ctx)
+}
+
+// finish checks that every write reaches the bucket, that everyone then sees it, and that opening URLs has used
+// up nothing of which a cluster has a limited number.
+func (r *run) finish(ctx context.Context) {
+	r.tryFlush(ctx, r.tryOpen(ctx, r.users[0], "", false))
+	for len(r.handles) > 0 {
+		r.list(ctx, r.handles[0])
+		r.close(ctx, r.handles[0])
+	}
+	namespaces, err := r.admin.Namespaces(ctx)
+	require.NoError(r.t, err)
+	for _, ns := range namespaces {
+		dir := strings.TrimPrefix(ns.Origin, r.cfg.URL)
+		require.True(r.t, r.granted[dir], "opening %s has used up a namespace", ns.Origin)
+	}
+}
+
+func pick[T any](r *run, from []T) T { return from[r.rand.IntN(len(from))] }
+
+func (r *run) oneIn(n int) bool { return r.rand.IntN(n) == 0 }
+
+// pickDir returns dir or a directory under it.
+func (r *run) pickDir(dir string) string {
+	inside := slices.DeleteFunc(slices.Clone(dirs), func(d string) bool { return !strings.HasPrefix(d, dir) })
+	return pick(r, append(inside, dir))
+}
+
+func (r *run) nextSerial() int {
+	r.serial++
+	return r.serial
+}
+
+func (r *run) logf(format string, args ...any) {
+	r.history = append(r.history, fmt.Sprintf(format, args...))
+}
+
+// namespaceMention matches the word, and a generated name such as runs-ccf2a456.
+var namespaceMention = regexp.MustCompile(`\b[a-z0-9]+-[0-9a-f]{8}\b|[Nn]amespace`)
+
+// requireFailure checks that err is one of the wanted errors, and that h's user may see its text.
+func (r *run) requireFailure(h *handle, err error, wanted ...error) {
+	r.t.Helper()
+	require.Error(r.t, err, "expected one of %q", wanted)
+	r.logf("    %v", err)
+	matches := func(want error) bool { return errors.Is(err, want) }
+	require.True(r.t, matches(ErrUnclassified) || slices.ContainsFunc(wanted, matches), "%v is none of %q", err, wanted)
+
+	text := strings.ReplaceAll(err.Error(), r.cfg.URL, "/")
+	require.NotRegexp(r.t, namespaceMention, text)
+	for _, dir := range dirs {
+		known := objecturl.Overlap(dir, h.user.dir) || strings.HasPrefix(h.dir, dir)
+		if !known {
+			require.NotRegexp(r.t, `\b`+path.Base(dir)+`\b`, text, "the error reveals another tenant's directory")
+		}
+	}
+}

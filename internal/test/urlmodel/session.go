@@ -1,0 +1,122 @@
+package urlmodel
+
+import (
+	"context"
+	"errors"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// ErrUnclassified marks the failure of a front end that does not say which of the SDK's errors it has met.
+// It passes for any expected error except [client.ErrNotFound].
+var ErrUnclassified = errors.New("the front end failed")
+
+// A Session is a URL that a user has opened. Keys are relative to it. An empty tag selects the current objects.
+type Session interface {
+	Get(ctx context.Context, tag, key string) (string, error)
+	// List returns the size of every object, by key.
+	List(ctx context.Context, tag string) (map[string]int, error)
+	// Walk is like List for the current objects, but lists one directory at a time.
+	Walk(ctx context.Context) (map[string]int, error)
+	Put(ctx context.Context, key, value string) error
+	Delete(ctx context.Context, key string) error
+	Flush(ctx context.Context) error
+	Refresh(ctx context.Context) error
+	// Tag names the current revision, and returns its ID.
+	Tag(ctx context.Context, name string) (string, error)
+	DeleteTag(ctx context.Context, name string) error
+	Tags(ctx context.Context) ([]string, error)
+	Close() error
+}
+
+// OpenSDK opens a Session with the Go SDK.
+func OpenSDK(ctx context.Context, cfg client.Config) (Session, error) {
+	c, err := client.Dial(ctx, cfg)
+	if err != nil {
+		return nil, err
+	}
+	return sdkSession{c}, nil
+}
+
+type sdkSession struct{ *client.Client }
+
+func (s sdkSession) at(ctx context.Context, tag string) (*client.Client, error) {
+	if tag == "" {
+		return s.Client, nil
+	}
+	return s.At(ctx, tag)
+}
+
+func (s sdkSession) Get(ctx context.Context, tag, key string) (string, error) {
+	view, err := s.at(ctx, tag)
+	if err != nil {
+		return "", err
+	}
+	value, err := view.Get(ctx, []byte(key))
+	return string(value.Data), err
+}
+
+func (s sdkSession) List(ctx context.Context, tag string) (map[string]int, error) {
+	view, err := s.at(ctx, tag)
+	if err != nil {
+		return nil, err
+	}
+	return list(ctx, view, client.KeysOnly())
+}
+
+func (s sdkSession) Walk(ctx context.Context) (map[string]int, error) {
+	return list(ctx, s.Client, client.KeysOnly(), client.Delimiter([]byte("/")))
+}
+
+// list descends into the directories that a listing with the given options returns.
+func list(ctx context.Context, c *client.Client, opts ...client.ListOption) (map[string]int, error) {
+	sizes := map[string]int{}
+	for pending := []string{""}; len(pending) > 0; pending = pending[1:] {
+		previous := ""
+		for item, err := range c.List(ctx, []byte(pending[0]), opts...) {
+			key := string(item.Key)
+			switch {
+			case err != nil:
+				return nil, err
+			case key <= previous:
+				return nil, errors.New("the listing has " + key + " after " + previous)
+			case item.IsPrefix:
+				pending = append(pending, key)
+			default:
+				sizes[key] = int(item.Size)
+			}
+			previous = key
+		}
+	}
+	return sizes, nil
+}
+
+func (s sdkSession) Put(ctx context.Context, key, value string) error {
+	_, err := s.Client.Put(ctx, []byte(key), []byte(value))
+	return err
+}
+
+func (s sdkSession) Delete(ctx context.Context, key string) error {
+	_, err := s.Client.Delete(ctx, []byte(key))
+	return err
+}
+
+func (s sdkSession) Flush(ctx context.Context) error { return s.Client.Flush(ctx, nil, nil) }
+
+func (s sdkSession) Refresh(ctx context.Context) error {
+	_, err := s.Client.Refresh(ctx, nil, client.RefreshOptions{Force: true})
+	return err
+}
+
+func (s sdkSession) Tag(ctx context.Context, name string) (string, error) {
+	return s.Client.Tag(ctx, name, "")
+}
+
+func (s sdkSession) Tags(ctx context.Context) ([]string, error) {
+	revisions, err := s.Revisions(ctx)
+	var tags []string
+	for _, r := range revisions {
+		tags = append(tags, r.Tags...)
+	}
+	return tags, err
+}
