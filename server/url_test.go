@@ -255,7 +255,7 @@ func TestNameIsAnAlias(t *testing.T) {
 		spec := admin.NamespaceSpec{Name: "pets", Origin: u.url("data"), MemoryQuota: 64 << 20}
 		named, err := u.admin.CreateNamespace(u.ctx, spec)
 		require.NoError(t, err)
-		require.Equal(t, running.Namespace(), named.OriginalName)
+		require.Equal(t, running.Namespace(), named.Origin)
 		require.Equal(t, spec.MemoryQuota, named.MemoryQuota)
 		require.ErrorContains(t, u.define("second", "data", false), "already has the name pets")
 		require.ErrorIs(t, u.define("pets", "data2", false), client.ErrAlreadyExists)
@@ -275,7 +275,7 @@ func TestNameIsAnAlias(t *testing.T) {
 			require.NoError(t, err, "the object is still cached")
 		}
 		require.Equal(t, "pets:", u.place("data", "pets"))
-		require.Equal(t, "pets:", u.place("data", named.OriginalName))
+		require.Equal(t, "pets:", u.place("data", named.Origin))
 		_, err = writer.Put(u.ctx, []byte("model"), []byte("weights"))
 		require.NoError(t, err)
 		require.NoError(t, u.dial("saves").Flush(u.ctx, nil, nil))

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -69,9 +70,6 @@ type Namespace struct {
 	// PossibleLoss names the event that may have lost writes before they reached the origin. It is
 	// empty if there was none, or after "kvctl resolve --acknowledge".
 	PossibleLoss string
-	// OriginalName is set if the namespace was created for a URL, and named later. It is the name that
-	// was derived from the URL, which still works, and which the namespace's metrics have.
-	OriginalName string
 }
 
 // originCheckTime is how long the nodes may take to check the origin of a new namespace.
@@ -189,7 +187,7 @@ func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) 
 	}
 	var found Namespace
 	for _, n := range all {
-		matches := name != "" && slices.Contains([]string{n.Name, n.OriginalName, n.Origin}, name)
+		matches := name != "" && slices.Contains([]string{n.Name, n.Origin}, name)
 		if matches {
 			found = n
 		}
@@ -277,7 +275,7 @@ func (a *Client) dropNamespace(ctx context.Context, name string, force bool) err
 func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 	ns := Namespace{
 		ID:             n.GetId(),
-		Name:           n.GetName(),
+		Name:           cmp.Or(n.GetAlias(), n.GetName()),
 		Immutable:      n.GetImmutable(),
 		OneSided:       n.GetOneSided(),
 		DefaultTTL:     time.Duration(n.GetDefaultTtlMs()) * time.Millisecond,
@@ -293,9 +291,6 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		RefreshEvery:   time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
 		RequireTLS:     n.GetRequireTls(),
 		PlaintextReads: n.GetPlaintextReads(),
-	}
-	if n.GetAlias() != "" {
-		ns.Name, ns.OriginalName = n.GetAlias(), n.GetName()
 	}
 	return ns
 }

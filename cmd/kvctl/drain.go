@@ -162,7 +162,8 @@ func (w earlierWrites) unchecked(namespaces []admin.Namespace, backlogs []*kvdv1
 		checked[name] = idle || b.GetPieces().GetThrough() >= w[name]
 	}
 	for _, ns := range namespaces {
-		if ns.Written && !checked[ns.Name] {
+		// A URL that was named after its first use still reports its backlog under the URL.
+		if ns.Written && !checked[ns.Name] && !checked[ns.Origin] {
 			names = append(names, ns.Name)
 		}
 	}

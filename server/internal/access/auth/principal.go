@@ -166,8 +166,8 @@ func (p Principal) AuthorizeName(
 	ctx context.Context, all Namespaces, want meta.Right, name string,
 ) (*kvdv1.NamespaceInfo, error) {
 	name = cmp.Or(name, meta.DefaultNamespace)
-	if len(name) > meta.MaxNamespaceName {
-		return nil, rpcerr.Invalid("namespace name is %d bytes long; the limit is %d", len(name), meta.MaxNamespaceName)
+	if len(name) > meta.MaxURLBytes {
+		return nil, rpcerr.Invalid("namespace name is %d bytes long; the limit is %d", len(name), meta.MaxURLBytes)
 	}
 	ns, err := all.NamespaceByName(ctx, name)
 	switch {

@@ -259,7 +259,7 @@ func (f *Finder) create(ctx context.Context, r request, root, url string) (Locat
 		return Location{}, ctx.Err()
 	}
 	if err == nil {
-		return Location{Namespace: meta.DerivedName(root), Prefix: url[len(root):]}, nil
+		return Location{Namespace: root, Prefix: url[len(root):]}, nil
 	}
 	all, _ := f.Namespaces.ConfirmedList(ctx)
 	for _, ns := range all {

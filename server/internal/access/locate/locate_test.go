@@ -36,7 +36,7 @@ func (*racedCluster) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
 }
 
 func (c *racedCluster) CreateNamespace(_ context.Context, root, _ string, _ bool) error {
-	c.namespaces = append(c.namespaces, &kvdv1.NamespaceInfo{Name: meta.DerivedName(root), Origin: root, OneSided: true})
+	c.namespaces = append(c.namespaces, &kvdv1.NamespaceInfo{Name: root, Origin: root, OneSided: true})
 	return errors.New("exists")
 }
 
@@ -65,7 +65,7 @@ func TestRootDoesNotDependOnWhoCameFirst(t *testing.T) {
 		for _, want := range slices.Concat(cases[first:], cases) {
 			location, err := f.Find(auth.NewContext(t.Context(), want.caller), want.root+want.prefix, false)
 			require.NoError(t, err)
-			require.Equal(t, Location{Namespace: meta.DerivedName(want.root), Prefix: want.prefix}, location)
+			require.Equal(t, Location{Namespace: want.root, Prefix: want.prefix}, location)
 		}
 	}
 }

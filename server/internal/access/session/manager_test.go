@@ -100,7 +100,7 @@ func TestRequestLimits(t *testing.T) {
 		SessionId: s.id, Transport: "fake", Regions: make([]uint32, maxRegionsPerRequest+1),
 	})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
-	_, err = m.RotateKeys(s.ctx, &kvdv1.RotateKeysRequest{Namespace: strings.Repeat("x", meta.MaxNamespaceName+1)})
+	_, err = m.RotateKeys(s.ctx, &kvdv1.RotateKeysRequest{Namespace: strings.Repeat("x", meta.MaxURLBytes+1)})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 }
 

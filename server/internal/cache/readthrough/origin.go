@@ -257,7 +257,7 @@ func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error
 // is derived from the cluster's hash seed, and is hashed so that it does not reveal the seed.
 func (s *Service) MarkID(ns *kvdv1.NamespaceInfo) string {
 	sum := sha256.Sum256(fmt.Append(nil, "mark ", s.cfg.Cluster.GetHashSeed(), ns.GetId()))
-	return fmt.Sprintf("%s-%x", ns.GetName(), sum[:8])
+	return fmt.Sprintf("%x", sum[:8])
 }
 
 // OriginFaults describes the origins that this node cannot use at present, by namespace.

@@ -52,7 +52,7 @@ func (c *Client) CreateNamespace(
 			return nil, rpcerr.Invalid("%v", err)
 		}
 		ns.Origin = url
-		ns.Name = cmp.Or(ns.GetName(), DerivedName(url))
+		ns.Name = cmp.Or(ns.GetName(), url)
 	}
 	if err := c.validateNamespace(ns); err != nil {
 		return nil, err
@@ -99,7 +99,9 @@ func (c *Client) CreateNamespace(
 
 func (c *Client) validateNamespace(ns *kvdv1.NamespaceInfo) error {
 	switch name := ns.GetName(); {
-	case !namespaceName.MatchString(name):
+	case len(ns.GetOrigin()) > MaxURLBytes:
+		return rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(ns.GetOrigin()), MaxURLBytes)
+	case !namespaceName.MatchString(name) && !hasURLAsName(ns):
 		return rpcerr.Invalid("invalid namespace name %q: use 1 to 63 lowercase letters, digits and .-_, "+
 			"starting and ending with a letter or digit", name)
 	case ns.GetPlaintextReads() && !ns.GetRequireTls():
@@ -213,7 +215,7 @@ func errExists(have, want *kvdv1.NamespaceInfo) error {
 	const reason = kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
 	switch {
 	case IsUnnamed(want):
-		return rpcerr.New(reason, "%s already has namespace %s", want.GetOrigin(), PreferredName(have))
+		return rpcerr.New(reason, "%s is already cached; see kvctl namespace ls", want.GetOrigin())
 	case have.GetName() == want.GetName() || have.GetAlias() == want.GetName():
 		return rpcerr.New(reason, "namespace %s already exists (ID %d, immutable %t)",
 			want.GetName(), have.GetId(), have.GetImmutable())

@@ -2,35 +2,24 @@ package meta
 
 import (
 	"cmp"
-	"crypto/sha256"
-	"fmt"
-	"path"
-	"regexp"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
-// A namespace that is created for a URL is unnamed: its name is derived from that URL. If an operator
+// A namespace that is created for a URL is unnamed: that URL takes the place of its name, so messages,
+// logs and metrics show it, and clients that race on different nodes create only one. If an operator
 // later creates a namespace with the same origin, the existing one gets that name as an alias, and so
-// keeps its cached data and its tags. Its derived name stays valid, because running clients, grants,
-// metrics and the origin's mark refer to it.
+// keeps its cached data and its tags. The URL remains its name, because running clients and metrics
+// refer to it.
 
-var notInName = regexp.MustCompile(`[^a-z0-9]+`)
+// IsUnnamed reports whether ns is known only by the URL of its origin.
+func IsUnnamed(ns *kvdv1.NamespaceInfo) bool { return ns.GetAlias() == "" && hasURLAsName(ns) }
 
-// DerivedName returns the name of an unnamed namespace. It is deterministic, so that clients that race
-// on different nodes create only one.
-func DerivedName(url string) string {
-	last := notInName.ReplaceAllString(strings.ToLower(path.Base(url)), "-")
-	sum := sha256.Sum256([]byte(url))
-	return strings.TrimLeft(fmt.Sprintf("%.40s-%x", last, sum[:4]), "-")
-}
-
-// IsUnnamed reports whether ns has only the name that is derived from its origin.
-func IsUnnamed(ns *kvdv1.NamespaceInfo) bool {
-	return ns.GetAlias() == "" && ns.GetName() == DerivedName(ns.GetOrigin())
+func hasURLAsName(ns *kvdv1.NamespaceInfo) bool {
+	return objecturl.Is(ns.GetName()) && ns.GetName() == ns.GetOrigin()
 }
 
 // PreferredName returns the name by which users know ns.

@@ -88,10 +88,7 @@ func withinQuota(ns *kvdv1.NamespaceInfo, bytes uint64) int64 {
 	return int64(min(bytes, cmp.Or(ns.GetStorageQuotaBytes(), bytes)))
 }
 
-// MaxNamespaceName is the maximum length of a namespace name, in bytes.
-const MaxNamespaceName = 63
-
-// MaxURLBytes is the length of the longest URL.
+// MaxURLBytes is the length of the longest URL, and so of the longest name of a namespace.
 const MaxURLBytes = 2048
 
 // namespaceName matches valid namespace names.
