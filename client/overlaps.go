@@ -48,8 +48,7 @@ func (c *Client) runJobEverywhere(ctx context.Context, op string, want *kvdv1.Jo
 	others.Wait()
 	job.Overlaps = done
 	if err == nil && overlapErr != nil {
-		return job, fmt.Errorf("%w\nnamespace %s is done; to %s only that one, use its name instead of the URL",
-			overlapErr, c.Namespace(), op)
+		return job, fmt.Errorf("%w\nthe cache of %s is done", overlapErr, c.Origin())
 	}
 	return job, errors.Join(err, overlapErr)
 }
@@ -74,8 +73,7 @@ func runInOverlaps(
 	var failures []error
 	for i, o := range overlaps {
 		if errs[i] != nil {
-			failures = append(failures,
-				fmt.Errorf("namespace %s, which caches %s, may be out of date: %w", o.GetNamespace(), o.GetUrl(), errs[i]))
+			failures = append(failures, fmt.Errorf("the cache of %s may be out of date: %w", o.GetUrl(), errs[i]))
 			continue
 		}
 		done = append(done, Overlap{Namespace: o.GetNamespace(), URL: o.GetUrl(), Job: jobOf(jobs[i])})

@@ -448,7 +448,30 @@ func TestURLRefreshFailsIfAnOverlapDoes(t *testing.T) {
 		err = refresh("file://" + u.root + "/data/train")
 		require.ErrorIs(t, err, client.ErrDenied)
 		require.ErrorContains(t, err, "lacks write permission on namespace wide")
-		require.ErrorContains(t, err, "namespace train is done")
+		require.ErrorContains(t, err, u.url("data/train")+" is done")
 		require.NoError(t, refresh("train"))
+	})
+}
+
+func TestURLTakesThePlaceOfAName(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		const dir = "out/my runs"
+		url := u.url(dir)
+		writer, err := u.job(dir, true, admin.Grant{Namespace: url, Read: true, Write: true})
+		require.NoError(t, err)
+		require.Equal(t, url, writer.Namespace())
+		_, err = writer.Put(u.ctx, []byte("model"), []byte("weights"))
+		require.NoError(t, err)
+		require.NoError(t, writer.Flush(u.ctx, nil, nil))
+		var written float64
+		for _, n := range u.nodes {
+			written += counted(t, n, "kvd_put_bytes_total", url)
+		}
+		require.Positive(t, written, "the metrics have the URL as their label")
+
+		ns, err := u.admin.UpdateNamespace(u.ctx, url, admin.NamespaceUpdate{DirtyLimit: new(uint64(1 << 30))})
+		require.NoError(t, err)
+		require.Equal(t, url, ns.Name)
+		require.ErrorIs(t, u.define(u.url("data"), "data2", false), client.ErrInvalid, "a URL can only name itself")
 	})
 }

@@ -141,7 +141,7 @@ func (c *conn) job(ctx context.Context) error {
 		return errMalformed
 	}
 	if err != nil && ctx.Err() != nil && job.ID != "" {
-		return fmt.Errorf("%s: %w; job %s continues, see kvctl jobs", args.Kind, ctx.Err(), job.ID)
+		return fmt.Errorf("%s: %w; job %s continues, see kvctl jobs URL", args.Kind, ctx.Err(), job.ID)
 	}
 	c.resp.Result = jobFields(job)
 	return err

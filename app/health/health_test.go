@@ -588,7 +588,7 @@ func TestCheck(t *testing.T) {
 			}
 			s.node(1).Listings = []*kvdv1.ListingStatus{failed}
 			s.node(2).Listings = []*kvdv1.ListingStatus{failed}
-		}, Degraded, []want{{Degraded, RefreshFailed, nil, nil, []string{"access denied", `kvctl -n data refresh "t/"`}}}},
+		}, Degraded, []want{{Degraded, RefreshFailed, nil, nil, []string{"access denied", "kvctl -n data refresh t/"}}}},
 		{"manual refresh failed", func(s *fixture) {
 			s.node(1).Listings = []*kvdv1.ListingStatus{{Namespace: "data", RefreshError: "access denied"}}
 		}, Healthy, []want{{Info, RefreshFailed, nil, nil, nil}}},

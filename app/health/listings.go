@@ -40,9 +40,9 @@ func (c *checker) checkListing(l *kvdv1.ListingStatus) {
 		}
 		c.add(level, RefreshFailed, nil, fmt.Sprintf(
 			"%s serves a listing from %s ago, because its refresh failed (%s); to try again, "+
-				"run kvctl -n %s refresh %q",
+				"run kvctl -n %s refresh %s",
 			objecturl.Describe(l.GetNamespace()), formatDuration(age), l.GetRefreshError(),
-			shellword.Quote(l.GetNamespace()), l.GetFailedPrefix()))
+			shellword.Quote(l.GetNamespace()), shellword.Quote(string(l.GetFailedPrefix()))))
 	case period > 0 && age > max(overduePeriods*period, minOverdueAge):
 		c.add(Degraded, ListingOverdue, nil, fmt.Sprintf(
 			"%s serves a listing from %s ago, but should refresh every %s; see kvctl -n %s jobs, "+

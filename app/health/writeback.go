@@ -11,6 +11,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/shellword"
 )
 
 // overdueAge is the age at which a backlog is reported although no upload fails.
@@ -167,29 +169,30 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 	}
 	name := b.GetNamespace()
 	age := time.Duration(b.GetAgeMs()) * time.Millisecond
-	state := fmt.Sprintf("the origin of namespace %s lacks %d changes (%s), the oldest from %s ago",
-		name, b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), formatDuration(age))
+	state := fmt.Sprintf("the origin of %s lacks %d changes (%s), the oldest from %s ago",
+		objecturl.Describe(name), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), formatDuration(age))
 	if b.GetWritersWaiting() {
-		add(Degraded, WritersWaiting, "writers of namespace %s are waiting, because %s: %s",
-			name, WaitCause(b), waitAdvice(b))
+		add(Degraded, WritersWaiting, "writers of %s are waiting, because %s: %s",
+			objecturl.Describe(name), WaitCause(b), waitAdvice(b))
 	}
 	switch reason := b.GetError().GetDetail().GetReason(); {
 	case reason == kvdv1.ErrorDetail_REASON_VALUE_LOST:
 		add(Degraded, ValueLost, "%s", b.GetError().GetMessage())
 	case b.GetLostChanges() > 0:
-		add(Degraded, ValueLost, "namespace %s has lost %s, and holds back others; kvctl -n %[1]s flush names them "+
-			"once the earlier changes are uploaded", name, count(uint64(b.GetLostChanges()), "write"))
+		add(Degraded, ValueLost, "%s has lost %s, and holds back others; kvctl -n %s flush names them "+
+			"once the earlier changes are uploaded",
+			objecturl.Describe(name), count(uint64(b.GetLostChanges()), "write"), shellword.Quote(name))
 	case reason == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
 		add(Degraded, UploadConflict, "%s: %s", state, b.GetError().GetMessage())
 	case b.GetBlocked():
 		add(Degraded, UploadBlocked, "%s: %s", state, b.GetError().GetMessage())
 	case age >= overdueAge:
-		add(Degraded, UploadOverdue, "%s; kvctl -n %s flush shows the progress", state, name)
+		add(Degraded, UploadOverdue, "%s; kvctl -n %s flush shows the progress", state, shellword.Quote(name))
 	}
 	if lacking := b.GetPieces().GetLackingCopies(); lacking > 0 && b.GetLostChanges() == 0 {
-		add(Degraded, LackingCopies, "namespace %s has too few copies of %s that its origin does not have yet; "+
+		add(Degraded, LackingCopies, "%s has too few copies of %s that its origin does not have yet; "+
 			"stop no other node until they are uploaded or copied, which needs a holder and a node with free disk space",
-			name, count(uint64(lacking), "piece"))
+			objecturl.Describe(name), count(uint64(lacking), "piece"))
 	}
 	if b.GetLoss() != nil {
 		add(Degraded, PossibleLoss, "%s", b.GetLoss().GetMessage())
@@ -197,7 +200,7 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 	atLimit := b.GetChanges() > 0 && b.GetBytes() >= b.GetLimitBytes()
 	if atLimit && !b.GetWritersWaiting() && !b.GetBlocked() {
 		add(Info, DirtyLimitReached, "%s, so new writes would wait; to absorb larger bursts, "+
-			"run kvctl namespace set %s --dirty-limit SIZE", state, name)
+			"run kvctl namespace set %s --dirty-limit SIZE", state, shellword.Quote(name))
 	}
 	return reasons
 }
@@ -242,11 +245,12 @@ func waitAdvice(b *kvdv1.Backlog) string {
 	if filledByOpenUploads(b) {
 		return fmt.Sprintf("open files and multipart uploads hold %s; finish or abort them, or run "+
 			"kvctl namespace set %s --storage-quota SIZE (--dirty-limit SIZE if they have not reached a quota)",
-			open, b.GetNamespace())
+			open, shellword.Quote(b.GetNamespace()))
 	}
 	return fmt.Sprintf("%s await upload and %s are being written, with a dirty limit of %s; to absorb more, "+
 		"run kvctl namespace set %s --dirty-limit SIZE, and raise any lower --storage-quota",
-		humanize.IBytes(uint64(b.GetBytes())), open, humanize.IBytes(uint64(b.GetLimitBytes())), b.GetNamespace())
+		humanize.IBytes(uint64(b.GetBytes())), open, humanize.IBytes(uint64(b.GetLimitBytes())),
+		shellword.Quote(b.GetNamespace()))
 }
 
 // filledByOpenUploads reports whether waiting writers have reached the hard limit, mostly because of open

@@ -83,6 +83,22 @@ func diagnose(v *view) []finding {
 	return append(writes, all...)
 }
 
+// subject names the namespace at the start of a sentence.
+func (ns *namespaceView) subject() string {
+	if objecturl.Is(ns.Name) {
+		return ns.Name
+	}
+	return "Namespace " + ns.Name
+}
+
+// describeOrigin names the origin in a sentence that has already named the namespace.
+func (ns *namespaceView) describeOrigin() string {
+	if ns.Name == ns.Origin {
+		return "its origin"
+	}
+	return "origin " + ns.Origin
+}
+
 // diagnoseWrites says what keeps a namespace's writes from its origin, with the reasons of its health.
 func diagnoseWrites(ns *namespaceView) []finding {
 	reasons := health.CheckBacklog(ns.backlog)
@@ -92,17 +108,17 @@ func diagnoseWrites(ns *namespaceView) []finding {
 	f := newFinding(health.Degraded, string(reasons[0].Code), "")
 	switch reasons[0].Code {
 	case health.WritersWaiting:
-		f.Title = "Writers of namespace " + ns.Name + " are waiting, because " + health.WaitCause(ns.backlog)
+		f.Title = "Writers of " + objecturl.Describe(ns.Name) + " are waiting, because " + health.WaitCause(ns.backlog)
 	case health.PossibleLoss:
-		f.Title = "Namespace " + ns.Name + " may have lost writes"
+		f.Title = ns.subject() + " may have lost writes"
 	case health.ValueLost:
-		f.Title = "Namespace " + ns.Name + " has lost writes"
+		f.Title = ns.subject() + " has lost writes"
 	case health.LackingCopies:
-		f.Title = "Writes to namespace " + ns.Name + " have too few copies"
+		f.Title = "Writes to " + objecturl.Describe(ns.Name) + " have too few copies"
 	case health.UploadOverdue:
-		f.Title = "Uploads of namespace " + ns.Name + " to origin " + ns.Origin + " are far behind"
+		f.Title = "Uploads to " + ns.Origin + " are far behind"
 	default:
-		f.Title = "Uploads of namespace " + ns.Name + " to origin " + ns.Origin + " are blocked"
+		f.Title = "Uploads to " + ns.Origin + " are blocked"
 	}
 	for _, r := range reasons {
 		f.Details = append(f.Details, r.Text)
@@ -135,13 +151,14 @@ func diagnoseCluster(r health.Report) []finding {
 
 // diagnoseReads returns the problem of a namespace's origin or, if it has none, a finding for each job.
 func diagnoseReads(ns *namespaceView) (found []finding) {
-	name := "Namespace " + ns.Name
+	name := ns.subject()
 	switch {
 	case ns.OriginErrors > 0:
-		return []finding{newFinding(health.Unavailable, "origin_failing", name+" is getting errors from origin "+ns.Origin,
+		return []finding{newFinding(health.Unavailable, "origin_failing",
+			name+" is getting errors from "+ns.describeOrigin(),
 			"Objects that are not cached may be unreadable. Run kvctl get on one to see the origin's error.")}
 	case ns.originBlocked >= blockedOrigin:
-		return []finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on origin "+ns.Origin,
+		return []finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on "+ns.describeOrigin(),
 			fmt.Sprintf("A request has had no answer for %.0f s. Check the origin and the nodes' route to it.",
 				ns.originBlocked))}
 	}
@@ -207,7 +224,7 @@ func diagnoseMount(ns *namespaceView, r *rankView) finding {
 
 // describeTraffic describes a namespace whose clients do not report how long they wait, unless it is idle.
 func describeTraffic(ns *namespaceView) []finding {
-	name := "Namespace " + ns.Name
+	name := ns.subject()
 	total := ns.readRate()
 	switch {
 	case ns.Rates[flowWritten] > total:
@@ -240,11 +257,11 @@ func findBottleneck(ns *namespaceView) bottleneck {
 	share := func(f flow) string { return fmt.Sprintf("%.0f%% of the bytes", 100*ns.Rates[f]/total) }
 	switch {
 	case total == 0 && ns.originBlocked > 0:
-		return bottleneck{"origin_bound", "origin " + ns.Origin, "No reads have completed recently. Check the origin."}
+		return bottleneck{"origin_bound", ns.describeOrigin(), "No reads have completed recently. Check the origin."}
 	case total == 0:
 		return bottleneck{"kvd_bound", "kvd", "No reads have completed recently. Run kvctl doctor on the job's host."}
 	case ns.Rates[flowOrigin] > originShare*total:
-		return bottleneck{"origin_bound", "origin " + ns.Origin,
+		return bottleneck{"origin_bound", ns.describeOrigin(),
 			share(flowOrigin) + " come from origin " + ns.Origin + ". This is normal in the first epoch, and warming " +
 				"the cache avoids it. If it persists, the dataset does not fit in the cache: add disk space or nodes."}
 	case ns.Rates[flowDisk] > slowShare*total:

@@ -53,7 +53,7 @@ type NamespaceSpec struct {
 // Namespace describes an existing namespace. See [NamespaceSpec] for its settings.
 type Namespace struct {
 	ID         uint32
-	Name       string
+	Name       string // the Origin, unless an operator has chosen one
 	Immutable  bool
 	OneSided   bool
 	DefaultTTL time.Duration
@@ -273,7 +273,7 @@ func (a *Client) dropNamespace(ctx context.Context, name string, force bool) err
 }
 
 func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
-	ns := Namespace{
+	return Namespace{
 		ID:             n.GetId(),
 		Name:           cmp.Or(n.GetAlias(), n.GetName()),
 		Immutable:      n.GetImmutable(),
@@ -292,7 +292,6 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		RequireTLS:     n.GetRequireTls(),
 		PlaintextReads: n.GetPlaintextReads(),
 	}
-	return ns
 }
 
 // RotateResult is the outcome of RotateKeys on one node.

@@ -62,8 +62,8 @@ func sizeText(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 // soon after its command, whose credentials it uses.
 func (s *settings) explainJob(j client.Job, err error) error {
 	if err != nil && j.ID != "" && j.Finished.IsZero() && !s.isLocal() {
-		return fmt.Errorf("%w; the job continues in the cluster: see kvctl jobs, or stop it with kvctl jobs --cancel %s",
-			err, j.ID)
+		return fmt.Errorf("%w; the job continues in the cluster: see %s jobs, or stop it with %[2]s jobs --cancel %s",
+			err, cliflags.Kvctl(s.namespace), j.ID)
 	}
 	return err
 }
@@ -181,8 +181,8 @@ fails if one cannot be. With a namespace's name, only that one is.`,
 		j, err := c.Refresh(ctx, prefix, opts)
 		bar.finish()
 		for _, o := range j.Overlaps {
-			fmt.Fprintf(cmd.ErrOrStderr(), "also refreshed %s%s in namespace %s: %s\n",
-				o.URL, o.Job.Prefix, o.Namespace, changesText(o.Job))
+			fmt.Fprintf(cmd.ErrOrStderr(), "also refreshed %s%s for its other users: %s\n",
+				o.URL, o.Job.Prefix, changesText(o.Job))
 		}
 		if err != nil {
 			return s.explainJob(j, err)
@@ -221,8 +221,8 @@ With a URL, the objects are also evicted from every read-only namespace that ove
 		total := r.Objects
 		for _, o := range r.Overlaps {
 			total += o.Job.Objects
-			fmt.Fprintf(cmd.ErrOrStderr(), "also evicted %s of %s%s from namespace %s\n",
-				plural(uint64(o.Job.Objects), "object"), o.URL, o.Job.Prefix, o.Namespace)
+			fmt.Fprintf(cmd.ErrOrStderr(), "also evicted %s of %s%s for its other users\n",
+				plural(uint64(o.Job.Objects), "object"), o.URL, o.Job.Prefix)
 		}
 		if err != nil {
 			return s.explainJob(r, err)

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/shellword"
 )
 
@@ -40,7 +41,7 @@ recovery or restore may have lost some. The error names the files and the kvctl 
 			return usagef("--wait %v: must not be negative", wait)
 		}
 		if c.Origin() == "" {
-			return usagef("flush: namespace %s has no bucket; name a URL", s.namespace)
+			return usagef("flush: %s has no bucket; name a URL", objecturl.Describe(s.namespace))
 		}
 		if wait > 0 {
 			var cancel context.CancelFunc
@@ -75,8 +76,9 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 	}
 	if p.left.Replaced > 0 {
 		fmt.Fprintf(cmd.ErrOrStderr(),
-			"note: namespace %s has so far replaced %s that other programs wrote, most recently %s\n",
-			s.namespace, plural(uint64(p.left.Replaced), "object"), printableKey([]byte(p.left.LastReplaced)))
+			"note: %s has so far replaced %s that other programs wrote, most recently %s\n",
+			objecturl.Describe(s.namespace), plural(uint64(p.left.Replaced), "object"),
+			printableKey([]byte(p.left.LastReplaced)))
 	}
 	result := map[string]any{"origin": url, "changes": p.first.Changes, "bytes": p.first.Bytes}
 	if p.first.Changes == 0 {
@@ -123,8 +125,9 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 	backlogs, _ := a.Backlogs(ctx) // the warning is a courtesy
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
 		if b := backlogs[name]; b.Changes > 0 {
-			fmt.Fprintf(out, "warning: the bucket of namespace %s lacks %s; "+
-				"run kvctl -n %[1]s flush before you stop the other nodes\n", name, backlogText(b))
+			fmt.Fprintf(out, "warning: the bucket of %s lacks %s; "+
+				"run kvctl -n %s flush before you stop the other nodes\n",
+				objecturl.Describe(name), backlogText(b), shellword.Quote(name))
 		}
 	}
 }
@@ -184,7 +187,7 @@ Requires permission to write.`,
 			}
 			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				if c.Origin() == "" {
-					return usagef("resolve: namespace %s uploads nothing; name a writable URL", s.namespace)
+					return usagef("resolve: %s uploads nothing; name a writable URL", objecturl.Describe(s.namespace))
 				}
 				if rollback {
 					return s.rollBack(ctx, cmd, c, yes)

@@ -152,7 +152,7 @@ func (f *writableFinder) invalidate(ctx context.Context, o *Object) {
 func (f *writableFinder) lost(o *Object) error {
 	if source := o.Manifest.OriginKey; source != "" {
 		return fmt.Errorf("get %q: %w: it is a copy of %q, which was changed outside kvd before the bucket had copied it; "+
-			"kvctl flush shows what to do", o.Key, conn.ErrChanged, source)
+			"kvctl flush URL shows what to do", o.Key, conn.ErrChanged, source)
 	}
 	if o.Manifest.Cached() {
 		return f.origin.lost(o)

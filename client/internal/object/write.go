@@ -97,7 +97,7 @@ func (ns *Namespace) checkDelete(key []byte) error {
 	case ns.Writable():
 		return ns.Info().CheckKey(key)
 	case ns.origin.fixed != nil:
-		return fmt.Errorf("%w: revision %s is read-only; write to the namespace without naming a revision",
+		return fmt.Errorf("%w: revision %s is read-only; write without naming a revision",
 			conn.ErrInvalid, ns.origin.fixed.ID)
 	}
 	return fmt.Errorf("%w: this is a read-only cache of %s; to write, open the URL of a directory with --writable, "+

@@ -41,8 +41,9 @@ func (ns *Namespace) Backlog(ctx context.Context) (conn.Backlog, error) {
 func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(conn.Backlog)) error {
 	namespace := ns.Info()
 	if namespace.Timeline != nil && !namespace.WritesBack {
-		return fmt.Errorf("flush: %w: namespace %s is not the writable one that the client first opened, and writes "+
-			"may have been lost; restart the job from its last complete checkpoint", conn.ErrFenced, namespace.Name)
+		return fmt.Errorf("flush: %w: %s is not the writable one that the client first opened, and writes "+
+			"may have been lost; restart the job from its last complete checkpoint",
+			conn.ErrFenced, objecturl.Describe(namespace.Name))
 	}
 	if !ns.hasQueue() {
 		return nil
@@ -126,7 +127,7 @@ func (ns *Namespace) Resolve(ctx context.Context, key []byte, r kvdv1.ResolveReq
 		return err
 	})
 	if err == nil && !resp.GetFound() {
-		return fmt.Errorf("resolve %q: %w: the key has no change to upload; kvctl flush shows which key is blocked",
+		return fmt.Errorf("resolve %q: %w: the key has no change to upload; kvctl flush URL shows which key is blocked",
 			key, conn.ErrNotFound)
 	}
 	return err
@@ -181,7 +182,8 @@ func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
 		case err != nil, plan.GetDone():
 			return err
 		case plan.GetChanges() == 0:
-			return fmt.Errorf("roll back: %w: no change is lost any longer; kvctl flush shows what is left", write.ErrConflict)
+			return fmt.Errorf("roll back: %w: no change is lost any longer; kvctl flush URL shows what is left",
+				write.ErrConflict)
 		case plan.GetFrom() != r.from, plan.GetThrough() != r.through:
 			return fmt.Errorf("roll back: %w: the changes to discard are no longer those of the plan; make a new one",
 				write.ErrConflict)

@@ -781,7 +781,7 @@ class Client:
             args["bytes_per_second"] = operator.index(bytes_per_second)
         job = self._run_job(prefix, args, self._scope, progress, timeout)
         if not job.total_objects:
-            raise NotFoundError(f"no keys start with {prefix!r} in namespace {self.namespace!r}")
+            raise NotFoundError(f"no keys start with {prefix!r} in {self.namespace!r}")
         return job
 
     def stats(self) -> Stats:
@@ -915,7 +915,7 @@ class Client:
 @functools.lru_cache(maxsize=64)  # so that walking a tree does not warn once per directory
 def warn_of_skipped_names(namespace: str, count: int, example: str) -> None:
     if count:
-        message = "the listing of namespace %r omits %d names that kvd cannot serve, such as %s"
+        message = "the listing of %r omits %d names that kvd cannot serve, such as %s"
         log.warning(message, namespace, count, example)
 
 

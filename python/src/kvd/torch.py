@@ -150,7 +150,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             self._outages.run(_check_unambiguous, source)
         self._use(self._outages.run(self._select, source))
         if isinstance(keys, str | bytes) and not source:
-            raise NotFoundError(f"no keys start with {keys!r} in namespace {client.namespace!r}")
+            raise NotFoundError(f"no keys start with {keys!r} in {client.namespace!r}")
 
     def _open_prefix(self, client: Client, prefix: bytes) -> Source:
         if not client.origin:
@@ -326,7 +326,7 @@ def _check_complete(listing: Listing, skip_invalid: bool) -> None:
     count, example = listing.skipped["count"], listing.skipped["example"]
     if count and not skip_invalid:
         raise InvalidError(
-            f"{decode_key(listing.prefix)!r} in namespace {namespace!r} has {count} names that kvd "
+            f"{decode_key(listing.prefix)!r} in {namespace!r} has {count} names that kvd "
             f"cannot serve, such as {example}; fix them and refresh the listing, or pass "
             "skip_invalid=True to do without them"
         )
@@ -431,7 +431,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     def _select(self, source: Source) -> Source:
         is_valid_file = self._is_valid_file or (lambda key: key.lower().endswith(self.extensions))
         images = Images(source, self._prefix, None if self._all_files else is_valid_file)
-        where = f"{self.root!r} of namespace {source.client.namespace!r}"
+        where = f"{self.root!r} of {source.client.namespace!r}"
         if not images.class_sizes:
             raise FileNotFoundError(f"found no class directories in {where}")
         empty = [name for name, size in images.class_sizes.items() if not size]

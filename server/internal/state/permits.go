@@ -276,11 +276,11 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	case s.cfg.Meta.Group.Status().Leader != 0:
 		return permitResult{outage: outage, err: err}
 	}
-	// The bucket is reachable, but there is no leader to record in it that the namespace has writes
+	// The bucket is reachable, but there is no leader to record in it that there are writes to upload
 	// to upload. Refuse writes until there is one. If this cluster accepted them and then failed,
 	// its replacement would not report that they were lost.
 	return permitResult{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-		"no server has recorded in state %s that the namespace has writes: %s; see kvctl cluster health",
+		"no server has recorded in state %s that there are writes to upload: %s; see kvctl cluster health",
 		s.cfg.name(), rpcerr.Item(err).GetMessage())}
 }
 

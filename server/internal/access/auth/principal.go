@@ -8,6 +8,7 @@ import (
 	"fmt"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -124,7 +125,7 @@ func (p Principal) RequireOperator() error {
 }
 
 func (p Principal) errLacks(want meta.Right, name string) error {
-	return denied("%v lacks %v permission on namespace %s", p, want, name)
+	return denied("%v lacks %v permission on %s", p, want, objecturl.Describe(name))
 }
 
 // RequireAnywhere fails with REASON_DENIED unless p has the wanted access right in at least one
@@ -157,7 +158,7 @@ func (p Principal) AuthorizeID(
 	} else if p.Allows(meta.RightRead|meta.RightWrite, ns) {
 		return nil, p.errLacks(want, meta.PreferredName(ns))
 	}
-	return nil, denied("%v lacks %v permission on the namespace with ID %d", p, want, id)
+	return nil, denied("%v lacks %v permission on the requested data", p, want)
 }
 
 // AuthorizeName returns the named namespace if p may access it. An empty name selects the default
@@ -184,7 +185,7 @@ func (p Principal) AuthorizeName(
 // CheckTLS fails with REASON_DENIED if ns requires TLS and p is not using it.
 func (p Principal) CheckTLS(ns *kvdv1.NamespaceInfo) error {
 	if ns.GetRequireTls() && !p.Secure {
-		return denied("namespace %s requires TLS; configure the client with the cluster's CA", ns.GetName())
+		return denied("%s requires TLS; configure the client with the cluster's CA", objecturl.Describe(ns.GetName()))
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -247,8 +248,8 @@ func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error
 	defer cancel()
 	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
-			"node %d: %v; namespace %s exists but may be unable to upload, so drop it and create it again",
-			s.cfg.NodeID, err, ns.GetName())
+			"node %d: %v; %s exists but may be unable to upload, so drop it and create it again",
+			s.cfg.NodeID, err, objecturl.Describe(ns.GetName()))
 	}
 	return nil
 }

@@ -16,8 +16,8 @@ import (
 
 // errUncompared does not name the other origin, which may be another tenant's.
 var errUncompared = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, time.Second,
-	"the check for an overlap with another writable namespace timed out; "+
-		"try again, or see the node's log for that namespace")
+	"the check for an overlap with another written URL timed out; "+
+		"try again, or see the node's log for that URL")
 
 // FindAlias returns a writable namespace from the list all whose origin shares objects with the
 // origin of the new namespace ns, or nil if there is none. It detects overlaps that the origins'

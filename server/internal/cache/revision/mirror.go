@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -51,7 +52,7 @@ func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) 
 	c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId())
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"the node has not yet received the catalog of namespace %s; see kvctl cluster health", ns.GetName())
+			"the node has not yet received the catalog of %s; see kvctl cluster health", objecturl.Describe(ns.GetName()))
 	}
 	s.mirrorReads.record(ns.GetName())
 	if c.Head.Edition < req.GetMinEdition() {

@@ -108,7 +108,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 		}
 		if !hasRoomFor(c, want) {
 			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
-				"too many jobs are running to start one for %s%s; see kvctl jobs", ns.GetOrigin(), want.Prefix)
+				"too many jobs are running to start one for %s%s; see kvctl jobs URL", ns.GetOrigin(), want.Prefix)
 		}
 		j = s.add(c, want, attempt, watermark)
 		return nil

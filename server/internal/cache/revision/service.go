@@ -234,7 +234,7 @@ func (s *Service) CancelJob(ctx context.Context, req *kvdv1.CancelJobRequest) (*
 	return &kvdv1.CancelJobResponse{}, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) error {
 		j := c.Job(req.GetId())
 		if j == nil {
-			return rpcerr.Invalid("job %016x does not exist; see kvctl jobs", req.GetId())
+			return rpcerr.Invalid("job %016x does not exist; see kvctl jobs URL", req.GetId())
 		}
 		if j.FinishedUnixMs == 0 {
 			s.end(c, j, rpcerr.New(kvdv1.ErrorDetail_REASON_JOB_CANCELED, "job %016x was canceled", j.Id))

@@ -156,7 +156,7 @@ func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending
 		case upToDate && (c.Err == nil || slices.Contains(lost, pieces[i].GetFirstChunk())):
 			c.Err = rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
 				"the value was lost: no node that answers has an intact copy of its chunk %d; "+
-					"kvctl flush names the lost files, and the remedy", c.Index)
+					"kvctl flush URL names the lost files, and the remedy", c.Index)
 		default:
 			cause := cmp.Or(c.Err, err, errors.New("they keep changing"))
 			c.Err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,

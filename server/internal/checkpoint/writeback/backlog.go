@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
@@ -177,7 +178,8 @@ func (s *Service) addUploadStatus(
 		return nil, rpcerr.NoReplica(r.Number)
 	case s.cfg.Namespaces.Dropped(ns.GetId()):
 		// Dropping a namespace empties its queue without uploading the changes.
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "namespace %s was dropped", ns.GetName())
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "%s was dropped",
+			objecturl.Describe(ns.GetName()))
 	}
 	b.OpenBytes = r.Usage(ns.GetId()).OpenBytes
 	b.WritersWaiting = s.claims.writersWaiting(ns.GetId())

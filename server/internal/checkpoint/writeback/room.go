@@ -8,6 +8,8 @@ import (
 	"github.com/dustin/go-humanize"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/kv"
@@ -196,9 +198,9 @@ func formatBytes(n int64) string { return humanize.IBytes(uint64(n)) }
 
 func errHardLimit(ns *kvdv1.NamespaceInfo, needed, limit int64) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-		"the unfinished writes and multipart uploads of namespace %s need at least %s, but may take only %s; "+
+		"the unfinished writes and multipart uploads of %s need at least %s, but may take only %s; "+
 			"write less at a time, or run %s",
-		ns.GetName(), formatBytes(needed), formatBytes(limit), meta.RaiseCommand(ns, limit))
+		objecturl.Describe(ns.GetName()), formatBytes(needed), formatBytes(limit), meta.RaiseCommand(ns, limit))
 }
 
 // errNoRoom returns the retryable error for a write that must wait for room. The message says which
@@ -215,7 +217,7 @@ func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string
 	}
 	usage := fmt.Sprintf("%s that %s does not have yet and %s of unfinished writes",
 		formatBytes(r.dirty), ns.GetOrigin(), formatBytes(r.open))
-	advice := fmt.Sprintf("kvctl -n %s flush shows the uploads' progress", ns.GetName())
+	advice := fmt.Sprintf("kvctl -n %s flush shows the uploads' progress", shellword.Quote(ns.GetName()))
 	switch {
 	case c.Bytes > r.hardLimit-r.open:
 		// The space reserved for values that clients are still sending leaves too little for this
@@ -226,6 +228,6 @@ func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string
 		advice = "its uploads are blocked: " + blockedReason
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY_LIMIT, dirtyRetryDelay,
-		"namespace %s has %s, and its %s is %s; %s; to raise the limit, run %s",
-		ns.GetName(), usage, limitName, formatBytes(limit), advice, meta.RaiseCommand(ns, limit))
+		"%s has %s, and its %s is %s; %s; to raise the limit, run %s",
+		objecturl.Describe(ns.GetName()), usage, limitName, formatBytes(limit), advice, meta.RaiseCommand(ns, limit))
 }

@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
@@ -222,7 +223,7 @@ func errExists(have, want *kvdv1.NamespaceInfo) error {
 	}
 	return rpcerr.New(reason, "%s is already cached with other settings for TLS or one-sided reads, which cannot "+
 		"change; omit those, or first discard its cache and tags with kvctl namespace drop %s",
-		have.GetOrigin(), have.GetName())
+		have.GetOrigin(), shellword.Quote(have.GetName()))
 }
 
 // proposeCreation proposes the creation of ns. It first checks that the origin of ns does not

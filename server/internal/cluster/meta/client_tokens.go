@@ -51,7 +51,7 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 	}
 	for _, g := range req.GetGrants() {
 		if rightsOf(g) == 0 {
-			return rpcerr.Invalid("grant for namespace %s has no rights; specify read, write or admin", g.GetNamespace())
+			return rpcerr.Invalid("grant for %s has no rights; specify read, write or admin", g.GetNamespace())
 		}
 	}
 	return checkGrants(req.GetGrants())

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -69,7 +70,7 @@ func RaiseCommand(ns *kvdv1.NamespaceInfo, limit int64) string {
 	if uint64(limit) == ns.GetStorageQuotaBytes() {
 		flag = "storage-quota"
 	}
-	return fmt.Sprintf("kvctl namespace set %s --%s SIZE", ns.GetName(), flag)
+	return fmt.Sprintf("kvctl namespace set %s --%s SIZE", shellword.Quote(ns.GetName()), flag)
 }
 
 // defaultDirtyLimit also counts nodes that are down or draining, so that a restart does not lower the

@@ -9,6 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
@@ -44,8 +45,8 @@ func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
 		return err
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
-		"%s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
-		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
+		"%s lacks %d changes (%s); run kvctl -n %s flush first, or add --force to lose them",
+		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), shellword.Quote(ns.GetName()))
 }
 
 // LastRollback returns the number of a writable namespace's latest rollback, or zero. The read is

@@ -176,8 +176,7 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 	}
 	switch {
 	case op.GetExpiresUnixMs() != 0:
-		return rpcerr.Invalid("values in namespace %s cannot expire, because %s keeps them; omit the TTL",
-			ns.GetName(), ns.GetOrigin())
+		return rpcerr.Invalid("values cannot expire, because %s keeps them; omit the TTL", ns.GetOrigin())
 	case len(op.GetSourceKey()) > layout.MaxKeySize:
 		return rpcerr.Invalid("the source of a copy has a key of %d bytes", len(op.GetSourceKey()))
 	case bytes.HasSuffix(op.GetKey(), []byte("/")) && len(op.GetValue()) > 0:
