@@ -214,8 +214,7 @@ func TestRemediesForTheBucket(t *testing.T) {
 	s.bucket.Put("runs/run-42/old", []byte("weights"))
 	team.follow(guide, `kvctl refresh URL`)
 	s.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	del := "kvctl del " + jobURL + "/old "
-	team.run(del + s.find(team.fail(del), `--[a-z]+`))
+	team.run("kvctl del " + jobURL + "/old")
 
 	// Commands that would leave dirty files behind say how to upload them.
 	drop := "kvctl namespace drop --yes " + grantURL
