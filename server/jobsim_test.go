@@ -85,6 +85,7 @@ func TestJobSimulationRegressions(t *testing.T) {
 		{"LostLogStopsAnotherJob", newScenario(62), false},
 		{"FlushSucceedsAfterARollback", newScenario(25), false},
 		{"AcknowledgementHidesAnotherJobsLoss", newScenario(13), false},
+		{"LossHidesAnEarlierConflict", newScenario(163), false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if !c.short {

@@ -331,11 +331,19 @@ func (u *uploader) expediteEarlier(earlier []uint64) error {
 	for _, c := range heldUp.Discarded {
 		if _, found := slices.BinarySearch(earlier, c.Index); found {
 			return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
-				"an earlier change of %q must reach the origin first, but is blocked; run kvctl flush %s to see why",
-				layout.WriteBackName(c.Key), shellword.Quote(u.url+string(c.Directory)))
+				"an earlier change of %q must reach the origin first, but is blocked: %s",
+				layout.WriteBackName(c.Key), u.whyBlocked(c))
 		}
 	}
 	return nil
+}
+
+// whyBlocked returns the failure that holds up a change, with its remedy. A flush might report a later
+// loss instead.
+func (u *uploader) whyBlocked(c *kvdv1.Change) string {
+	b := &kvdv1.Backlog{Through: c.Index}
+	u.describe(b, string(c.Directory))
+	return cmp.Or(b.GetError().GetMessage(), "see kvctl flush "+shellword.Quote(u.url+string(c.Directory)))
 }
 
 // watchLosses rolls back a directory's lost changes once the oldest has counted as lost for the time

@@ -268,3 +268,31 @@ func TestUnattendedRollbackOfTiedDirectories(t *testing.T) {
 		require.Empty(w.t, w.contents())
 	})
 }
+
+func TestLossDoesNotHideAnEarlierConflict(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.elect()
+		w.put("latest", "first")
+		w.settle()
+		w.outside("latest", "theirs")
+		w.setFault(func(string, string) error { return origin.ErrUnavailable })
+		w.put("latest", "second", w.ifCurrent)
+		w.putLarge("data", "weights", "")
+		w.put("latest", "third")
+		w.setDown("weights", true)
+		pass(health.DeadAfter / 2)
+		w.setFault(nil)
+		w.settle()
+
+		conflict := w.backlog().Error
+		require.Equal(w.t, kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, conflict.Detail.Reason)
+		_, err := w.uploader.rollBack(w.t.Context(), w.planRollback())
+		require.ErrorContains(w.t, err, conflict.Message)
+
+		require.NoError(w.t, w.overwrite("latest"))
+		w.settle()
+		require.Equal(w.t, kvdv1.ErrorDetail_REASON_VALUE_LOST, w.backlog().Error.Detail.Reason)
+		require.True(w.t, w.rollBack(w.planRollback()).Done)
+		require.Equal(w.t, map[string]string{"latest": "second"}, w.contents())
+	})
+}

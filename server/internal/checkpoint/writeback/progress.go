@@ -61,8 +61,9 @@ func (u *uploader) addProgress(
 // addFailure adds to b the first failure among some tasks and lost changes, both in order.
 func (u *uploader) addFailure(b *kvdv1.Backlog, tasks []*task, lost []*kvdv1.Change) {
 	// A loss makes a waiting flush give up. It is withheld while earlier changes are still being
-	// uploaded, so that the flush waits for everything that can be saved.
-	if len(lost) > 0 && !progressesBefore(tasks, lost[0].Index) {
+	// uploaded, so that the flush waits for everything that can be saved. An earlier conflict comes
+	// first too, because a rollback may have to wait until that is resolved.
+	if len(lost) > 0 && !progressesBefore(tasks, lost[0].Index) && !conflictsBefore(tasks, lost[0].Index) {
 		b.BlockedKey = layout.WriteBackName(lost[0].Key)
 		b.Error = rpcerr.Item(u.lossError(lost))
 	}
@@ -83,6 +84,14 @@ func (u *uploader) addFailure(b *kvdv1.Backlog, tasks []*task, lost []*kvdv1.Cha
 func progressesBefore(tasks []*task, index uint64) bool {
 	isFailing := func(t *task) bool { return t.index < index && t.failure.Load() != nil }
 	return len(tasks) > 0 && tasks[0].index < index && !slices.ContainsFunc(tasks, isFailing)
+}
+
+// conflictsBefore reports whether one of the tasks precedes a log index, and has met a conflict.
+func conflictsBefore(tasks []*task, index uint64) bool {
+	return slices.ContainsFunc(tasks, func(t *task) bool {
+		f := t.failure.Load()
+		return t.index < index && f != nil && f.err.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT
+	})
 }
 
 // blocker follows the oldest predecessors of a change, and returns the change at which they end,
