@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -169,5 +170,23 @@ func TestRevisionFileConcernsOnlyItsReader(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrInvalid)
 		_, err = data.AtFile(ctx, bytes.NewReader(file.Bytes()[:file.Len()-1]))
 		require.ErrorIs(t, err, client.ErrInvalid)
+	})
+}
+
+func TestWritesElsewhereDoNotOutdateARevision(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		readers := map[bool]*client.Client{false: u.mustOpen("out/a"), true: u.mustOpen("out/b")}
+		for _, reader := range readers {
+			mustAt(t, reader, "")
+		}
+		writer, err := u.open("out/b", true)
+		require.NoError(t, err)
+		_, err = writer.Put(u.ctx, []byte("model"), nil)
+		require.NoError(t, err)
+		for want, reader := range readers {
+			unlisted, err := frontend.HasUnlistedWrites(u.ctx, reader)
+			require.NoError(t, err)
+			require.Equal(t, want, unlisted)
+		}
 	})
 }

@@ -29,7 +29,9 @@ type Store struct {
 }
 
 // At is like [client.Client.At], but the name may also be that of a file.
-func (s Store) At(ctx context.Context, c *client.Client, name string, opts ...client.ReadOption) (*client.Client, error) {
+func (s Store) At(
+	ctx context.Context, c *client.Client, name string, opts ...client.ReadOption,
+) (*client.Client, error) {
 	if !Is(name) {
 		return c.At(ctx, name, opts...)
 	}

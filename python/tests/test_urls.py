@@ -208,6 +208,16 @@ def test_reader_sees_the_writers_of_its_host(no_cluster, origin, key, write):
         assert reader.get("out/model") == b"last"
 
 
+def test_listing_shows_the_writes_that_a_tag_hides(origin, key, write):
+    write({"a": b"", "sub/b": b""})
+    url = f"file://{origin}/{key}"
+    with kvd.Client(url) as reader, kvd.Client(f"{url}/sub", writable=True) as writer:
+        reader.tag("v1")
+        writer.put("c", b"")
+        assert [info.key for info in reader.list()] == ["a", "sub/b", "sub/c"]
+        assert [info.key for info in reader.at("v1").list()] == ["a", "sub/b"]
+
+
 def test_tag_must_cover_the_url(no_cluster, origin, key, write):
     write({"a": b"", "sub/b": b""})
     with kvd.Client(f"file://{origin}/{key}") as client:
