@@ -38,6 +38,7 @@ class ReadAhead:
         self._max_bytes = max_bytes
         self._sample_size = 0  # the mean of the latest response, if there has been one
         self._depth = 1
+        self._offset = 0
         self._requests: deque[Request] = deque()
         self.expect(np.empty(0, np.int64), share=1)
 
@@ -75,7 +76,7 @@ class ReadAhead:
     def _seek(self, offset: int) -> None:
         while self._requests:
             self._requests.pop().connection.close()
-        self._offset: int = offset
+        self._offset = offset
         self._requested = offset  # the end of the last request
         self._ready: list[Sample] = []
         self._selected: list[Any] = []
