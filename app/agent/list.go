@@ -63,7 +63,8 @@ func (c *conn) writeOrder(ctx context.Context) error {
 	for key := range strings.SplitSeq(string(c.req.field(1)), "\x00") {
 		wanted[key] = true
 	}
-	items, _, err := frontend.ListInWriteOrder(ctx, c.client, c.req.field(0), func(key []byte) bool { return wanted[string(key)] })
+	isWanted := func(key []byte) bool { return wanted[string(key)] }
+	items, _, err := frontend.ListInWriteOrder(ctx, c.client, c.req.field(0), isWanted)
 	if err != nil {
 		return err
 	}
