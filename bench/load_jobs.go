@@ -15,7 +15,7 @@ import (
 
 const (
 	sharingJobs  = 8
-	filesPerJob  = 30
+	filesPerJob  = 100
 	backlogFiles = 10_000
 	timedSaves   = 11
 
@@ -58,7 +58,7 @@ func (o *loadBench) measureJobs(ctx context.Context) {
 		if err != nil {
 			return err
 		}
-		err = q.run(ctx, "backlog/", func(job *client.Client) error { return putFiles(ctx, job, 0, backlogFiles) })
+		err = q.run(ctx, "backlog/", func(job *client.Client) error { return fillBacklog(ctx, job) })
 		if err != nil {
 			return err
 		}
@@ -95,6 +95,20 @@ func putFiles(ctx context.Context, job *client.Client, first, end int) error {
 		}
 	}
 	return nil
+}
+
+// fillBacklog writes small files until backlogFiles of them await upload.
+func fillBacklog(ctx context.Context, job *client.Client) error {
+	const step = 100
+	for first := 0; ; first += step {
+		if err := putFiles(ctx, job, first, first+step); err != nil {
+			return err
+		}
+		backlog, err := job.Backlog(ctx)
+		if err != nil || backlog.Changes >= backlogFiles {
+			return err
+		}
+	}
 }
 
 // flush flushes a job, and checks that the origin has its first files.

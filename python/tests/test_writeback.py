@@ -1,5 +1,7 @@
 """Namespaces that write back to their origin."""
 
+import re
+
 import fsspec
 import pytest
 
@@ -102,6 +104,32 @@ def test_fsspec_keeps_the_order_of_writes(runs, monkeypatch):
     fs.rm(f"{root}/done", recursive=True)
     assert calls[6:] == ["done/.metadata", "done/a", "done/b"]
     assert not any(runs.list())
+
+
+def test_front_ends_declare_directories(cluster, runs, write, origin, key):
+    root = f"file://{origin}/{key}"
+    write({"stuck/taken/file": b"theirs"})
+    with kvd.Client(f"{root}/stuck", writable=True) as stuck:
+        stuck.put("taken", b"x")
+        with pytest.raises(kvd.OriginConflictError):
+            stuck.flush()
+
+    with kvd.Client(f"{root}/client", writable=True) as client:
+        client.put("step/model", b"x")
+    fs = fsspec.filesystem("kvd", writable=f"{root}/fsspec", skip_instance_cache=True)
+    fs.pipe_file(f"{root}/fsspec/step/model", b"x")
+    cluster.kvctl("-n", f"{root}/kvctl", "put", "--writable", "step/model", "x")
+    for job in "client", "fsspec", "kvctl":
+        runs.flush(f"{job}/")
+        assert (origin / key / job / "step/model").exists()
+    assert re.search(f"{key}/stuck/ .* blocked .*taken", cluster.kvctl("status"))
+
+    # The directory of a file's URL is not that of the job, so this write waits for all others.
+    cluster.kvctl("put", "--writable", f"{root}/derived/step/model", "x")
+    with pytest.raises(kvd.OriginConflictError, match="taken"):
+        runs.flush("derived/")
+    cluster.kvctl("-n", runs.namespace, "resolve", "stuck/taken", "--discard")
+    runs.flush()
 
 
 def test_conflict(cluster, runs, write, origin, key):

@@ -16,8 +16,9 @@ import (
 const (
 	learnInterval      = time.Second
 	learnRetryInterval = 10 * time.Second
-	// learnConcurrency is the number of keys that are looked up in the origin at a time.
-	learnConcurrency = 16
+	// learnConcurrency is the number of keys that are looked up in the origin at a time, for all
+	// jobs together. A key that is known to be absent takes one request to upload instead of two.
+	learnConcurrency = 64
 )
 
 // learn runs until ctx is done. For each queued write whose key has no known state in the origin,
