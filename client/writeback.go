@@ -15,6 +15,10 @@ import (
 // without this cluster, unless that is known to be older. Keys must be relative paths, and values cannot
 // expire. At the namespace's dirty limit, writes wait for the origin and then fail with [ErrDirtyLimit].
 // The Client logs a warning once a minute while its writes wait, or while uploads are blocked.
+//
+// A Client that opens a URL declares that as its directory. Changes are ordered only if the directory of one
+// writer contains that of the other, so open one that has all of a job's checkpoints, and no other job's.
+// A new value above 1 MiB begins when its [Writer] is created, so create a completion file of that size last.
 func (c *Client) WritesBack() bool { return c.objects.WritesBack() }
 
 // A Timeline identifies the history of a namespace that [Client.WritesBack], as of when a Client was

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 
@@ -57,6 +58,11 @@ func TestConflictHoldsUpOnlyOverlappingDirectories(t *testing.T) {
 		require.Equal(t, []string{"b/after", "b/before"}, w.names("b/"), "neither is dirty")
 		require.False(t, w.info("b/after").Dirty)
 		require.True(t, w.info("a/eval/filler").Dirty)
+		_, err = other.Refresh(w.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		unlisted, err := frontend.HasUnlistedWrites(w.ctx, other)
+		require.NoError(t, err)
+		require.False(t, unlisted)
 
 		report, err := w.admin.Report(w.ctx)
 		require.NoError(t, err)

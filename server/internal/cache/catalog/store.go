@@ -191,14 +191,14 @@ func (c Catalog) CheckSize() error {
 	return nil
 }
 
-// Watermark returns the Raft log index up to which a namespace's writes have been uploaded to its
-// origin, or zero if the namespace is not writable.
-func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64, error) {
+// Watermarks returns the Raft log indexes up to which a namespace's writes have been uploaded to its
+// origin, or nil if the namespace is not writable.
+func (s *Store) Watermarks(ctx context.Context, ns *kvdv1.NamespaceInfo) (layout.Watermarks, error) {
 	if !ns.HasQueue() {
-		return 0, nil
+		return nil, nil
 	}
 	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: layout.WatermarkKey(ns.GetId())})
-	return layout.DecodeWatermark(stored.GetValue()), err
+	return stored.GetValue(), err
 }
 
 // Deleted reports whether the cluster records that a client has deleted a key of a writable

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -88,7 +89,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 		// that a revision never mixes two snapshots.
 		want.Prefix = nil
 	}
-	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
+	watermarks, err := s.cfg.Catalogs.Watermarks(ctx, ns)
 	if err != nil {
 		return nil, err
 	}
@@ -110,7 +111,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
 				"too many jobs are running to start one for %s%s; see kvctl jobs URL", ns.GetOrigin(), want.Prefix)
 		}
-		j = s.add(c, want, attempt, watermark)
+		j = s.add(c, want, attempt, watermarks)
 		return nil
 	})
 	if err != nil {
@@ -178,7 +179,7 @@ func (s *Service) requesterOf(j *kvdv1.Job) *origin.Requester {
 }
 
 // add appends a new job to c, assigned to this node under the given attempt ID, and returns it.
-func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uint64) *kvdv1.Job {
+func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt uint64, watermarks layout.Watermarks) *kvdv1.Job {
 	j := &kvdv1.Job{
 		Id:             want.Id,
 		Kind:           want.Kind,
@@ -188,7 +189,7 @@ func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uin
 		Order:          c.Next(),
 		Node:           s.cfg.NodeID,
 		Attempt:        attempt,
-		Watermark:      watermark,
+		Watermark:      watermarks.Under(want.Prefix),
 		StartedUnixMs:  s.cfg.Clock.Now().UnixMilli(),
 	}
 	if revision := boundRevision(want); revision != "" {

@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -106,7 +107,7 @@ func (s *Service) supervise(
 		attempts[attempt] = true
 		return attempt
 	}
-	var watermark uint64
+	var watermarks layout.Watermarks
 	var requester *origin.Requester
 	if s.cfg.Requesters != nil {
 		requester = s.cfg.Requesters.Using(ns.GetOrigin())
@@ -126,11 +127,11 @@ func (s *Service) supervise(
 			}
 		}
 		if hasCredentials && isFirstListingDue(ns, c) {
-			s.add(c, &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST}, newAttempt(), watermark)
+			s.add(c, &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST}, newAttempt(), watermarks)
 		}
 		if due && s.isRefreshDue(ns, c) {
 			for _, want := range s.beginPeriodicRefresh(c) {
-				s.add(c, want, newAttempt(), watermark)
+				s.add(c, want, newAttempt(), watermarks)
 			}
 			// The refresh jobs cover only the prefixes that have a listing in the catalog. For all
 			// other objects, Invalidate makes the nodes forget the cached sizes and versions and
@@ -151,7 +152,7 @@ func (s *Service) supervise(
 	if err := maintain(peeked); err != nil || proto.Equal(before, peeked.Catalog) {
 		return err
 	}
-	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
+	watermarks, err := s.cfg.Catalogs.Watermarks(ctx, ns)
 	if err != nil {
 		return err
 	}
