@@ -279,7 +279,7 @@ func testListingBytesPerSample(t *testing.T, l inventedListing, cacheBytes, samp
 		laterEpoch := func(transport string, cacheBytes int) (perSample int) {
 			c.cfg.Transport = transport
 			tuning.Of(&c.cfg).IndexCacheBytes = cacheBytes
-			job := c.at("")
+			job := c.at("", client.ForPrefix([]byte("train/")))
 			c.touchLeaves(job, l)
 			time.Sleep(reportDelay)
 			received.reset()
@@ -337,7 +337,7 @@ func TestCachedListingOutlivesOwnersAndServers(t *testing.T) {
 		}
 		c.publish(l)
 		tuning.Of(&c.cfg).IndexCacheBytes = 1 << 20
-		job := c.at("")
+		job := c.at("", client.ForPrefix([]byte("train/")))
 		c.touchLeaves(job, l)
 		c.stopNode(owner)
 		c.touchLeaves(job, l)

@@ -220,7 +220,7 @@ func TestGetRangesOfReplacedObject(t *testing.T) {
 		const size = 2 * layout.ChunkSize
 		listed, unlisted := c.write("listed/a", size), c.write("unlisted", size)
 		c.refresh("listed/")
-		view, err := c.sdk.At(c.ctx, "")
+		view, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte("listed/")))
 		require.NoError(t, err)
 		ends := func(key []byte) []client.Range {
 			return []client.Range{{Key: key, Length: 100}, {Key: key, Offset: size - 100, Length: 100}}

@@ -34,9 +34,9 @@ func (c *cacheFixture) refresh(prefix string) client.Job {
 	return j
 }
 
-func (c *cacheFixture) at(revision string) *client.Client {
+func (c *cacheFixture) at(revision string, opts ...client.ReadOption) *client.Client {
 	c.t.Helper()
-	view, err := c.dial("data").At(c.ctx, revision)
+	view, err := c.dial("data").At(c.ctx, revision, opts...)
 	require.NoError(c.t, err)
 	return view
 }

@@ -46,7 +46,15 @@ type cluster struct {
 	origin  *s3test.Server
 }
 
+// startCluster serves the origin as the read-only namespace "cache".
 func startCluster(t *testing.T, tokens bool) *cluster {
+	c := startNode(t, tokens)
+	c.create(t, admin.NamespaceSpec{Name: "cache", Origin: "s3://data"})
+	return c
+}
+
+// startNode gives the origin no name.
+func startNode(t *testing.T, tokens bool) *cluster {
 	c := &cluster{objects: &s3test.Memory{}}
 	c.origin = s3test.Start(map[string]s3test.Bucket{"data": c.objects})
 	t.Cleanup(c.origin.Close)
@@ -79,7 +87,6 @@ func startCluster(t *testing.T, tokens bool) *cluster {
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = c.admin.Close() })
 	c.create(t, admin.NamespaceSpec{Name: "store"})
-	c.create(t, admin.NamespaceSpec{Name: "cache", Origin: "s3://data"})
 	return c
 }
 

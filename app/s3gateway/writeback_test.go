@@ -15,7 +15,7 @@ import (
 func TestWriteBack(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()
-	c := startCluster(t, false)
+	c := startNode(t, false)
 	old := randomBytes(2 * mib)
 	c.objects.Put("old", old)
 	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "s3://data", Writable: true})
