@@ -169,3 +169,18 @@ func TestOpeningURLsCreatesOneNamespaceAndWritesNothingAboveThem(t *testing.T) {
 		require.NoDirExists(t, u.root+"/"+origin.UploadDir)
 	})
 }
+
+func TestOpeningAURLGrantsNothingToOthers(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		wildcard := admin.Grant{Namespace: "*", Read: true}
+		_, err := u.open("data/train", false)
+		require.NoError(t, err)
+		_, err = u.job("data2", false, wildcard)
+		require.ErrorIs(t, err, client.ErrDenied)
+
+		require.NoError(t, u.define("data2", "data2", false))
+		c, err := u.job("data2", false, wildcard)
+		require.NoError(t, err)
+		require.Equal(t, "data2/0", u.read(c, "0"))
+	})
+}

@@ -45,8 +45,8 @@ func newTokenCreate(s *settings) *cobra.Command {
 The permissions are read, write and admin. Admin includes the others and allows rotate-keys. Write
 allows tagging and refreshing, and on a URL also writing to the bucket under it.
 
-A grant applies to all that is under a URL, to a namespace by its name, or with * to everything. A
-token with *:admin is an operator token and has full access.`,
+A grant applies to all that is under a URL, to a namespace by its name, or with * to all named
+namespaces. A token with *:admin is an operator token and has full access.`,
 		Example: `  kvctl token create trainer --grant s3://bucket/imagenet:read --grant s3://bucket/runs:read,write --expires 30d
   kvctl token create loader --grant imagenet:read,write --grant scratch:admin --file loader.token
   kvctl token create alice --grant '*:admin'`,

@@ -31,7 +31,7 @@ const (
 	maxTokens = 4096
 	// maxGrants is the maximum number of grants per token.
 	maxGrants = 256
-	// AnyNamespace is the wildcard that makes a grant apply to all namespaces.
+	// AnyNamespace is the wildcard that makes a grant apply to all named namespaces. See Token.AllowsIn.
 	AnyNamespace = "*"
 )
 
@@ -135,7 +135,13 @@ func containsURL(granted, url string) bool {
 
 // AllowsIn reports whether the token grants any of the given rights in a namespace, by one of its names
 // or by its origin.
+//
+// Except for operators, AnyNamespace does not cover an unnamed namespace. That exists only because someone has
+// opened a URL in it, which must not give others access to the whole bucket.
 func (t *Token) AllowsIn(want Right, ns *kvdv1.NamespaceInfo) bool {
+	if IsUnnamed(ns) {
+		return t.Allows(RightAdmin, AnyNamespace) || t.GrantedURL(want, ns.GetOrigin()) != ""
+	}
 	return t.Allows(want, ns.GetName()) || t.Allows(want, ns.GetAlias()) || t.Allows(want, ns.GetOrigin())
 }
 
