@@ -373,6 +373,7 @@ func (s *mountSettings) view(
 	if err != nil {
 		return nil, err
 	}
+	frontend.WarnOfUnlistedWrites(ctx, c, prefix)
 	skipped, err := listing.Skipped(ctx)
 	if err != nil {
 		return nil, err

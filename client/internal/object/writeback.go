@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -271,32 +270,4 @@ func (ns *Namespace) withUnwrittenVersion(
 	p = cmp.Or(p, &kvdv1.Precondition{})
 	p.UnwrittenVersion = o.Version
 	return p, nil
-}
-
-// HasUnlistedWrites reports whether a change was acknowledged that some listing of the current
-// revision does not reflect.
-func (ns *Namespace) HasUnlistedWrites(ctx context.Context) (bool, error) {
-	f, ok := ns.finder.(*writableFinder)
-	if !ok {
-		return false, nil
-	}
-	prefix := ns.Info().Prefix
-	if written, err := ns.CheckWritten(ctx, prefix); !written || err != nil {
-		return false, err
-	}
-	// A change that leaves the backlog raises the watermark, so this order misses none.
-	req := &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID, Prefix: []byte(prefix)}
-	backlog, err := ns.backlog(ctx, "get backlog", req)
-	if err != nil || backlog.GetChanges() > 0 {
-		return backlog.GetChanges() > 0, err
-	}
-	watermarks, err := f.watermarks(ctx, read.Linearizable)
-	if err != nil {
-		return false, err
-	}
-	catalog, err := ns.origin.revisions.Catalog(ctx, read.Linearizable)
-	isOlder := func(l *kvdv1.Listing) bool {
-		return objecturl.Overlap(string(l.GetPrefix()), prefix) && l.GetWatermark() < watermarks.Under(l.GetPrefix())
-	}
-	return slices.ContainsFunc(catalog.GetListings(), isOlder), err
 }
