@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/server"
@@ -60,9 +61,9 @@ type cache struct {
 	dir    *local.Dir
 	log    *slog.Logger
 	record local.Record // as it is on disk
-	// empty means that the cache is known to have neither URLs nor users, as after a misspelled URL.
+	// empty means that the cache is known to have neither data nor users, as after a misspelled URL.
 	empty bool
-	// used means that the cache is older than this process, or has been seen to have objects or listings.
+	// used means that the cache is older than this process, or has been seen to have objects or revisions.
 	used bool
 
 	node   *server.Node
@@ -257,35 +258,45 @@ func (c *cache) answer(ctx context.Context, received *call) (stopping bool) {
 
 // update records what is cached.
 func (c *cache) update(ctx context.Context) {
-	cached, unused, err := c.listCached(ctx)
+	namespaces, err := c.admin.Namespaces(ctx)
 	if err != nil {
 		c.log.Warn("failed to list the cached URLs", "err", err)
 		return
 	}
-	c.empty = unused && c.users.idle()
+	usage, missing, err := c.admin.Usage(ctx)
+	if err != nil || len(missing) > 0 {
+		c.log.Warn("failed to measure the cached URLs", "err", err)
+		return
+	}
 	record := c.record
-	record.Cached = cached
+	record.Cached = nil
+	for _, ns := range namespaces {
+		if ns.Origin == "" {
+			continue
+		}
+		record.Cached = append(record.Cached, local.CachedURL{URL: ns.Origin, DiskBytes: usage[ns.ID].DiskTierBytes})
+		c.used = c.used || c.mayHaveData(ctx, ns.Name, usage[ns.ID])
+	}
+	hasData := c.used && len(record.Cached) > 0
+	c.empty = !hasData && c.users.idle()
 	c.save(record)
 }
 
-// listCached also reports whether nothing has ever been read or listed.
-func (c *cache) listCached(ctx context.Context) (cached []local.CachedURL, unused bool, err error) {
-	namespaces, err := c.admin.Namespaces(ctx)
+// mayHaveData returns false if a namespace is known to have neither objects nor revisions.
+func (c *cache) mayHaveData(ctx context.Context, namespace string, u admin.Usage) bool {
+	if u.ReadFromOrigin > 0 || u.Keys > 0 || u.DiskTierBytes > 0 {
+		return true
+	}
+	// Usage counts only current revisions, but others can have tags too.
+	cfg := clientConfig(c.dir)
+	cfg.Namespace = namespace
+	sdk, err := client.Dial(ctx, cfg)
 	if err != nil {
-		return nil, false, err
+		return true
 	}
-	usage, missing, err := c.admin.Usage(ctx)
-	if err != nil {
-		return nil, false, err
-	}
-	for _, ns := range namespaces {
-		if ns.Origin != "" {
-			cached = append(cached, local.CachedURL{URL: ns.Origin, DiskBytes: usage[ns.ID].DiskTierBytes})
-			u := usage[ns.ID]
-			c.used = c.used || len(missing) > 0 || u.ReadFromOrigin > 0 || u.Keys > 0 || u.DiskTierBytes > 0
-		}
-	}
-	return cached, len(cached) == 0 || !c.used, nil
+	defer sdk.Close()
+	revisions, err := sdk.Revisions(ctx)
+	return err != nil || len(revisions) > 0
 }
 
 // save writes the record if it has changed.

@@ -320,6 +320,20 @@ func TestMisspelledURLsLeaveNothing(t *testing.T) {
 	})
 }
 
+func TestNewCacheKeepsATagOfAnID(t *testing.T) {
+	b := newBucket(t)
+	b.Put("set/a", []byte("sample"))
+	tagged := runLocal(t, kvctlBin, "tag", b.url("/set"), "v1")
+	id := regexp.MustCompile(`[0-9a-f]{16}`).FindString(tagged)
+	stopCaches(t, syscall.SIGTERM)
+	runLocal(t, kvdBin, "clean")
+
+	// This reads no object, and makes no revision current.
+	runLocal(t, kvctlBin, "tag", b.url("/set"), "v1", id)
+	stopCaches(t, syscall.SIGTERM)
+	require.Contains(t, runLocal(t, kvctlBin, "-n", b.url("/set"), "get", "a", "--revision=v1"), "sample")
+}
+
 func TestLocalCacheOnAFullVolume(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucket(t)
