@@ -16,7 +16,7 @@ import (
 // maxOverlapJobs limits the listings that one refresh of a wide URL runs at once, and so the nodes' memory.
 const maxOverlapJobs = 16
 
-// An Overlap is another read-only namespace whose origin contains, or lies inside, a part of the Client's
+// An Overlap is another cache namespace whose origin contains, or lies inside, a part of the Client's
 // URL. It has its own revisions and cached data, which clients with other URLs or permissions read.
 type Overlap struct {
 	Namespace string `json:"namespace"`
