@@ -104,8 +104,8 @@ func startWritable(t *testing.T, nodes int, dirtyLimit uint64, change func(*Conf
 	w.cacheFixture = newCacheFixture(t, nodes, func(cfg *Config) {
 		cfg.Auth = auth
 		broken := &w.broken[max(founderID(cfg), 1)-1]
-		cfg.Stores = append(cfg.Stores, origin.Store{URL: "s3://writable/", Open: func(string) (origin.Driver, error) {
-			dir, err := origin.DirStore(w.dir).Open("")
+		cfg.Stores = append(cfg.Stores, origin.Store{URL: "s3://writable/", Open: func(path string) (origin.Driver, error) {
+			dir, err := origin.DirStore(w.dir).Open(path)
 			return refusingDriver{dir, &w.refusal, &w.parts, broken}, err
 		}})
 		change(cfg)

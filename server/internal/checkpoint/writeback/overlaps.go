@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -67,8 +68,7 @@ func (s *Service) overlapBacklog(
 		Wait:        req.GetWait(),
 		Flush:       req.GetFlush(),
 	})
-	caller := auth.FromContext(ctx)
-	if err != nil || (caller.IsOperator() && caller.CheckTLS(other) == nil) {
+	if err != nil || mayResolve(auth.FromContext(ctx), other) {
 		return b, err
 	}
 	// The other fields, and the messages, can describe keys that the caller may not read, and remedies
@@ -90,6 +90,93 @@ func redact(e *kvdv1.ItemError, url, problem string) *kvdv1.ItemError {
 	return rpcerr.Item(rpcerr.New(e.GetDetail().GetReason(),
 		"changes that were made to %s under another grant %s; ask an operator to run kvctl flush on that URL",
 		url, problem))
+}
+
+// mayResolve reports whether a caller may end the conflicts and losses of an overlapping namespace. That
+// takes the right to write to all of it, because a rollback can discard any of its keys.
+func mayResolve(caller auth.Principal, other *kvdv1.NamespaceInfo) bool {
+	return caller.MayWriteBack(other) && caller.CheckTLS(other) == nil
+}
+
+// A queuePrefix selects the changes of one namespace that lie under a request's URL.
+type queuePrefix struct {
+	ns        *kvdv1.NamespaceInfo
+	prefix    []byte
+	isOverlap bool // whether the request names another namespace than ns
+}
+
+// queuesUnder authorizes a writer of a namespace, and returns the queues that can have changes under a
+// prefix of it: those that the caller may change, beginning with its own, and the others.
+func (s *Service) queuesUnder(
+	ctx context.Context, namespace uint32, prefix []byte,
+) (allowed, denied []queuePrefix, err error) {
+	ns, err := s.authorizeCache(ctx, meta.RightWrite, namespace)
+	if err != nil {
+		return nil, nil, err
+	}
+	if !ns.HasQueue() {
+		ns = s.cfg.Meta.Latest(ctx, ns)
+	}
+	var owners []uint32
+	if !auth.ClaimsPeer(ctx) { // the node that forwards a request asks the other owners itself
+		owners, err = s.otherOwners(ctx, ns, string(prefix))
+		if err != nil {
+			return nil, nil, err
+		}
+	}
+	if ns.HasQueue() {
+		allowed = append(allowed, queuePrefix{ns: ns, prefix: prefix})
+	} else if len(owners) == 0 {
+		return nil, nil, rpcerr.Invalid("nothing has been written to %s through this cluster", ns.GetOrigin())
+	}
+	caller := auth.FromContext(ctx)
+	if err := caller.RequireWriteBack(ns); err != nil {
+		return nil, nil, err
+	}
+	for _, id := range owners {
+		other, err := s.cfg.Meta.NamespaceByID(ctx, id)
+		if err != nil {
+			return nil, nil, err
+		}
+		theirs, _ := objecturl.Intersect(ns.GetOrigin()+string(prefix), other.GetOrigin())
+		q := queuePrefix{ns: other, prefix: []byte(theirs), isOverlap: true}
+		if mayResolve(caller, other) {
+			allowed = append(allowed, q)
+		} else {
+			denied = append(denied, q)
+		}
+	}
+	return allowed, denied, nil
+}
+
+// callQueue has the leader of a queue serve a request. A client finds that of its own namespace by itself.
+func callQueue[Req, Resp any](
+	ctx context.Context, s *Service, q queuePrefix, method string, req *Req,
+	serve func(context.Context, *kvdv1.NamespaceInfo, *Req) (*Resp, error),
+) (*Resp, error) {
+	if !q.isOverlap {
+		return serve(ctx, q.ns, req)
+	}
+	local := func(ctx context.Context, req *Req) (*Resp, error) { return serve(ctx, q.ns, req) }
+	route := router.Route{Shard: s.shardOf(q.ns), Unrepeatable: true}
+	return router.Call(ctx, s.cfg.Router, route, method, req, local)
+}
+
+// checkDenied returns a status error if one of the queues that the caller may not change has something
+// left to resolve.
+func (s *Service) checkDenied(ctx context.Context, denied []queuePrefix) error {
+	for _, q := range denied {
+		req := &kvdv1.BacklogRequest{NamespaceId: q.ns.GetId(), Prefix: q.prefix}
+		b, err := callQueue(ctx, s, q, kvdv1.WriteBack_GetBacklog_FullMethodName, req, s.ownBacklog)
+		if err != nil {
+			return err
+		}
+		if b.GetLoss() != nil || needsOperator(b.GetError()) {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
+				"changes that were made there under another grant are blocked or lost; ask an operator to resolve them")
+		}
+	}
+	return nil
 }
 
 // IsClean implements ownership.Queues.

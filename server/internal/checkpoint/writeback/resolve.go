@@ -1,6 +1,7 @@
 package writeback
 
 import (
+	"cmp"
 	"context"
 	"math"
 
@@ -11,15 +12,29 @@ import (
 )
 
 // This file has the requests that report and end conflicts and losses. Whoever may write to an origin
-// may end them, since they could as well overwrite or delete its objects.
+// may end them, since they could as well overwrite or delete its objects. Like a flush, each request
+// covers all queues under its URL.
 
 // Resolve implements kvdv1.WriteBackServer. It ends a key's conflict with another program's change
 // in the origin, by either overwriting the origin's object or discarding the key's queued changes.
 func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
-	ns, err := s.authorizeWriter(ctx, req.GetNamespaceId())
+	allowed, denied, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetKey())
 	if err != nil {
 		return nil, err
 	}
+	for _, q := range allowed {
+		part := &kvdv1.ResolveRequest{NamespaceId: q.ns.GetId(), Key: q.prefix, Resolution: req.GetResolution()}
+		resp, err := callQueue(ctx, s, q, kvdv1.WriteBack_Resolve_FullMethodName, part, s.resolve)
+		if err != nil || resp.GetFound() {
+			return resp, err
+		}
+	}
+	return &kvdv1.ResolveResponse{}, s.checkDenied(ctx, denied)
+}
+
+func (s *Service) resolve(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.ResolveRequest,
+) (*kvdv1.ResolveResponse, error) {
 	key := layout.WriteBackKey(ns.GetId(), req.GetKey())
 	resp := &kvdv1.ResolveResponse{}
 	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
@@ -41,17 +56,35 @@ func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv
 }
 
 // Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of the lost
-// changes under a prefix, and of their dependents.
+// changes under a prefix, and of their dependents. A plan covers the first queue that has any.
 func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
-	ns, err := s.authorizeWriter(ctx, req.GetNamespaceId())
+	allowed, denied, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetPrefix())
 	if err != nil {
 		return nil, err
 	}
+	for _, q := range allowed {
+		part := &kvdv1.RollbackRequest{
+			NamespaceId: q.ns.GetId(),
+			Prefix:      q.prefix,
+			From:        req.GetFrom(),
+			Through:     req.GetThrough(),
+		}
+		plan, err := callQueue(ctx, s, q, kvdv1.WriteBack_Rollback_FullMethodName, part, s.rollBack)
+		if err != nil || plan.GetChanges() > 0 {
+			return plan, err
+		}
+	}
+	return &kvdv1.RollbackPlan{}, s.checkDenied(ctx, denied)
+}
+
+func (s *Service) rollBack(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.RollbackRequest,
+) (*kvdv1.RollbackPlan, error) {
 	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns)); err != nil {
 		return nil, err
 	}
 	var plan *kvdv1.RollbackPlan
-	err = s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
+	err := s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
 		plan, err = l.uploader.rollBack(ctx, req)
 		return err
 	})
@@ -63,15 +96,30 @@ func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kv
 func (s *Service) AcknowledgeLoss(
 	ctx context.Context, req *kvdv1.AcknowledgeLossRequest,
 ) (*kvdv1.AcknowledgeLossResponse, error) {
-	ns, err := s.authorizeWriter(ctx, req.GetNamespaceId())
+	allowed, denied, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetPrefix())
 	if err != nil {
 		return nil, err
 	}
+	var firstErr error
+	for _, q := range allowed {
+		part := &kvdv1.AcknowledgeLossRequest{NamespaceId: q.ns.GetId(), Prefix: q.prefix}
+		_, err := callQueue(ctx, s, q, kvdv1.WriteBack_AcknowledgeLoss_FullMethodName, part, s.acknowledgeLoss)
+		firstErr = cmp.Or(firstErr, err)
+	}
+	if firstErr != nil {
+		return nil, firstErr
+	}
+	return &kvdv1.AcknowledgeLossResponse{}, s.checkDenied(ctx, denied)
+}
+
+func (s *Service) acknowledgeLoss(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.AcknowledgeLossRequest,
+) (*kvdv1.AcknowledgeLossResponse, error) {
 	if err := s.cfg.Permits.CheckChange(); err != nil {
 		return nil, err
 	}
 	var wider []*kvdv1.Loss
-	err = s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+	err := s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
 		step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ACKNOWLEDGE_LOSS, Key: req.GetPrefix()}
 		if err := l.Commit(ctx, step); err != nil {
 			return err

@@ -463,21 +463,6 @@ func (s *Service) authorizeCache(ctx context.Context, want meta.Right, id uint32
 	return ns, err
 }
 
-// authorizeWriter returns a namespace whose queue the caller may change.
-func (s *Service) authorizeWriter(ctx context.Context, namespace uint32) (*kvdv1.NamespaceInfo, error) {
-	ns, err := s.authorizeCache(ctx, meta.RightWrite, namespace)
-	if err != nil {
-		return nil, err
-	}
-	if !ns.HasQueue() {
-		ns = s.cfg.Meta.Latest(ctx, ns)
-	}
-	if !ns.HasQueue() {
-		return nil, rpcerr.Invalid("nothing has been written to %s through this cluster", ns.GetOrigin())
-	}
-	return ns, auth.FromContext(ctx).RequireWriteBack(ns)
-}
-
 // asLeader calls f if this node leads a namespace's queue, with a context that ends with the term.
 // Otherwise it returns a status error that redirects the caller to the leader.
 func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(context.Context, *leader) error) error {

@@ -39,8 +39,8 @@ type Route struct {
 	// Timeout limits all attempts together. The default is 30 seconds.
 	Timeout time.Duration
 	// Unrepeatable marks a request that should not take effect twice. The Router retries it only
-	// after the gRPC code Unavailable. It never abandons a slow attempt to try another node,
-	// because both attempts could take effect.
+	// after the gRPC code Unavailable, or at a node without a replica. It never abandons a slow
+	// attempt to try another node, because both attempts could take effect.
 	Unrepeatable bool
 }
 
@@ -127,7 +127,7 @@ func (r *Router) Do(
 // retries reports whether a request that has failed with err should be sent again.
 func (r *Router) retries(route Route, err error) bool {
 	if route.Unrepeatable {
-		return status.Code(err) == codes.Unavailable
+		return status.Code(err) == codes.Unavailable || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NO_REPLICA
 	}
 	switch rpcerr.ReasonOf(err) {
 	case kvdv1.ErrorDetail_REASON_READ_ONLY, kvdv1.ErrorDetail_REASON_REPLACED,

@@ -102,6 +102,11 @@ func TestUnrepeatableRequestIsNotRepeated(t *testing.T) {
 	}
 }
 
+func TestUnrepeatableRequestFindsAReplica(t *testing.T) {
+	_, err := route(t, withVoters(2), Route{Shard: 1, Unrepeatable: true}, map[uint64]answer{1: noReplica, 2: serves})
+	require.NoError(t, err)
+}
+
 func TestCorruptionIsFinalWithoutAnotherReplica(t *testing.T) {
 	nodes := map[uint64]answer{1: fails(rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "wrong checksum")), 2: serves}
 	_, err := route(t, withVoters(1), Route{Shard: 1}, nodes)

@@ -1,0 +1,97 @@
+package server
+
+import (
+	"errors"
+	"os"
+	"regexp"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// remedyURL returns the URL for which an error advises kvctl resolve with a flag.
+func remedyURL(t *testing.T, err error, flag string) string {
+	t.Helper()
+	command := regexp.MustCompile(`kvctl resolve '?([^\s']+)'? ` + flag)
+	require.Error(t, err)
+	require.Regexp(t, command, err.Error())
+	return command.FindStringSubmatch(err.Error())[1]
+}
+
+// causeConflict blocks the upload of a key, whose object is the given file.
+func (c directoryClient) causeConflict(key, file string) {
+	version, err := c.Put(c.t.Context(), []byte(key), []byte("first"))
+	require.NoError(c.t, err)
+	require.NoError(c.t, c.flush())
+	require.NoError(c.t, os.WriteFile(file, []byte("of another program"), 0o600))
+	_, err = c.Put(c.t.Context(), []byte(key), []byte("ours"), client.IfVersion(version))
+	require.NoError(c.t, err)
+	require.ErrorIs(c.t, c.flush(), client.ErrOriginConflict)
+}
+
+func TestWiderGrantResolvesConflicts(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		outer := directoryClient{u.team("out", "out", false), t}
+		// The queues of several namespaces have different leaders.
+		for _, dir := range []string{"a", "b"} {
+			inner := directoryClient{u.team("out/"+dir, "out/"+dir, true), t}
+			key := dir + "/latest"
+			inner.causeConflict("latest", u.root+"/out/"+key)
+			require.Equal(t, u.url("out")+key, remedyURL(t, outer.flush(), "--overwrite"))
+			require.NoError(t, frontend.Resolve(u.ctx, outer.Client, []byte(key), frontend.Overwrite))
+			require.NoError(t, outer.flush())
+		}
+	})
+}
+
+func TestNarrowerGrantIsToldWhatItCannotResolve(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		outer := directoryClient{u.team("out", "out", true), t}
+		inner := u.team("out/a", "out/a", false)
+		require.NoError(t, frontend.AcknowledgeLoss(u.ctx, inner))
+		outer.causeConflict("a/latest", u.root+"/out/a/latest")
+		require.ErrorIs(t, frontend.Resolve(u.ctx, inner, []byte("latest"), frontend.Discard), client.ErrDenied)
+		require.ErrorIs(t, outer.flush(), client.ErrOriginConflict)
+	})
+}
+
+func TestWiderGrantResolvesLosses(t *testing.T) {
+	testutil.Slow(t)
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		useGrant := func(name, directory string) {
+			grant := admin.Grant{Namespace: w.runs.Origin() + directory, Read: true, Write: true}
+			token, _, err := w.admin.CreateToken(w.ctx, admin.TokenSpec{Name: name, Grants: []admin.Grant{grant}})
+			require.NoError(t, err)
+			w.cfg.Token = token
+			w.cfg.TokenFile = ""
+		}
+		w.refusal.Store(nil)
+		require.NoError(t, os.MkdirAll(w.dir+"/team/guest", 0o700))
+		require.NoError(t, w.runs.Close()) // it is a writer of all directories
+		useGrant("inner", "team/guest/")
+		inner := w.openDirectory(1, "team/guest/job/", true)
+		useGrant("outer", "team/")
+		outer := w.openDirectory(0, "team/", false)
+		require.NotEqual(t, inner.Namespace(), outer.Namespace())
+		w.refusal.Store(&origin.ErrUnavailable)
+		require.NoError(t, inner.put("final.pt", randomValue(smallPiece)))
+		w.loseHolders()
+		within(t, time.Minute, "the loss", func() bool { return errors.Is(outer.flush(), client.ErrValueLost) })
+
+		script := w.dial(remedyURL(t, outer.flush(), "--rollback"))
+		plan, err := frontend.PlanRollback(w.ctx, script)
+		require.NoError(t, err)
+		require.NoError(t, frontend.RollBack(w.ctx, script, plan))
+		require.ErrorIs(t, inner.flush(), client.ErrFenced)
+		script = w.dial(remedyURL(t, outer.flush(), "--acknowledge"))
+		require.NoError(t, frontend.AcknowledgeLoss(w.ctx, script))
+		require.NoError(t, outer.flush())
+	})
+}
