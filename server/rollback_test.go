@@ -145,6 +145,24 @@ func TestFlushOfAReaderWaitsForWritersBelow(t *testing.T) {
 	})
 }
 
+// An unmount relies on the first report.
+func TestFlushReportsALossAtOnce(t *testing.T) {
+	testutil.Slow(t)
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		w.refusal.Store(nil)
+		job := w.openDirectory(1, "a/", true)
+		job.causeConflict("latest", filepath.Join(w.dir, "a/latest"))
+		w.refusal.Store(&origin.ErrUnavailable)
+		require.NoError(t, job.put("final.pt", randomValue(smallPiece)))
+		w.loseHolders()
+		within(t, 2*time.Minute, "a loss behind the conflict", func() bool {
+			var reports []client.Backlog
+			err := job.Flush(w.ctx, nil, func(b client.Backlog) { reports = append(reports, b) })
+			return errors.Is(err, client.ErrOriginConflict) && errors.Is(reports[0].Err, client.ErrValueLost)
+		})
+	})
+}
+
 // uploadLog uploads a log whose holders are the nodes at the indexes 1 and 3, and blocks further uploads.
 func (w placedFixture) uploadLog() []byte {
 	log := randomValue(3 * smallPiece)

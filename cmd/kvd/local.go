@@ -204,7 +204,8 @@ func newUnmount() *cobra.Command {
 uploading by itself; to wait for that, run kvctl flush.
 
 The command fails, and leaves the directory mounted, if a program is using the mount. It unmounts and then
-fails if the cluster has lost writes under a writable mount's URL, or does not answer that question.`,
+fails if the cluster has lost writes under a writable mount's URL, or if it cannot find that out, because
+the cluster does not answer or the mount has stopped.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 1 {
 				return usageError{fmt.Errorf("wrong number of arguments (%d): expected DIRECTORY", len(args))}

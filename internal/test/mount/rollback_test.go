@@ -129,6 +129,20 @@ func TestRemediesForALoss(t *testing.T) {
 	m.succeeds(flush)
 }
 
+func TestUnmountWithoutAnAnswer(t *testing.T) {
+	testutil.Slow(t)
+	m := newTeam(t)
+	job := m.mountJob("run-42")
+	unmount := "kvd unmount " + job.dir
+	job.signalHost(syscall.SIGSTOP)
+	require.Contains(t, m.fails(unmount), "resume or kill")
+	job.signalHost(syscall.SIGKILL)
+	<-job.exited
+	require.Contains(t, m.fails(unmount), "cannot tell whether writes were lost")
+	require.False(t, isMounted(t, job.dir))
+	m.succeeds("kvctl flush " + guideURL + "/run-42")
+}
+
 func TestRemediesForAConflict(t *testing.T) {
 	testutil.Slow(t)
 	m := newTeam(t)

@@ -51,6 +51,11 @@ func (s *Service) ownBacklog(
 	if err != nil {
 		return nil, err
 	}
+	// A flush never gives up at its first response, so that need not withhold a loss (see addFailure). An
+	// unmount waits for no other response.
+	if l := s.leaderOf(ns.GetId()); l != nil && req.GetFlush() && !req.GetWait() && b.GetLostChanges() > 0 {
+		l.uploader.reportLoss(b, l.uploader.lostUnder(req.GetPrefix()))
+	}
 	if err := s.addLosses(ns, req, b); err != nil {
 		return nil, err
 	}

@@ -1,6 +1,7 @@
 package writeback
 
 import (
+	"bytes"
 	"cmp"
 	"math"
 	"slices"
@@ -64,8 +65,7 @@ func (u *uploader) addFailure(b *kvdv1.Backlog, tasks []*task, lost []*kvdv1.Cha
 	// uploaded, so that the flush waits for everything that can be saved. An earlier conflict comes
 	// first too, because a rollback may have to wait until that is resolved.
 	if len(lost) > 0 && !progressesBefore(tasks, lost[0].Index) && !conflictsBefore(tasks, lost[0].Index) {
-		b.BlockedKey = layout.WriteBackName(lost[0].Key)
-		b.Error = rpcerr.Item(u.lossError(lost))
+		u.reportLoss(b, lost)
 	}
 	for _, t := range tasks {
 		if until := t.unsettledUntil.Load(); until != nil && time.Now().Before(*until) {
@@ -77,6 +77,21 @@ func (u *uploader) addFailure(b *kvdv1.Backlog, tasks []*task, lost []*kvdv1.Cha
 			b.ErrorAgeMs = time.Since(f.began).Milliseconds()
 		}
 	}
+}
+
+// reportLoss makes some lost changes, if there are any, the failure of b.
+func (u *uploader) reportLoss(b *kvdv1.Backlog, lost []*kvdv1.Change) {
+	if len(lost) > 0 {
+		b.BlockedKey = layout.WriteBackName(lost[0].Key)
+		b.Error = rpcerr.Item(u.lossError(lost))
+	}
+}
+
+// lostUnder returns the lost changes of the keys with a prefix, in order.
+func (u *uploader) lostUnder(prefix []byte) []*kvdv1.Change {
+	return slices.DeleteFunc(u.lostChanges(), func(c *kvdv1.Change) bool {
+		return !bytes.HasPrefix(layout.WriteBackName(c.Key), prefix)
+	})
 }
 
 // progressesBefore reports whether some of the tasks precede a log index, and none of those is
