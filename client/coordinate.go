@@ -90,6 +90,9 @@ func (l *Lock) Lost() <-chan struct{} { return l.handle.Lost() }
 
 // Deadline returns the time before which nobody else can get the lock. That is --lock-ttl after the
 // latest confirmed renewal was sent. It returns the zero time once Lost is closed.
+//
+// The deadline binds only the cluster that granted the lock. A successor (see [Dial]) starts without
+// locks, and may grant this one earlier, with a higher token.
 func (l *Lock) Deadline() time.Time { return l.handle.Deadline() }
 
 // Err returns nil while the lock is certain to be held, and [ErrLockLost] ever after. It reads the

@@ -273,6 +273,29 @@ func TestLockExcludesCallersOfAnyClient(t *testing.T) {
 	})
 }
 
+func TestOnlyOneClusterOfAStateGrantsLocks(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		key := []byte("leader")
+		first := s.startFirst(1)
+		old, err := first.dial("runs").Lock(first.ctx, key)
+		require.NoError(t, err)
+
+		second := s.start(1)
+		time.Sleep(3 * testLease)
+		sdk := second.dial("runs")
+		ctx, cancel := context.WithTimeout(second.ctx, testLease)
+		defer cancel()
+		_, err = sdk.Lock(ctx, key, client.NoWait())
+		require.ErrorContains(t, err, "only serves reads")
+		require.NoError(t, old.Unlock(first.ctx))
+
+		first.terminate()
+		next, err := sdk.Lock(second.ctx, key)
+		require.NoError(t, err)
+		require.Greater(t, next.Token(), old.Token())
+	})
+}
+
 // A hostLink counts the bytes that reach the hosts at its ends.
 type hostLink struct {
 	net.Conn

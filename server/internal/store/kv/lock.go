@@ -49,6 +49,10 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 		if err := p.RequireWriteBack(ns); err != nil {
 			return nil, err
 		}
+		// Two clusters with one state serve the same URLs, so only one may grant and renew their locks.
+		if err := s.cfg.Permits.CheckChange(); err != nil {
+			return nil, err
+		}
 	}
 	if err := s.checkLockRequest(ns, req); err != nil {
 		return nil, err

@@ -68,6 +68,8 @@ type Permits interface {
 	AwaitWritable(ctx context.Context, namespace uint32) error
 	// CheckTimeline returns a status error if a change of clusters has fenced a timeline's clients.
 	CheckTimeline(*kvdv1.Timeline) error
+	// CheckChange returns a status error if the cluster has a state, but not the lease on it.
+	CheckChange() error
 	// Generation returns the cluster's position among those that descend from one another.
 	Generation() uint64
 }

@@ -62,6 +62,8 @@ func (stub) AwaitWritable(context.Context, uint32) error { return nil }
 
 func (stub) CheckTimeline(*kvdv1.Timeline) error { return nil }
 
+func (stub) CheckChange() error { return nil }
+
 func (stub) Generation() uint64 { return 0 }
 
 func (stub) NamespaceByID(_ context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
