@@ -39,6 +39,7 @@ func (c *Client) Close() error {
 		return nil // a view does not own the connections
 	}
 	if c.direct != nil {
+		c.objects.CloseDirect()
 		return c.direct.close()
 	}
 	c.locks.Close()

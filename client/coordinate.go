@@ -16,7 +16,7 @@ import (
 //
 // Wait polls with linearizable reads. It pauses for a sixteenth of the time that it has waited, up to
 // 100 ms. Under a URL it sees writes through the cluster at that pace, and looks for other changes
-// once a second.
+// every second or two.
 //
 // Wait outlasts elections and outages, and Config.CallTimeout does not apply. If ctx ends the wait,
 // the error wraps ctx.Err().

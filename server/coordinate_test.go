@@ -20,7 +20,9 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // startWait returns a channel that receives the result of a Wait.
@@ -99,6 +101,77 @@ func TestIdleWaitersSendNoRPCs(t *testing.T) {
 		require.Equal(t, putVersion(t, sdk, "small", 1), <-small)
 		require.Equal(t, putVersion(t, empty, "k", 1), <-absent)
 	}, func(cfg *Config) { cfg.ObserveRPCs(&rpcs) })
+}
+
+func TestWaitersOfAnOriginSendFewRPCs(t *testing.T) {
+	var rpcs rpcLog
+	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) {
+		const seconds = 5
+		other := c.dial("default")
+		whileOthersWrite := func() []string {
+			rpcs.take()
+			for end := time.Now().Add(seconds * time.Second); time.Now().Before(end); {
+				for shard := range uint32(cacheShards) {
+					putVersion(t, other, c.keyOf(shard+1, cacheShards), 1)
+				}
+				time.Sleep(200 * time.Millisecond)
+			}
+			return rpcs.take()
+		}
+		sdk := c.create("data2")
+		refresh := func(prefix string) {
+			_, err := sdk.Refresh(c.ctx, []byte(prefix), client.RefreshOptions{})
+			require.NoError(t, err)
+		}
+		c.write("listed/old", 1)
+		refresh("listed/")
+		listed := startWait(t, sdk, "listed/new", 0)
+		whileOthersWrite() // opens sessions and streams
+		require.Empty(t, whileOthersWrite())
+
+		unlisted := startWait(t, sdk, "unlisted", 0)
+		time.Sleep(time.Second)
+		requests := whileOthersWrite()
+		require.NotEmpty(t, requests)
+		require.LessOrEqual(t, len(requests), seconds+1, requests)
+
+		c.write("unlisted", 1)
+		require.NotZero(t, <-unlisted)
+		c.write("listed/new", 1)
+		refresh("listed/")
+		require.NotZero(t, <-listed)
+	}, func(cfg *Config) { cfg.ObserveRPCs(&rpcs) })
+}
+
+func TestWaitWithoutACluster(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		store := origin.DirStore(t.TempDir())
+		dial := func() *client.Client {
+			cfg := client.Config{Namespace: store.URL}
+			tuning.Of(&cfg).Direct = &tuning.Direct{Store: store, Changed: func(string) {}}
+			sdk, err := client.Dial(t.Context(), cfg)
+			require.NoError(t, err)
+			t.Cleanup(func() { _ = sdk.Close() })
+			return sdk
+		}
+		waiter, writer := dial(), dial()
+		created := startWait(t, waiter, "k", 0)
+		time.Sleep(3 * time.Second)
+		require.Empty(t, created)
+		version := putVersion(t, writer, "k", 1)
+		require.Equal(t, version, <-created)
+
+		deleted := startWait(t, waiter, "k", version)
+		time.Sleep(3 * time.Second)
+		require.Empty(t, deleted)
+		_, err := writer.Delete(t.Context(), []byte("k"))
+		require.NoError(t, err)
+		require.Zero(t, <-deleted)
+
+		time.AfterFunc(time.Second, func() { _ = waiter.Close() })
+		_, err = waiter.Wait(testContext(t), []byte("k"), 0)
+		require.ErrorIs(t, err, client.ErrClosed)
+	})
 }
 
 func TestWait(t *testing.T) {

@@ -39,6 +39,7 @@ type directFinder struct {
 	origin *origin.Direct
 	own    *lru.Cache[string, ownWrite] // by key
 	writes atomic.Uint64
+	closed atomic.Bool
 }
 
 // An ownWrite holds what an origin does not store about a version that the client has written. A
@@ -64,6 +65,10 @@ func NewDirect(o *origin.Direct, cache func(context.Context) (*Namespace, error)
 // DirectWrites returns the number of changes that a direct namespace has made.
 func (ns *Namespace) DirectWrites() uint64 { return ns.direct.writes.Load() }
 
+// CloseDirect makes the lookups of a direct namespace fail, which ends its waits. A bucket's driver would
+// go on answering after it is closed.
+func (ns *Namespace) CloseDirect() { ns.direct.closed.Store(true) }
+
 func versionOf(obj origin.Object) uint64 {
 	if obj.Version == "" {
 		return 0
@@ -84,6 +89,9 @@ func (f *directFinder) annotate(obj origin.Object) ownWrite {
 }
 
 func (f *directFinder) describe(ctx context.Context, key []byte, _ read.Options) (read.Record, error) {
+	if f.closed.Load() {
+		return read.Record{}, conn.ErrClosed
+	}
 	if err := f.info.CheckKey(key); err != nil {
 		return read.Record{}, err
 	}

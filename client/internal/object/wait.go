@@ -23,9 +23,12 @@ func (ns *Namespace) Wait(ctx context.Context, key []byte, old uint64) (version 
 	if err := ns.Info().CheckKey(key); err != nil {
 		return 0, err
 	}
+	// The shard's index moves with every write of another key, which is no reason to ask the origin again.
+	cached := ns.CacheListings(originPollInterval)
+	opts := read.Options{Consistency: read.Linearizable, OmitValue: true, Unreported: true}
 	var changed poll.Condition
 	changed.Check = func() (bool, error) {
-		o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true, Unreported: true})
+		o, err := cached.Lookup(ctx, key, opts)
 		if err != nil && !errors.Is(err, conn.ErrNotFound) {
 			return false, err
 		}
