@@ -46,9 +46,10 @@
 // A write is applied at most once, even if the client retries it. If its result cannot be
 // determined before the deadline, it fails with [ErrOutcomeUnknown].
 //
-// Every call is bounded by its context's deadline or, if there is none, by Config.CallTimeout. For
+// A call is bounded by its context's deadline or, if there is none, by Config.CallTimeout. For
 // large values, which [Client.Create] and [Client.Open] stream, timeouts apply to each chunk. On a
 // congested link, a large transfer may outlast CallTimeout while its node shows signs of life.
+// Only the context limits how long [Client.Wait], [Client.Lock] and [Client.Flush] wait.
 //
 // # Errors
 //
@@ -59,4 +60,5 @@
 //
 // [github.com/kvd-io/kvd/client/admin] administers a cluster, [github.com/kvd-io/kvd/client/diag]
 // explains how a key is read, and [github.com/kvd-io/kvd/client/clientprom] exports [Client.Stats].
+// [github.com/kvd-io/kvd/client/frontend] has what only kvd's own programs need, such as the mount.
 package client
