@@ -379,7 +379,7 @@ func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionI
 	records := slices.Clone(catalog.GetRevisions())
 	slices.Reverse(records)
 	names := map[string][]string{} // of the tags, by revision
-	for _, tag := range catalog.GetUrlTags() {
+	for _, tag := range catalog.GetTags() {
 		names[tag.GetRevision()] = append(names[tag.GetRevision()], tag.GetName())
 	}
 	for _, tag := range tags {

@@ -86,9 +86,8 @@ func (Job_Kind) EnumDescriptor() ([]byte, []int) {
 type Catalog struct {
 	state                 protoimpl.MessageState `protogen:"open.v1"`
 	Head                  *Head                  `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
-	Revisions             []*Revision            `protobuf:"bytes,2,rep,name=revisions,proto3" json:"revisions,omitempty"`                                                                    // The head's is last. The others are in order of retirement.
+	Revisions             []*Revision            `protobuf:"bytes,2,rep,name=revisions,proto3" json:"revisions,omitempty"`                                                                    // In the order in which they were last listed or added.
 	Parts                 map[uint64]*IndexPart  `protobuf:"bytes,3,rep,name=parts,proto3" json:"parts,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // Those that the revisions use, by a number from sequence.
-	Tags                  map[string]string      `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`    // Revision IDs by name.
 	Listings              []*Listing             `protobuf:"bytes,5,rep,name=listings,proto3" json:"listings,omitempty"`                                                                      // In order of their prefixes.
 	Jobs                  []*Job                 `protobuf:"bytes,6,rep,name=jobs,proto3" json:"jobs,omitempty"`                                                                              // The running and the latest finished jobs, oldest first.
 	Sequence              uint64                 `protobuf:"varint,7,opt,name=sequence,proto3" json:"sequence,omitempty"`                                                                     // The last number given to a job or part.
@@ -98,7 +97,7 @@ type Catalog struct {
 	// Orders the catalogs that this cluster has loaded from its state. See catalog.Store.Restore.
 	Restored        uint64   `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
 	IncomingIndexes []uint64 `protobuf:"fixed64,11,rep,packed,name=incoming_indexes,json=incomingIndexes,proto3" json:"incoming_indexes,omitempty"` // Those that are being loaded.
-	UrlTags         []*Tag   `protobuf:"bytes,16,rep,name=url_tags,json=urlTags,proto3" json:"url_tags,omitempty"`                                  // In order of creation.
+	Tags            []*Tag   `protobuf:"bytes,16,rep,name=tags,proto3" json:"tags,omitempty"`                                                       // In order of creation.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -154,13 +153,6 @@ func (x *Catalog) GetParts() map[uint64]*IndexPart {
 	return nil
 }
 
-func (x *Catalog) GetTags() map[string]string {
-	if x != nil {
-		return x.Tags
-	}
-	return nil
-}
-
 func (x *Catalog) GetListings() []*Listing {
 	if x != nil {
 		return x.Listings
@@ -210,9 +202,9 @@ func (x *Catalog) GetIncomingIndexes() []uint64 {
 	return nil
 }
 
-func (x *Catalog) GetUrlTags() []*Tag {
+func (x *Catalog) GetTags() []*Tag {
 	if x != nil {
-		return x.UrlTags
+		return x.Tags
 	}
 	return nil
 }
@@ -280,9 +272,8 @@ func (x *Tag) GetRevision() string {
 
 // Head is the part of a Catalog that every read needs. It is also the value of layout.HeadKey.
 type Head struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Revision string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // Empty until a prefix has been listed.
-	Parts    []*IndexPart           `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"`       // The revision's, with only prefix, index and index_bytes.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Parts []*IndexPart           `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"` // Those of all current revisions, in order of their prefixes.
 	// Incremented to invalidate what nodes have cached about keys that no part covers.
 	Invalidations uint64 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"`
 	// Incremented whenever something changes that readers see: the head, revisions, tags or listings.
@@ -328,13 +319,6 @@ func (*Head) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *Head) GetRevision() string {
-	if x != nil {
-		return x.Revision
-	}
-	return ""
-}
-
 func (x *Head) GetParts() []*IndexPart {
 	if x != nil {
 		return x.Parts
@@ -377,15 +361,15 @@ func (x *Head) GetExternal() []string {
 	return nil
 }
 
-// Revision is an immutable listing of some prefixes of the origin.
+// Revision is an immutable listing of one prefix of the origin.
 type Revision struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
-	Id                string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`               // A hash of the listed prefixes and their entries.
+	Id                string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`               // See index.Revision.
 	Parts             []uint64               `protobuf:"varint,2,rep,packed,name=parts,proto3" json:"parts,omitempty"` // Keys of Catalog.parts, in order of their prefixes.
 	Objects           int64                  `protobuf:"varint,3,opt,name=objects,proto3" json:"objects,omitempty"`
 	Bytes             int64                  `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	CreatedUnixMs     int64                  `protobuf:"varint,5,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
-	RetiredUnixMs     int64                  `protobuf:"varint,6,opt,name=retired_unix_ms,json=retiredUnixMs,proto3" json:"retired_unix_ms,omitempty"` // When it ceased to be the head's revision, or zero.
+	RetiredUnixMs     int64                  `protobuf:"varint,6,opt,name=retired_unix_ms,json=retiredUnixMs,proto3" json:"retired_unix_ms,omitempty"` // When it ceased to be current, or zero while it is.
 	LeasedUntilUnixMs int64                  `protobuf:"varint,7,opt,name=leased_until_unix_ms,json=leasedUntilUnixMs,proto3" json:"leased_until_unix_ms,omitempty"`
 	Prefix            []byte                 `protobuf:"bytes,8,opt,name=prefix,proto3" json:"prefix,omitempty"` // The parts may also have other keys, which do not belong to the revision.
 	unknownFields     protoimpl.UnknownFields
@@ -480,13 +464,10 @@ func (x *Revision) GetPrefix() []byte {
 
 // IndexPart assigns to an index the keys with a prefix, unless a longer prefix has a part too.
 type IndexPart struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Prefix     []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Index      uint64                 `protobuf:"fixed64,2,opt,name=index,proto3" json:"index,omitempty"` // See layout.IndexKey.
-	IndexBytes int64                  `protobuf:"varint,3,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
-	// The index.Summary of the index's entries with the prefix.
-	Objects       int64 `protobuf:"varint,4,opt,name=objects,proto3" json:"objects,omitempty"`
-	Bytes         int64 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Index         uint64                 `protobuf:"fixed64,2,opt,name=index,proto3" json:"index,omitempty"` // See layout.IndexKey.
+	IndexBytes    int64                  `protobuf:"varint,3,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -538,20 +519,6 @@ func (x *IndexPart) GetIndex() uint64 {
 func (x *IndexPart) GetIndexBytes() int64 {
 	if x != nil {
 		return x.IndexBytes
-	}
-	return 0
-}
-
-func (x *IndexPart) GetObjects() int64 {
-	if x != nil {
-		return x.Objects
-	}
-	return 0
-}
-
-func (x *IndexPart) GetBytes() int64 {
-	if x != nil {
-		return x.Bytes
 	}
 	return 0
 }
@@ -1008,12 +975,11 @@ var File_kvd_v1_catalog_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x86\x05\n" +
+	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x97\x04\n" +
 	"\aCatalog\x12 \n" +
 	"\x04head\x18\x01 \x01(\v2\f.kvd.v1.HeadR\x04head\x12.\n" +
 	"\trevisions\x18\x02 \x03(\v2\x10.kvd.v1.RevisionR\trevisions\x120\n" +
-	"\x05parts\x18\x03 \x03(\v2\x1a.kvd.v1.Catalog.PartsEntryR\x05parts\x12-\n" +
-	"\x04tags\x18\x04 \x03(\v2\x19.kvd.v1.Catalog.TagsEntryR\x04tags\x12+\n" +
+	"\x05parts\x18\x03 \x03(\v2\x1a.kvd.v1.Catalog.PartsEntryR\x05parts\x12+\n" +
 	"\blistings\x18\x05 \x03(\v2\x0f.kvd.v1.ListingR\blistings\x12\x1f\n" +
 	"\x04jobs\x18\x06 \x03(\v2\v.kvd.v1.JobR\x04jobs\x12\x1a\n" +
 	"\bsequence\x18\a \x01(\x04R\bsequence\x127\n" +
@@ -1021,21 +987,17 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x14watermark_cluster_id\x18\t \x01(\tR\x12watermarkClusterId\x12\x1a\n" +
 	"\brestored\x18\n" +
 	" \x01(\x04R\brestored\x12)\n" +
-	"\x10incoming_indexes\x18\v \x03(\x06R\x0fincomingIndexes\x12&\n" +
-	"\burl_tags\x18\x10 \x03(\v2\v.kvd.v1.TagR\aurlTags\x1aK\n" +
+	"\x10incoming_indexes\x18\v \x03(\x06R\x0fincomingIndexes\x12\x1f\n" +
+	"\x04tags\x18\x10 \x03(\v2\v.kvd.v1.TagR\x04tags\x1aK\n" +
 	"\n" +
 	"PartsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.IndexPartR\x05value:\x028\x01\x1a7\n" +
-	"\tTagsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"G\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.IndexPartR\x05value:\x028\x01\"G\n" +
 	"\x03Tag\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\tR\brevision\"\xe9\x01\n" +
-	"\x04Head\x12\x1a\n" +
-	"\brevision\x18\x01 \x01(\tR\brevision\x12'\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\"\xcd\x01\n" +
+	"\x04Head\x12'\n" +
 	"\x05parts\x18\x02 \x03(\v2\x11.kvd.v1.IndexPartR\x05parts\x12$\n" +
 	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x18\n" +
 	"\aedition\x18\x04 \x01(\x04R\aedition\x12&\n" +
@@ -1051,14 +1013,12 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x0fcreated_unix_ms\x18\x05 \x01(\x03R\rcreatedUnixMs\x12&\n" +
 	"\x0fretired_unix_ms\x18\x06 \x01(\x03R\rretiredUnixMs\x12/\n" +
 	"\x14leased_until_unix_ms\x18\a \x01(\x03R\x11leasedUntilUnixMs\x12\x16\n" +
-	"\x06prefix\x18\b \x01(\fR\x06prefix\"\x8a\x01\n" +
+	"\x06prefix\x18\b \x01(\fR\x06prefix\"Z\n" +
 	"\tIndexPart\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x06R\x05index\x12\x1f\n" +
 	"\vindex_bytes\x18\x03 \x01(\x03R\n" +
-	"indexBytes\x12\x18\n" +
-	"\aobjects\x18\x04 \x01(\x03R\aobjects\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x03R\x05bytes\"\xbc\x01\n" +
+	"indexBytes\"\xbc\x01\n" +
 	"\aListing\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
 	"\x05order\x18\x02 \x01(\x04R\x05order\x12&\n" +
@@ -1129,7 +1089,7 @@ func file_kvd_v1_catalog_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_kvd_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_kvd_v1_catalog_proto_goTypes = []any{
 	(Job_Kind)(0),       // 0: kvd.v1.Job.Kind
 	(*Catalog)(nil),     // 1: kvd.v1.Catalog
@@ -1142,28 +1102,26 @@ var file_kvd_v1_catalog_proto_goTypes = []any{
 	(*JobProgress)(nil), // 8: kvd.v1.JobProgress
 	(*CatalogOp)(nil),   // 9: kvd.v1.CatalogOp
 	nil,                 // 10: kvd.v1.Catalog.PartsEntry
-	nil,                 // 11: kvd.v1.Catalog.TagsEntry
-	(*ItemError)(nil),   // 12: kvd.v1.ItemError
+	(*ItemError)(nil),   // 11: kvd.v1.ItemError
 }
 var file_kvd_v1_catalog_proto_depIdxs = []int32{
 	3,  // 0: kvd.v1.Catalog.head:type_name -> kvd.v1.Head
 	4,  // 1: kvd.v1.Catalog.revisions:type_name -> kvd.v1.Revision
 	10, // 2: kvd.v1.Catalog.parts:type_name -> kvd.v1.Catalog.PartsEntry
-	11, // 3: kvd.v1.Catalog.tags:type_name -> kvd.v1.Catalog.TagsEntry
-	6,  // 4: kvd.v1.Catalog.listings:type_name -> kvd.v1.Listing
-	7,  // 5: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
-	2,  // 6: kvd.v1.Catalog.url_tags:type_name -> kvd.v1.Tag
-	5,  // 7: kvd.v1.Head.parts:type_name -> kvd.v1.IndexPart
-	4,  // 8: kvd.v1.Head.roots:type_name -> kvd.v1.Revision
-	0,  // 9: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
-	12, // 10: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
-	8,  // 11: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
-	5,  // 12: kvd.v1.Catalog.PartsEntry.value:type_name -> kvd.v1.IndexPart
-	13, // [13:13] is the sub-list for method output_type
-	13, // [13:13] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	6,  // 3: kvd.v1.Catalog.listings:type_name -> kvd.v1.Listing
+	7,  // 4: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
+	2,  // 5: kvd.v1.Catalog.tags:type_name -> kvd.v1.Tag
+	5,  // 6: kvd.v1.Head.parts:type_name -> kvd.v1.IndexPart
+	4,  // 7: kvd.v1.Head.roots:type_name -> kvd.v1.Revision
+	0,  // 8: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
+	11, // 9: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
+	8,  // 10: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
+	5,  // 11: kvd.v1.Catalog.PartsEntry.value:type_name -> kvd.v1.IndexPart
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_catalog_proto_init() }
@@ -1178,7 +1136,7 @@ func file_kvd_v1_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_catalog_proto_rawDesc), len(file_kvd_v1_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

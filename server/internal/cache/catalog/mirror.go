@@ -149,7 +149,7 @@ func (c Catalog) forReaders() *kvdv1.Catalog {
 		Head:      c.Head,
 		Revisions: c.Revisions,
 		Parts:     c.Parts,
-		UrlTags:   c.UrlTags,
+		Tags:      c.Tags,
 		Listings:  c.Listings,
 	})
 	for _, r := range part.Revisions {

@@ -100,7 +100,7 @@ func (c Catalog) restore(saved Catalog, isWritten func(prefix string) bool, now 
 		added.LeasedUntilUnixMs = max(added.LeasedUntilUnixMs, r.LeasedUntilUnixMs)
 	}
 	clone := proto.CloneOf(saved.Catalog)
-	c.UrlTags = clone.UrlTags
+	c.Tags = clone.Tags
 	c.Listings = clone.Listings
 	c.Head.Parts = clone.Head.Parts
 	for _, root := range Roots(saved.Listings) {

@@ -35,7 +35,7 @@ func Containing(namespaces []*kvdv1.NamespaceInfo, url string) []*kvdv1.Namespac
 
 // Tag returns the tag that a URL has under a name, or nil.
 func (c Catalog) Tag(url, name string) *kvdv1.Tag {
-	for _, t := range c.UrlTags {
+	for _, t := range c.Tags {
 		if t.Url == url && t.Name == name {
 			return t
 		}
@@ -52,19 +52,19 @@ func (c Catalog) AddTag(tag *kvdv1.Tag) error {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 			"tag %s already names revision %s", tag.Name, existing.Revision)
 	}
-	others := slices.DeleteFunc(slices.Clone(c.UrlTags), func(t *kvdv1.Tag) bool { return t.Url != tag.Url })
+	others := slices.DeleteFunc(slices.Clone(c.Tags), func(t *kvdv1.Tag) bool { return t.Url != tag.Url })
 	if len(others) >= maxTags {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
 			"%s has reached its limit of %d tags; run kvctl tag --delete NAME", tag.Url, maxTags)
 	}
-	c.UrlTags = append(c.UrlTags, tag)
+	c.Tags = append(c.Tags, tag)
 	return nil
 }
 
 // DeleteTag removes a tag. It leaves one that has been made again for another revision, so it is safe
 // to repeat.
 func (c Catalog) DeleteTag(tag *kvdv1.Tag) {
-	c.UrlTags = slices.DeleteFunc(c.UrlTags, func(t *kvdv1.Tag) bool {
+	c.Tags = slices.DeleteFunc(c.Tags, func(t *kvdv1.Tag) bool {
 		return t.Url == tag.Url && t.Name == tag.Name && t.Revision == tag.Revision
 	})
 }
@@ -78,7 +78,7 @@ func (c Catalog) Tagged() Catalog {
 
 func (c Catalog) taggedIDs() map[string]bool {
 	ids := map[string]bool{}
-	for _, t := range c.UrlTags {
+	for _, t := range c.Tags {
 		ids[t.Revision] = true
 	}
 	return ids

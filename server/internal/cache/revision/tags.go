@@ -75,7 +75,7 @@ func (s *Service) ListTags(ctx context.Context, req *kvdv1.ListTagsRequest) (*kv
 	resp := &kvdv1.ListTagsResponse{}
 	for _, c := range catalogs {
 		reader := s.cfg.Catalogs.NewReader(c.ns)
-		for _, tag := range c.UrlTags {
+		for _, tag := range c.Tags {
 			if !strings.HasPrefix(url, tag.Url) || (req.GetName() != "" && req.GetName() != tag.Name) {
 				continue
 			}
