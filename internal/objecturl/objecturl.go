@@ -126,7 +126,7 @@ func (u URL) Split() (dir URL, name string) {
 	return u, name
 }
 
-// Overlap reports whether one of two canonical directories contains the other.
+// Overlap reports whether one of two canonical directories, or prefixes of keys, contains the other.
 func Overlap(a, b string) bool { return strings.HasPrefix(a, b) || strings.HasPrefix(b, a) }
 
 // Intersect takes the start of some objects' URLs and a canonical directory. It returns the prefix that

@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
@@ -156,7 +157,7 @@ func (c Catalog) Publish(ctx context.Context, reader *Reader, u Update, now time
 	c.Head.Parts = u.Parts
 	c.retire(u.Prefix, now)
 	for _, l := range c.Listings {
-		if !Overlap(l.Prefix, u.Prefix) {
+		if !objecturl.Overlap(string(l.Prefix), string(u.Prefix)) {
 			continue
 		}
 		r, err := reader.NewRevision(ctx, c, l.Prefix, u.Parts)
@@ -172,7 +173,7 @@ func (c Catalog) Publish(ctx context.Context, reader *Reader, u Update, now time
 // retire turns the current revisions that overlap a prefix into old ones.
 func (c Catalog) retire(prefix []byte, now time.Time) {
 	for _, r := range c.Revisions {
-		if isCurrent(r) && Overlap(r.Prefix, prefix) {
+		if isCurrent(r) && objecturl.Overlap(string(r.Prefix), string(prefix)) {
 			r.RetiredUnixMs = now.UnixMilli()
 		}
 	}

@@ -26,9 +26,6 @@ func Longest[T prefixed](sorted []T, key []byte) (longest T) {
 	return longest
 }
 
-// Overlap reports whether one of two prefixes begins with the other.
-func Overlap(a, b []byte) bool { return bytes.HasPrefix(a, b) || bytes.HasPrefix(b, a) }
-
 // Serving returns the parts that answer for some key with a prefix. The parts must be sorted by prefix.
 func Serving(sorted []*kvdv1.IndexPart, prefix []byte) []*kvdv1.IndexPart {
 	outer := Longest(sorted, prefix)

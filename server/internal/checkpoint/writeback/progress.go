@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -177,7 +178,7 @@ func (u *uploader) checkEarlier(directory string, index uint64) error {
 		if err != nil {
 			return err
 		}
-		if c != nil && !c.Log && fsm.Overlap(directory, string(c.Directory)) {
+		if c != nil && !c.Log && objecturl.Overlap(directory, string(c.Directory)) {
 			return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 				"waiting for the earlier write of %q, whose data is on no node that answers", layout.WriteBackName(c.Key))
 		}

@@ -4,10 +4,10 @@ import (
 	"bytes"
 	"iter"
 	"slices"
-	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 // Which changes wait for which
@@ -27,9 +27,6 @@ import (
 //
 // The same relation orders the uploads and bounds what a failure holds up or discards. The
 // uploader relaxes it for a large file that turns out to be new (Change.Opened).
-
-// Overlap reports whether one of two directories, or prefixes of names, contains the other.
-func Overlap(a, b string) bool { return strings.HasPrefix(a, b) || strings.HasPrefix(b, a) }
 
 // A ChangeSet is a set of one namespace's queued changes, in which the predecessors of a change can
 // be found without a scan. It keeps only their log indexes. The zero value is empty. It is not safe
@@ -140,7 +137,7 @@ func (m *indexLists) overlapping(directory string) (lists [][]uint64) {
 		if other != directory && chaos.Broken(chaos.NestedUnordered) {
 			continue
 		}
-		if Overlap(directory, other) || chaos.Broken(chaos.SiblingsOrdered) {
+		if objecturl.Overlap(directory, other) || chaos.Broken(chaos.SiblingsOrdered) {
 			lists = append(lists, list)
 		}
 	}

@@ -78,7 +78,9 @@ func (d *directoryOutline) next(after uint64) (index uint64) {
 }
 
 func (l directoryList) search(name string) (position int, found bool) {
-	return slices.BinarySearchFunc(l, name, func(d *directoryOutline, name string) int { return cmp.Compare(d.name, name) })
+	return slices.BinarySearchFunc(l, name, func(d *directoryOutline, name string) int {
+		return cmp.Compare(d.name, name)
+	})
 }
 
 // save adds or updates a change. Its directory never changes, nor whether it is a log.

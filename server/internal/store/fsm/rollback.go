@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -89,7 +90,7 @@ func planRollback(r auxScanner, namespace uint32, lost []uint64) (plan Rollback,
 		key := string(c.Key)
 		_, isLost := slices.BinarySearch(lost, c.Index)
 		isHeldBack := slices.ContainsFunc(heldBack, func(directory string) bool {
-			return Overlap(directory, string(c.Directory)) || chaos.Broken(chaos.RollbackUnbounded)
+			return objecturl.Overlap(directory, string(c.Directory)) || chaos.Broken(chaos.RollbackUnbounded)
 		})
 		if !isLost && !isHeldBack && !discarded.Blocks(c) {
 			kept[key] = append(kept[key], c.Index)
