@@ -212,7 +212,7 @@ func newEvict(s *settings) *cobra.Command {
 current revision, unless a shorter prefix is listed. The bucket is not changed,
 and the next read fetches from it again. Requires write permission.
 
-With a URL, the objects are also evicted from every read-only namespace that overlaps it.`,
+With a URL, it also evicts the copies that are cached for other grants.`,
 		Example: `  kvctl evict s3://bucket/imagenet
   kvctl -n imagenet evict ""   # everything`,
 		Args: exactArgs("URL"),

@@ -31,7 +31,7 @@ func newDump(s *settings) *cobra.Command {
 PREFIX up to its last slash. A file is replaced atomically once its digest has been verified.
 Files that already match are kept, so a second run resumes the first.
 
-In a read-only cache namespace, all values come from one revision, even if it is refreshed meanwhile.
+Under a URL that no client writes to, all values come from one revision, even during a refresh.
 
 Nothing is written outside DIR. Keys that are not plain relative paths are reported as failed.`,
 		Example: `  kvctl dump s3://bucket/imagenet/train ./train

@@ -128,7 +128,7 @@ func copyVerified(w io.Writer, r *client.Reader, hash *xxh3.Hasher) error {
 
 func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
 	cmd.Flags().StringVar(consistency, "consistency", "",
-		"read consistency: linearizable or stale (default: linearizable, but read-only cache namespaces need no quorum)")
+		"read consistency: linearizable or stale (default: linearizable, but directories without writers need no quorum)")
 	_ = cmd.RegisterFlagCompletionFunc("consistency",
 		cobra.FixedCompletions([]string{"linearizable", "stale"}, cobra.ShellCompDirectiveNoFileComp))
 }
