@@ -361,6 +361,7 @@ func TestURLInsideANamespace(t *testing.T) {
 			require.ErrorContains(t, err, "names an object")
 		}
 		require.Equal(t, "out:a/model/", u.place("out/a/model/"))
+		require.NoError(t, run.Flush(u.ctx, nil, nil))
 		require.ErrorIs(t, frontend.Resolve(u.ctx, run, []byte("model"), frontend.Discard), client.ErrNotFound)
 	})
 }
