@@ -162,6 +162,16 @@ def test_refusals(monkeypatch):
             call()
 
 
+def test_a_loader_from_before_the_ranks_has_not_compared_them(origin, key, write, monkeypatch):
+    write({"a": b"", "b": b""})
+    dataset = Dataset(f"file://{origin}/{key}")
+    DataLoader(dataset)
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    with pytest.raises(kvd.InvalidError, match="revision="):
+        list(torch.utils.data.DataLoader(dataset))
+
+
 def test_a_mixture_keeps_shares_and_repeats_nothing_early():
     for case in range(30):
         rng, note = random.Random(f"{SEED}/{case}"), f"KVD_SEED={SEED}, case {case}"

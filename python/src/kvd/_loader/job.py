@@ -26,7 +26,7 @@ class Job:
     """The ranks that create one loader together. See `DataLoader` for `group` and `peers`."""
 
     def __init__(self, group: dist.ProcessGroup | None, peers: dist.ProcessGroup | None) -> None:
-        self._group = group
+        self.group = group
         self._peers = peers
         self.rank = 0
         self.ranks = 1
@@ -55,7 +55,7 @@ class Job:
     def check_group(self) -> None:
         """Raise `InvalidError` if there are other ranks, which may have started only by now."""
         _, ranks = placement() or (0, 1)
-        if self._group is None and ranks > 1:
+        if self.group is None and ranks > 1:
             raise InvalidError(
                 f"the job has {ranks} ranks, but the loader does not know which of them divide the "
                 "data; create it after init_process_group, with group=torch.distributed.group.WORLD"

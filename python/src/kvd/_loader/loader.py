@@ -233,6 +233,8 @@ class DataLoader:
         self._job.check_equal(states)
         self._pipeline: _Pipeline = pipeline
         self._revisions: list[str | None] = states[0]["revisions"]
+        if self._job.group is None:
+            return  # other ranks may yet start, as Lightning's do, and have not been compared
         for source in pipeline.plan.layout.sources:
             if isinstance(source, BaseDataset):
                 source._is_agreed = True
