@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch.distributed as dist
-from lightning.pytorch import LightningDataModule
+from lightning.pytorch import Callback, LightningDataModule
 from lightning.pytorch.strategies import ModelParallelStrategy
 
 from ._errors import InvalidError
@@ -37,6 +37,7 @@ class DataModule(LightningDataModule):
             )
         self._dataset = dataset
         self._options = options
+        self._step = _CurrentStep()
 
     @property
     def group(self) -> dist.ProcessGroup | None:
@@ -55,8 +56,13 @@ class DataModule(LightningDataModule):
         return dist.group.WORLD
 
     def setup(self, stage: str) -> None:
-        if stage == "fit" and not hasattr(self, "loader"):
-            self.loader = _Loader(self._dataset, group=self.group, **self._options)
+        if stage != "fit":
+            return
+        if not hasattr(self, "loader"):
+            self.loader = _Loader(self._step, self._dataset, group=self.group, **self._options)
+        trainer: Any = self.trainer
+        if self._step not in trainer.callbacks:
+            trainer.callbacks.insert(0, self._step)  # before those that save checkpoints
 
     def train_dataloader(self) -> DataLoader:
         # Lightning fetches ahead only from loaders without a length, so the position is exact.
@@ -70,13 +76,41 @@ class DataModule(LightningDataModule):
             self.loader.load_state_dict(state_dict)
 
 
+class _CurrentStep(Callback):
+    """Holds the loader's state from before a batch, until the model has trained on that batch."""
+
+    state_before: dict[str, Any] | None = None
+
+    def on_train_batch_end(self, *args: Any, **kwargs: Any) -> None:
+        self.state_before = None
+
+
 class _Loader(DataLoader):
-    """Finishes each iteration, which Lightning abandons once it has counted enough batches."""
+    """Counts batches as Lightning does.
+
+    After an exception or Slurm's signal, Lightning saves a checkpoint within a step, and repeats
+    that step when it resumes. But it ends an epoch once it has fetched the last batch, and abandons
+    the iteration.
+    """
+
+    def __init__(self, step: _CurrentStep, dataset: Any, **options: Any) -> None:
+        super().__init__(dataset, **options)
+        self._step = step
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._step.state_before or super().state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._step.state_before = None
+        super().load_state_dict(state)
 
     def __iter__(self) -> Iterator[Any]:
         batches = super().__iter__()
         for batch in batches:
-            state = self.state_dict()
+            state = super().state_dict()
             if state["position"] == state["size"]:
                 next(batches, None)
+            else:
+                state["position"] -= self.global_batch_size
+            self._step.state_before = state
             yield batch

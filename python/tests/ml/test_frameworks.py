@@ -3,6 +3,12 @@
 The tests import their frameworks, because the smoke tests install only accelerate.
 """
 
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -20,13 +26,13 @@ RESUME_STEPS = 7, 9, 10
 
 class Data:
     def __init__(self, url, write):
-        self._url, self._write = url, write
+        self.url, self._write = url, write
         write({f"{i:03}": b"" for i in range(SAMPLES)})
         loader = DataLoader(self.dataset(), STEP_SIZE, shuffle=True)
         self.steps = [sorted(batch["ids"].tolist()) for _ in range(EPOCHS) for batch in loader]
 
     def dataset(self, **options):
-        return Dataset(self._url, transform=lambda key, _: {"ids": int(key)}, **options)
+        return Dataset(self.url, transform=lambda key, _: {"ids": int(key)}, **options)
 
     def loader(self, batch_size, **options):
         return DataLoader(
@@ -35,7 +41,7 @@ class Data:
 
     def grow(self):
         self._write({f"-{i}": b"" for i in range(1, 30)})
-        kvd.Client(self._url).refresh()
+        kvd.Client(self.url).refresh()
 
     def check_resumed(self, results, steps):
         """Check each rank's list of the batches that it saw after resuming at each of `steps`."""
@@ -206,3 +212,29 @@ def test_lightning(data, tmp_path):
     data.grow()
     data.check_resumed(run_ranks(3, resume), checkpoints.values())
     assert global_batches(run_ranks(1, resume_after_stop)) == data.steps[7 : 2 * EPOCH_STEPS]
+
+
+def test_lightning_starts_the_ranks(data, tmp_path):
+    script = Path(__file__).with_name("lightning_job.py")
+    command = sys.executable, script, data.url, str(STEP_SIZE), str(EPOCHS)
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True)
+    assert global_batches(json.loads((tmp_path / "seen.json").read_text())) == data.steps
+
+
+@pytest.mark.parametrize("step", [5, 7])
+def test_lightning_repeats_an_interrupted_step(data, tmp_path, step):
+    from lightning.pytorch.callbacks import OnExceptionCheckpoint
+
+    from lightning_job import Recorder, fit
+
+    def train():
+        first = Recorder(fail_at=step)
+        saver = OnExceptionCheckpoint(tmp_path)
+        with pytest.raises(InterruptedError):
+            fit(first, data.url, STEP_SIZE, max_epochs=EPOCHS, callbacks=saver)
+        second = Recorder()
+        fit(second, data.url, STEP_SIZE, saver.ckpt_path, max_epochs=EPOCHS)
+        return first.seen + second.seen
+
+    assert global_batches(run_ranks(1, train)) == data.steps
