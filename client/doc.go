@@ -8,18 +8,21 @@
 //
 // A [Client] accesses the keys of one namespace of the store or, if Config.Namespace is a URL, the
 // files under that URL. It reads values straight from the nodes' memory, and writes over gRPC.
+// [Dial] reads no environment variables; [FromEnv] does.
 //
 // # Keys and values
 //
 // [Client.Put], [Client.Get], [Client.Delete] and [Client.Stat] take one key, and [Client.List] a
-// prefix. [IfAbsent] and [IfVersion] make a write conditional, and [TTL] lets its value expire.
+// prefix. Each write gives its key a new version, and an absent key has version zero. [IfVersion] makes
+// a write conditional, and [TTL] lets its value expire.
 //
 // [Client.PutMany], [Client.GetMany] and [Client.DeleteMany] take a batch. GetMany and
 // [Client.GetInto] can fill the caller's buffer, which [Client.RegisterMemory] opens to an RDMA device.
 //
 // # Coordinating processes
 //
-// [Client.Wait] waits for a key to change, [Client.Add] counts, and [Client.Lock] elects one holder.
+// [Client.Wait] waits for a key to change, [Client.Add] counts, and [Client.Lock] elects one holder. The
+// [Lock] has a fencing token, and tells its holder when it may be lost.
 //
 // # Large values
 //

@@ -27,7 +27,9 @@ has no limit unless --timeout is given. The command finds the lock's fencing tok
 
 If kvctl cannot renew the lock for the cluster's --lock-ttl, another may get it at any moment. kvctl then
 kills the command's process group with SIGKILL, and exits with 4. If kvctl is interrupted, it sends SIGTERM,
-and keeps the lock until the command has exited. The command cannot read from a terminal.`,
+and keeps the lock until the command has exited. The command cannot read from a terminal.
+
+The process group is also killed when the command or kvctl ends. If kvctl is paused, only the token protects.`,
 		Example: `  kvctl lock job-7/leader -- python coordinator.py
   kvctl lock cleanup --no-wait -- ./delete-old-runs.sh`,
 		Args: func(cmd *cobra.Command, args []string) error {

@@ -14,7 +14,18 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// runLocked runs a command in its own process group, which it kills if the lock is lost.
+// startWatchdog starts a member of a process group that kills the group if kvctl dies, which it notices
+// by the end of its standard input.
+func startWatchdog(group int) (*exec.Cmd, error) {
+	watchdog := exec.Command("/bin/sh", "-c", "trap '' TERM; read _; kill -KILL 0")
+	watchdog.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pgid: group}
+	if _, err := watchdog.StdinPipe(); err != nil { // Wait closes it
+		return nil, err
+	}
+	return watchdog, watchdog.Start()
+}
+
+// runLocked runs a command in its own process group, which does not outlive the lock.
 func runLocked(ctx context.Context, lock *client.Lock, args []string) error {
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Env = append(os.Environ(), fmt.Sprint("FENCING_TOKEN=", lock.Token()))
@@ -40,6 +51,15 @@ func runLocked(ctx context.Context, lock *client.Lock, args []string) error {
 		return err
 	}
 	group := -cmd.Process.Pid
+	watchdog, err := startWatchdog(cmd.Process.Pid)
+	if err != nil {
+		_ = syscall.Kill(group, syscall.SIGKILL)
+		return fmt.Errorf("start a watchdog for %s: %w", args[0], err)
+	}
+	defer func() {
+		_ = syscall.Kill(group, syscall.SIGKILL)
+		_ = watchdog.Wait()
+	}()
 	exited := make(chan error, 1)
 	go func() { exited <- cmd.Wait() }()
 	for {

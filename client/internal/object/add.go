@@ -11,7 +11,7 @@ import (
 
 // Package client re-exports and documents these errors.
 var (
-	ErrNotInteger = fmt.Errorf("%w: the value is not a 64-bit integer in decimal", conn.ErrInvalid)
+	ErrNotInteger = fmt.Errorf("%w: the value is not a decimal 64-bit integer without white space", conn.ErrInvalid)
 	ErrOverflow   = fmt.Errorf("%w: the sum does not fit in a signed 64-bit integer", conn.ErrInvalid)
 )
 

@@ -42,6 +42,14 @@ func TestKvctlLock(t *testing.T) {
 	require.Equal(t, 143, c.kvctl(t, "lock", key, "--", "sh", "-c", "kill -INT $PPID; exec sleep 600").code)
 }
 
+func TestKilledKvctlLockLeavesNoProcess(t *testing.T) {
+	// The command waits for kvctl to have two children. Its output ends only when sleep has died.
+	const script = `sleep 600 &
+		until [ "$(grep -sl "^PPid:.$PPID$" /proc/[0-9]*/status | wc -l)" = 2 ]; do sleep 0.1; done
+		kill -KILL $PPID; wait`
+	require.NotZero(t, sharedNodes(t).kvctl(t, "lock", "coordinate/killed", "--", "sh", "-c", script).code)
+}
+
 func TestKvctlLockStopsItsCommand(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, devcluster.Config{Nodes: 1, Args: []string{"--lock-ttl=2s"}})
