@@ -5,6 +5,7 @@ Any bytes pass for tokens, so a wrong header size or type would otherwise go unn
 
 from __future__ import annotations
 
+import contextlib
 import io
 import math
 import posixpath
@@ -15,7 +16,7 @@ import numpy as np
 
 from ._batch import batched
 from ._client import Client
-from ._errors import FormatError, NotFoundError, NotListedError
+from ._errors import ChangedError, FormatError, NotFoundError, NotListedError, OriginError
 from ._formats import MAGIC_SIZE, Suffixes, check_uncompressed
 from ._ranges import EncodedRange
 from ._types import Info, decode_key
@@ -84,17 +85,34 @@ def check_metadata(client: Client, key: str, dtype: np.dtype[Any]) -> None:
     """Raise `FormatError` if Megatron or datatrove has recorded another type beside a file."""
     stem, extension = posixpath.splitext(key)
     metadata = f"{key}.metadata" if extension == ".ds" else f"{stem}.idx"
-    try:
-        size = client.stat(metadata).size
-    except (NotFoundError, NotListedError):
-        return
-    (start,) = client.get_ranges([(metadata, 0, min(size, MAGIC_SIZE))])
-    recorded = _recorded_dtype(metadata, start)
+    recorded = _recorded_dtype(metadata, _read_metadata(client, key, metadata))
     if recorded and dtype != recorded:
         raise FormatError(
             f"{key!r} has tokens of type {np.dtype(recorded)}, not {dtype}, "
             f"according to {metadata!r}"
         )
+
+
+def _read_metadata(client: Client, key: str, metadata: str) -> bytes:
+    """Return the first bytes of the file that describes `key`, or none if there is no such file."""
+    with contextlib.suppress(NotListedError):
+        return _read_start(client, metadata)
+    # A revision of the prefix "a.bin" lacks "a.idx". The current one applies unless the tokens have
+    # been replaced. It is no part of the dataset, so the job must not depend on reading it.
+    current = client._view(revision=b"")
+    with contextlib.suppress(NotFoundError, ChangedError, OriginError):
+        if current.stat(key).etag == client.stat(key).etag:
+            return _read_start(current, metadata)
+    return b""
+
+
+def _read_start(client: Client, key: str) -> bytes:
+    try:
+        size = client.stat(key).size
+    except NotFoundError:
+        return b""
+    (start,) = client.get_ranges([(key, 0, min(size, MAGIC_SIZE))])
+    return start
 
 
 def _recorded_dtype(key: str, start: bytes) -> str | None:

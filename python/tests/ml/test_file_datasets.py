@@ -312,6 +312,11 @@ def test_the_type_of_tokens_must_be_that_in_megatrons_index(files, write):
         with pytest.raises(kvd.FormatError, match=r"'a\.bin' has tokens of type int32, not uint16"):
             TokenDataset(files, keys, length=2, dtype="uint16")[0]
 
+    old = TokenDataset(files, "a.bin", length=2, dtype="int32")
+    write({"a.bin": bytes(4), "a.idx": b"MMIDIDX\0\0" + struct.pack("<QB", 1, 8)})
+    files.refresh()
+    assert old[0].tolist() == [7, 70000]  # the new index does not describe the cached version
+
 
 def test_refusals(files, write, client, key, index_url):
     write({"a.bin": bytes(8), "b.txt": b"", "c.tgz": b""})
