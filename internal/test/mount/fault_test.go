@@ -374,7 +374,7 @@ func TestBackground(t *testing.T) {
 		require.Contains(t, out, message)
 	}
 	refused("no-such-namespace", dir, "no-such-namespace")
-	refused("file:///no/such/origin", dir, "/no/such/origin is not a directory")
+	refused("file:///no/such/origin", dir, "file:///no/such/origin has no objects")
 	refused("./data", dir, "file:///dir")
 	refused("file://"+filepath.Dir(dir), dir, "would read from itself")
 	refused(ns.name, dir+"/missing", "create the directory")
