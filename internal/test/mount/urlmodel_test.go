@@ -116,7 +116,11 @@ func (s kvctlSession) Get(ctx context.Context, tag, key string) (string, error) 
 }
 
 func (s kvctlSession) List(ctx context.Context, tag string) (map[string]int, error) {
-	out, err := s.run(ctx, "ls", "", "--output=json", "--revision="+tag)
+	args := []string{"--output=json"}
+	if tag != "" {
+		args = append(args, "--revision", tag)
+	}
+	out, err := s.run(ctx, "ls", "", args...)
 	if err != nil {
 		return nil, err
 	}

@@ -4,10 +4,9 @@
 // A seed chooses users with equal, nested and separate grants. They open, list, read, write, tag,
 // refresh and flush nested URLs, one step at a time, while grants are added and revoked and another
 // program adds objects to the bucket. Each result is compared with a model: a map of objects and a
-// list of tags, which knows no namespaces. Users with grants on the same URL are a team. Operators share
-// the caches of the tenants whose URLs they open, so each of their sessions is a team of its own,
-// unless the cluster has no tenants. The model allows only
-// these differences from a single map:
+// list of tags, which knows no namespaces. Users with grants on the same URL are a team. Operators
+// share the caches of the tenants whose URLs they open, so each of their sessions is a team of its
+// own, unless the cluster has no tenants. The model allows only these differences from one map:
 //
 //   - A team may see older versions of what another team has written, until a flush.
 //   - A team may miss an object that another program has added, until it refreshes.
