@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/app/revisionfile"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/tuning"
@@ -81,6 +82,20 @@ func TestDerivedURLDeclaresNoDirectory(t *testing.T) {
 		next := w.dialWriter("step-1/", false)
 		w.putRandom(next, "obsolete", 1)
 		require.ErrorIs(t, next.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+	})
+}
+
+func TestRevisionFileDeclaresItsDirectory(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		w.write("data/sample", 1)
+		listing, err := w.dial("s3://writable/data").Listing(w.ctx, nil)
+		require.NoError(t, err)
+		w.blockUploads(w.dialWriter("a/", true))
+
+		files := revisionfile.Store{Config: w.cfg}
+		tuning.Of(&files.Config).DerivedURL = true
+		require.NoError(t, files.Save(w.ctx, listing, "s3://writable/b/data.rev"))
+		require.FileExists(t, filepath.Join(w.dir, "b/data.rev"))
 	})
 }
 

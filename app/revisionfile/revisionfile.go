@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // Is reports whether the name of a revision is the path or URL of a file. Tags and IDs have no slash.
@@ -104,6 +105,9 @@ func (s Store) write(ctx context.Context, name string, fill func(io.Writer) erro
 		return writeFile(name, fill)
 	}
 	s.Config.Writable = true
+	// The file depends on no other, so its writer declares its directory. A writer that declares none
+	// would make the uploads and rollbacks of unrelated jobs depend on each other.
+	tuning.Of(&s.Config).DerivedURL = false
 	return s.withClient(ctx, name, func(c *client.Client, key []byte) error {
 		w, err := c.Create(ctx, key)
 		if err != nil {
