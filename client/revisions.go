@@ -492,7 +492,8 @@ func (c *Client) Listings(ctx context.Context, opts ...ReadOption) ([]ListingInf
 // can use the tag there.
 //
 // A Client of a URL returns [ErrNotListed] unless the revision lists all of that URL, because jobs could
-// not read the tag. The name of a namespace does not say what jobs will read, so any revision will do.
+// not read the tag. The name of a namespace does not say what jobs will read, so a part will do.
+// A revision without objects is always [ErrNotListed], because it usually predates the dataset.
 func (c *Client) Tag(ctx context.Context, name, revision string) (string, error) {
 	c, err := c.connect(ctx)
 	if err != nil {
@@ -512,6 +513,14 @@ func (c *Client) Tag(ctx context.Context, name, revision string) (string, error)
 	}
 	if err := c.requireInCache(ctx, origin, snapshot); err != nil {
 		return "", fmt.Errorf("tag: %w", err)
+	}
+	listed, err := snapshot.Describe(ctx, snapshot.Prefix)
+	if err != nil {
+		return "", fmt.Errorf("tag: %w", err)
+	}
+	if listed.Summary.Objects == 0 {
+		return "", fmt.Errorf("tag: revision %s of %s%s has no objects, and any that were added since are %w",
+			snapshot.ID, c.Origin(), snapshot.Prefix, ErrNotListed)
 	}
 	req := c.tagRequest(name)
 	req.Revision = snapshot.ID

@@ -135,6 +135,49 @@ func TestTagBelongsToItsURL(t *testing.T) {
 	}
 }
 
+func TestTagNeedsObjects(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		b := newSharedBucket(t)
+		b.retire(t, "data/val/a")
+		open := b.cluster("")
+		mustAt(t, open("data"), "")
+		b.write(t, "data/val/added", 1)
+		val := open("data/val")
+		_, err := val.Tag(t.Context(), "v1", "")
+		require.ErrorIs(t, err, client.ErrNotListed)
+
+		_, err = val.Refresh(t.Context(), nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		_, err = val.Tag(t.Context(), "v1", "")
+		require.NoError(t, err)
+		requireNames(t, mustAt(t, val, "v1"), "", "added")
+	})
+}
+
+func TestAmbiguousTags(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		open := newSharedBucket(t).cluster("", "data/val/")
+		tag := func(dir, name string) (warnings []string) {
+			c := open(dir)
+			_, err := c.Tag(t.Context(), name, "")
+			require.NoError(t, err)
+			return frontend.AmbiguityWarnings(t.Context(), c, name)
+		}
+		require.Empty(t, tag("other", "v1"))
+		require.Empty(t, tag("data/train", "v1"))
+		require.Empty(t, tag("data", "v2"))
+		require.Equal(t, []string{
+			"s3://shared/data/train/ also has the tag v1, so reading that tag under s3://shared/data/train/ fails as " +
+				"ambiguous; run kvctl tag s3://shared/data/ --delete v1, and choose another name",
+		}, tag("data", "v1"))
+		for _, outside := range []string{"", "val/a", "train", "train2/a"} {
+			mustAt(t, open("data"), "v1", client.ForPrefix([]byte(outside)))
+		}
+		require.Len(t, tag("", "v1"), 3)
+		require.Len(t, tag("data/val", "v1"), 2, "the tags above it are in another namespace")
+	})
+}
+
 func TestRevisionFileConcernsOnlyItsReader(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		ctx := t.Context()

@@ -55,7 +55,7 @@ func (c *conn) revisions(ctx context.Context) error {
 }
 
 // tag gives the name in the request's first field to the revision in the second, and responds with
-// the revision's ID, a warning, which may be empty, and whether the current revision may lack writes.
+// the revision's ID, any warnings, and whether the current revision may lack writes.
 func (c *conn) tag(ctx context.Context) error {
 	view, _, err := c.openRevision(ctx, string(c.req.field(1)), "")
 	if err != nil {
@@ -63,18 +63,23 @@ func (c *conn) tag(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
 	defer cancel()
-	id, err := view.Tag(ctx, string(c.req.field(0)), view.Revision())
+	name := string(c.req.field(0))
+	id, err := view.Tag(ctx, name, view.Revision())
 	if err != nil {
 		return err
 	}
+	warnings := frontend.AmbiguityWarnings(ctx, c.client, name)
 	versioning, err := frontend.VersioningOf(ctx, c.client)
 	if err != nil { // the tag exists all the same
 		versioning.Doubt = err.Error()
 	}
+	if warning := versioning.Warning(); warning != "" {
+		warnings = append(warnings, warning)
+	}
 	unlisted, err := frontend.HasUnlistedWrites(ctx, c.client)
 	c.resp.Result = map[string]any{
 		"revision":        id,
-		"warning":         versioning.Warning(),
+		"warnings":        warnings,
 		"unlisted_writes": unlisted || err != nil,
 	}
 	return nil

@@ -140,7 +140,9 @@ func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error
 	if !revisionfile.Is(file) {
 		file = "./" + file // so that the output has a name that --revision accepts
 	}
-	return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+	ctx, cancel := s.waitContext(cmd)
+	defer cancel()
+	return s.withStreamingClient(ctx, func(ctx context.Context, c *client.Client) error {
 		view, err := s.openRevision(ctx, c, revision)
 		if err != nil {
 			return err
@@ -228,6 +230,7 @@ types or metadata. Requires write permission.`,
 				if len(args) == 1 {
 					s.warnUnlistedWrites(ctx, cmd, c)
 				}
+				warnAmbiguousTag(ctx, cmd, c, name)
 				versioning, err := frontend.VersioningOf(ctx, c)
 				if err != nil { // the tag exists all the same
 					versioning.Doubt = err.Error()
@@ -238,6 +241,13 @@ types or metadata. Requires write permission.`,
 	}
 	cmd.Flags().BoolVar(&remove, "delete", false, "delete the tag")
 	return cmd
+}
+
+// warnAmbiguousTag warns of each tag that makes the client's new one ambiguous.
+func warnAmbiguousTag(ctx context.Context, cmd *cobra.Command, c *client.Client, name string) {
+	for _, warning := range frontend.AmbiguityWarnings(ctx, c, name) {
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
+	}
 }
 
 // warnUnlistedWrites warns unless the current revision is known to have all writes.

@@ -218,6 +218,16 @@ def test_listing_shows_the_writes_that_a_tag_hides(origin, key, write):
         assert [info.key for info in reader.at("v1").list()] == ["a", "sub/b"]
 
 
+def test_ambiguous_tag_warns(origin, key, write, caplog):
+    write({"sub/a": b""})
+    url = f"file://{origin}/{key}".rstrip("/")
+    with kvd.Client(url) as outer, kvd.Client(f"{url}/sub") as inner:
+        inner.tag("nested")
+        assert "also has the tag" not in caplog.text
+        outer.tag("nested")
+        assert "/sub/ also has the tag nested" in caplog.text
+
+
 def test_tag_must_cover_the_url(no_cluster, origin, key, write):
     write({"a": b"", "sub/b": b""})
     with kvd.Client(f"file://{origin}/{key}") as client:

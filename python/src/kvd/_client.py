@@ -699,7 +699,7 @@ class Client:
         Raises:
             AlreadyExistsError: The tag names another revision. Tags do not move.
             InvalidTagError: `name` is not a valid tag.
-            NotListedError: The revision lists only a part of this client's URL.
+            NotListedError: The revision is empty, or lists only a part of this client's URL.
         """
         result = self._call(Op.TAG, name, _name_for_agent(revision or self.revision or ""))
         if result["unlisted_writes"] and not (revision or self.revision):
@@ -708,8 +708,8 @@ class Client:
                 "to include that, call flush and refresh before you tag",
                 name,
             )
-        if result["warning"]:
-            log.warning("tag %r: %s", name, result["warning"])
+        for warning in result["warnings"] or ():
+            log.warning("tag %r: %s", name, warning)
         return str(result["revision"])
 
     def delete_tag(self, name: str) -> None:
