@@ -7,6 +7,7 @@ import (
 	"io"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -74,18 +75,23 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 	if err != nil {
 		return err
 	}
-	if p.left.Replaced > 0 {
-		fmt.Fprintf(cmd.ErrOrStderr(),
-			"note: %s has so far replaced %s that other programs wrote, most recently %s\n",
-			objecturl.Describe(s.namespace), plural(uint64(p.left.Replaced), "object"),
-			printableKey([]byte(p.left.LastReplaced)))
-	}
+	noteReplaced(cmd.ErrOrStderr(), p.left, c.Origin(), c.Prefix()+string(prefix))
 	result := map[string]any{"origin": url, "changes": p.first.Changes, "bytes": p.first.Bytes}
 	if p.first.Changes == 0 {
 		return s.printResult(cmd, result, "%s is up to date", url)
 	}
 	return s.printResult(cmd, result, "flushed %s to %s in %v",
 		backlogText(p.first), url, time.Since(start).Round(time.Millisecond))
+}
+
+// noteReplaced mentions the last object of another program that was replaced, if it has the flushed prefix.
+// The cluster counts such objects only for the whole origin.
+func noteReplaced(out io.Writer, b client.Backlog, origin, prefix string) {
+	if b.Replaced == 0 || !strings.HasPrefix(b.LastReplaced, prefix) {
+		return
+	}
+	fmt.Fprintf(out, "note: in all of %s, kvd has so far replaced %s that other programs wrote, most recently %s\n",
+		origin, plural(uint64(b.Replaced), "object"), printableKey([]byte(b.LastReplaced)))
 }
 
 // flushProgress shows the backlogs that a flush reports.

@@ -61,6 +61,7 @@ type fakeNode struct {
 	calls          int           // number of metadata exports and token revocations
 
 	leaderless bool                     // the meta group has no leader
+	namespaces []*kvdv1.NamespaceInfo   // returned by ListNamespaces, and exported
 	plan       *kvdv1.RebalanceResponse // returned by Rebalance
 	replicas   []*kvdv1.ShardReplica    // returned by Shards
 	transfers  map[uint32]uint64        // leadership transfer targets by shard
@@ -155,6 +156,7 @@ func (n *fakeNode) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest)
 	}
 	if req.GetShard() == 0 {
 		all := []*kvdv1.NamespaceInfo{{Id: 1, Name: "default", OneSided: true}}
+		all = append(all, n.namespaces...)
 		if n.calls++; n.addNamespace && n.calls > 1 {
 			all = append(all, &kvdv1.NamespaceInfo{Id: 2, Name: "new", OneSided: true})
 		}
@@ -251,7 +253,7 @@ func (n *fakeNode) ListNamespaces(
 	if n.leaderless {
 		return nil, errLeaderless
 	}
-	return &kvdv1.ListNamespacesResponse{}, nil
+	return &kvdv1.ListNamespacesResponse{Namespaces: n.namespaces}, nil
 }
 
 func (n *fakeNode) Rebalance(context.Context, *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -12,6 +13,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/shellword"
 )
 
 func newNamespace(s *settings) *cobra.Command {
@@ -139,6 +142,9 @@ the namespace was created with --evict.`,
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.UpdateNamespace(ctx, args[0], update)
+				if errors.Is(err, client.ErrUnknownNamespace) && objecturl.Is(args[0]) {
+					return explainNoNamespace(ctx, a, args[0])
+				}
 				if err != nil {
 					return err
 				}
@@ -148,6 +154,29 @@ the namespace was created with --evict.`,
 	}
 	addLimitFlags(cmd, &spec)
 	return cmd
+}
+
+// explainNoNamespace returns an error that says how to configure a URL at which no namespace begins.
+func explainNoNamespace(ctx context.Context, a *admin.Client, rawURL string) error {
+	url, err := objecturl.ParseDir(rawURL)
+	if err != nil {
+		return err
+	}
+	all, err := a.Namespaces(ctx)
+	if err != nil {
+		return err
+	}
+	closest := ""
+	for _, ns := range all {
+		if strings.HasPrefix(url, ns.Origin) {
+			closest = max(closest, ns.Origin)
+		}
+	}
+	remedy := "run kvctl namespace create " + shellword.Quote(url)
+	if closest != "" {
+		remedy = "to change all of the one that contains it, run kvctl namespace set " + shellword.Quote(closest)
+	}
+	return fmt.Errorf("%w: none begins at %s; %s with the same flags", client.ErrUnknownNamespace, url, remedy)
 }
 
 func newNamespaceDrop(s *settings) *cobra.Command {
