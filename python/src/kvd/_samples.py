@@ -250,13 +250,14 @@ class TokenSamples(FileSamples):
         if dtype is None and len(headers) < len(files):
             raw = next(file.key for file in files if file.key not in headers)
             raise InvalidError(f"{raw!r} does not record the type of its tokens; pass dtype=")
-        self.dtype = headers[files[0].key][1] if dtype is None else np.dtype(dtype)
+        self.dtype = headers[files[0].key].dtype if dtype is None else np.dtype(dtype)
         if self.dtype.kind not in "iu":
             raise InvalidError(f"tokens must be integers, but {files[0].key!r} has {self.dtype}")
 
         starts, counts = [], []
         for file in files:
-            start, found = headers.get(file.key, (self._header, self.dtype))
+            start, found, shape = headers.get(file.key, _tokens.Array(self._header, self.dtype))
+            _tokens.check_rows(file.key, shape, length, stride)
             if file.size < start:
                 raise FormatError(f"{file.key!r} is shorter than a header of {start} bytes")
             if found != self.dtype:

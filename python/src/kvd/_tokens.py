@@ -10,7 +10,7 @@ import io
 import math
 import posixpath
 import re
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -30,7 +30,7 @@ _LLM_C = re.compile(rb"(?:\x88\xd8|\xa1\xd9)\x34\x01[\x01-\x0f]\0\0\0(....)", re
 _HEADERS = ("llm.c", _LLM_C, 1024), ("LitGPT", re.compile(rb"LITPKDS"), 24)
 # The first bytes of files that are named like token files, but are something else.
 _OTHER_FORMATS = {
-    rb"\x93NUMPY": "has the header of NumPy; name it *.npy, and do not pass header=",
+    rb"\x93NUMPY": "has the header of NumPy; omit header=, and make sure that it ends in .npy",
     rb"\x8a\xd8\x34\x01\x01\0\0\0": "is an evaluation set of llm.c; leave it out with pattern=",
     rb"MMIDIDX\0|TNTIDX\0\0": "is an index of Megatron or fairseq; leave it out with pattern=",
     rb"PK\x03\x04": "is a zip archive, such as torch.save writes; use numpy.save instead",
@@ -126,8 +126,30 @@ def _recorded_dtype(key: str, start: bytes) -> str | None:
     return None
 
 
-def read_npy_headers(client: Client, files: list[Info]) -> dict[str, tuple[int, np.dtype[Any]]]:
-    """Return the offset and type of the array in each .npy file, by key."""
+class Array(NamedTuple):
+    """The tokens of a file."""
+
+    offset: int
+    dtype: np.dtype[Any]
+    shape: tuple[int, ...] = ()
+    """Empty if the file does not record it."""
+
+
+def check_rows(key: str, shape: tuple[int, ...], length: int, stride: int) -> None:
+    """Raise `FormatError` unless each sequence lies within one row of an array."""
+    dimensions = [size for size in shape if size != 1]
+    if len(dimensions) < 2:
+        return
+    row = dimensions[-1]
+    if row % stride or length > stride:
+        raise FormatError(
+            f"{key!r} has rows of {row} tokens, which sequences would cut across; pass "
+            f"length={row} and no stride or, if the rows are one text, save the array flattened"
+        )
+
+
+def read_npy_headers(client: Client, files: list[Info]) -> dict[str, Array]:
+    """Return the array in each .npy file, by key."""
     headers = {}
     for batch in batched((file for file in files if file.key.lower().endswith(".npy")), 256):
         ranges = [(file.key, 0, min(file.size, _MAX_NPY_HEADER)) for file in batch]
@@ -137,7 +159,7 @@ def read_npy_headers(client: Client, files: list[Info]) -> dict[str, tuple[int, 
     return headers
 
 
-def _parse_npy_header(file: Info, start: io.BytesIO) -> tuple[int, np.dtype[Any]]:
+def _parse_npy_header(file: Info, start: io.BytesIO) -> Array:
     npy = np.lib.format
     if not start.getvalue().startswith(npy.MAGIC_PREFIX):
         raise FormatError(
@@ -158,4 +180,4 @@ def _parse_npy_header(file: Info, start: io.BytesIO) -> tuple[int, np.dtype[Any]
             f"{file.key!r} is truncated or damaged: it has {file.size} bytes, "
             f"but its header describes {size}"
         )
-    return start.tell(), dtype
+    return Array(start.tell(), dtype, shape)

@@ -616,8 +616,8 @@ class JsonLinesDataset(_IndexedDataset[T]):
 class TokenDataset(_FileDataset[T]):
     """Sequences of tokens from .bin, .ds or .npy files, as tensors of `torch.int64`.
 
-    It needs no index. An .npy file with several dimensions is read as if flattened. No
-    sequence crosses the end of a file, so tokens after a file's last whole sequence are unused.
+    It needs no index. No sequence crosses the end of a file, so tokens after a file's last whole
+    sequence are unused. If an .npy file has rows, sequences that would cross them are an error.
 
     Args:
         url: The URL of a bucket or directory, or a client for it.

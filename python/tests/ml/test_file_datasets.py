@@ -185,7 +185,7 @@ def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
 def test_tokens(files, write, caplog):
     arrays = [np.arange(n, dtype=np.uint16) + 60000 for n in (100, 3, 0, 48)]
     raw = {f"{name}.bin": array.tobytes() for name, array in zip("abc", arrays, strict=False)}
-    write(raw | {"d.npy": npy_of(arrays[3].reshape(6, 8)), "a.idx": b"other"})
+    write(raw | {"d.npy": npy_of(arrays[3].reshape(1, 48)), "a.idx": b"other"})
     for length, stride in (8, None), (9, 8), (4, 10), (100, 1):
         dataset = TokenDataset(files, length=length, stride=stride, dtype="uint16")
         starts = [(a, i) for a in arrays for i in range(0, len(a) - length + 1, stride or length)]
@@ -294,6 +294,16 @@ def test_json_lines_with_another_suffix(files, write, index_url):
         JsonLinesDataset(files, pattern="*.json", index=index_url)
     kvd.index.main(shlex.split(str(raised.value).partition("run python -m kvd.index")[2]))
     assert read_all(JsonLinesDataset(files, pattern="*.json", index=index_url)) == [1, 2, 3]
+
+
+def test_sequences_of_tokens_stay_within_rows(files, write):
+    rows = np.arange(18).reshape(3, 6)
+    write({"a.npy": npy_of(rows)})
+    for length, stride, want in (6, 6, rows), (3, 3, rows.reshape(6, 3)), (4, 6, rows[:, :4]):
+        assert np.array_equal(read_all(TokenDataset(files, length=length, stride=stride)), want)
+    for length, stride in (4, 4), (7, 6), (12, 12):
+        with pytest.raises(kvd.FormatError, match=r"'a\.npy' has rows of 6"):
+            TokenDataset(files, length=length, stride=stride)
 
 
 def test_unusual_tokens(files, write):
