@@ -1,5 +1,6 @@
 """Third-party libraries that reach kvd through fsspec."""
 
+import itertools
 import re
 from pathlib import Path
 
@@ -89,12 +90,15 @@ def test_the_guides_recipe_streams_one_revision(origin, key, suffix, tmp_path, m
     (recipe,) = re.findall(r"```python\n(rows = datasets.*?)```", guide, re.DOTALL)
     recipe = recipe.replace("s3://datasets/web/*.parquet", f"file://{origin}/{key}/*.{suffix}")
     recipe = recipe.replace('"parquet"', repr(kind)).replace('"v1"', repr(suffix))
-    seen = []
-    for rank in range(2):
-        variables = {"datasets": datasets, "rank": rank, "world_size": 2}
+
+    def batches(rank, done):
+        variables = {"datasets": datasets, "itertools": itertools, "torch": torch}
+        variables |= {"rank": rank, "world_size": 2, "batches_done": done}
         exec(recipe, variables)
-        loader = torch.utils.data.DataLoader(variables["rows"], batch_size=None, num_workers=1)
-        seen += [row["id"] for row in loader]
+        return [batch["id"].tolist() for batch in variables["batches"]]
+
+    resumed = batches(0, done=0)[:3] + batches(0, done=3)
+    seen = itertools.chain(*resumed, *batches(1, done=0))
     assert sorted(seen) == list(range(100))
 
 
