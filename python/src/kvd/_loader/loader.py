@@ -33,8 +33,9 @@ class DataLoader:
     per sample.
 
     An unfinished iteration consumes nothing: the next starts at the same place, so it is safe to
-    look at a batch. To abandon a shuffled epoch after more than that, call `set_epoch`. An iterator
-    that has raised an error tries the same batch again.
+    look at a batch. Until then, `state_dict` counts that batch, which may have been trained on. To
+    abandon a shuffled epoch after more than one, call `set_epoch`. An iterator that has raised an
+    error tries the same batch again.
 
     Creating the loader and `load_state_dict` are collectives among `peers`. With NCCL, call
     `torch.cuda.set_device` first.
@@ -152,7 +153,10 @@ class DataLoader:
         return _Pass(lambda: self._pipeline)
 
     def set_epoch(self, epoch: int) -> None:
-        """Select the epoch of the next iteration. A restored position in that epoch is kept."""
+        """Select the epoch of the next iteration. A restored position in that epoch is kept.
+
+        All ranks must select the same. That is not checked, because this is not a collective.
+        """
         if epoch < 0:
             raise InvalidError(f"epoch must not be negative, got {epoch}")
         self._pipeline.progress.select(operator.index(epoch))
@@ -209,10 +213,8 @@ class DataLoader:
         layout = Layout(self._dataset)
         if layout.root.digest != state["dataset"]:
             advice = advise_revisions(state["revisions"], layout.revisions)
-            raise InvalidError(
-                f"cannot resume: the dataset's samples, their order or their weights have changed "
-                f"(it had {state['size']} samples, and has {layout.root.size}){advice}"
-            )
+            change = _describe_change(state, layout)
+            raise InvalidError(f"cannot resume: {change}{advice}")
         return self._build(layout, Cursor(state["epoch"], state["position"]))
 
     def _build(self, layout: Layout, restored: Cursor | None = None) -> _Pipeline:
@@ -238,6 +240,17 @@ class DataLoader:
         for source in pipeline.plan.layout.sources:
             if isinstance(source, BaseDataset):
                 source._is_agreed = True
+
+
+def _describe_change(state: Mapping[str, Any], layout: Layout) -> str:
+    if state["size"] != layout.root.size:
+        return f"the dataset had {state['size']} samples, and has {layout.root.size}"
+    if state["digests"] != layout.digests:
+        return "the dataset's samples or their order have changed"
+    return (
+        "the samples are selected or combined differently; give each Mixture and Subset "
+        "exactly the same arguments as before"
+    )
 
 
 def _check_options(options: Options, torch_options: Mapping[str, Any]) -> None:
