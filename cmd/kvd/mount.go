@@ -276,9 +276,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if err != nil {
 		return err
 	}
-	// A URL without objects is probably misspelled. But a writable one may
-	// start empty, and a mount that is in use must come back whatever has happened to its objects.
-	cfg.RequireEntries = client.IsURL(source) && !c.Writable()
+	// A path without objects is probably misspelled, whereas a misspelled bucket cannot be opened. But a writable
+	// one may start empty, and a mount that is in use must come back whatever has happened to its objects.
+	cfg.RequireEntries = hasPath(source) && !c.Writable()
 	if isNew && cfg.Client.Revision() != "" {
 		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
 	}
@@ -294,6 +294,16 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		return err
 	}
 	return p.serve(ctx, m, point, cfg, b.failed)
+}
+
+// hasPath reports whether source is a URL that names a directory, and not a whole bucket.
+func hasPath(source string) bool {
+	url, err := objecturl.Parse(source)
+	if err != nil {
+		return false
+	}
+	_, name := url.Split()
+	return name != ""
 }
 
 // warnOfSkipped reports the names that c's revision lacks under prefix, before a job can miss them.
