@@ -196,7 +196,7 @@ func TestRemediesForTheBucket(t *testing.T) {
 	operator, team := s.operator(), s.newTeam("team", grantURL)
 	guide := s.guide("checkpoints.md")
 	team.run("echo weights >model.pt")
-	team.follow(guide, `kvctl put s3:.*`)
+	team.follow(guide, `kvctl -n s3:\S+ put .*`)
 	team.follow(guide, `kvctl flush s3://[\w/-]+`)
 	operator.follow(guide, `kvctl namespace set \S+ --rollback-after \w+`)
 
