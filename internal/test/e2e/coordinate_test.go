@@ -15,7 +15,8 @@ import (
 
 func TestKvctlWaitAndAdd(t *testing.T) {
 	c := sharedNodes(t)
-	const key = "coordinate/counter"
+	// The timeout may expire while kvctl connects, and it would then ask whether a key with a slash is a URL.
+	const key = "coordinate-counter"
 	c.kvctl(t, "wait", key, "--timeout=200ms").failed(t, 5)
 	require.Equal(t, "5\n", c.kvctl(t, "add", key, "5").text())
 	require.Equal(t, "-2\n", c.kvctl(t, "add", key, "--", "-7").text())
