@@ -101,6 +101,11 @@ class _Loader(DataLoader):
         return self._step.state_before or super().state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if state.get("last_step_interrupted"):
+            raise InvalidError(
+                "the checkpoint was saved within the last step of an epoch, whose batch Lightning "
+                "would skip; resume from an earlier checkpoint"
+            )
         self._step.state_before = None
         super().load_state_dict(state)
 
@@ -110,6 +115,7 @@ class _Loader(DataLoader):
             state = super().state_dict()
             if state["position"] == state["size"]:
                 next(batches, None)
+                state["last_step_interrupted"] = True
             else:
                 state["position"] -= self.global_batch_size
             self._step.state_before = state

@@ -238,3 +238,18 @@ def test_lightning_repeats_an_interrupted_step(data, tmp_path, step):
         return first.seen + second.seen
 
     assert global_batches(run_ranks(1, train)) == data.steps
+
+
+def test_lightning_refuses_to_skip_an_interrupted_last_step(data, tmp_path):
+    from lightning.pytorch.callbacks import OnExceptionCheckpoint
+
+    from lightning_job import Recorder, fit
+
+    def train():
+        saver = OnExceptionCheckpoint(tmp_path)
+        with pytest.raises(InterruptedError):
+            fit(Recorder(fail_at=EPOCH_STEPS - 1), data.url, STEP_SIZE, callbacks=saver)
+        with pytest.raises(kvd.InvalidError, match="earlier checkpoint"):
+            fit(Recorder(), data.url, STEP_SIZE, saver.ckpt_path, max_epochs=EPOCHS)
+
+    run_ranks(1, train)
