@@ -29,6 +29,9 @@ type refresh struct {
 	sequence uint64 // of the local cache's invalidations, before the listing
 }
 
+// localNotice tells a job once that it has no cluster, however many URLs it opens.
+var localNotice sync.Once
+
 func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) (*client.Client, *localNode, error) {
 	var handle local.Backend
 	var err error
@@ -50,7 +53,7 @@ func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) 
 		handle.Close()
 		return nil, nil, err
 	}
-	log.Warn(local.Notice + "; set KVD_ENDPOINTS to use a cluster")
+	localNotice.Do(func() { log.Warn(local.Notice + "; set KVD_ENDPOINTS to use a cluster") })
 	return c, &localNode{handle: handle}, nil
 }
 
