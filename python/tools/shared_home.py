@@ -142,8 +142,8 @@ def check_one_cache(terminal, *, is_cluster):
     """Check that the README's mount, job and commands have all used one cache of the dataset."""
     terminal.run(f"kvctl revisions {DATASET}", "v1")
     overview = terminal.run("kvctl namespace list" if is_cluster else "kvd status")
-    if overview.count(DATASET) != 1:
-        sys.exit(f"expected one cache of {DATASET}")
+    if overview.count("s3://") != 1:
+        sys.exit("expected one cache, of the whole bucket")
 
 
 def main():
