@@ -64,9 +64,9 @@ RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./client/intern
 RACE_SKIP   ?= ^(TestSim|TestConformanceTLS|Example)
 RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/diskcache ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
-NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./app/doctor
+NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/diagnostics/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
-RDMA_PKGS   ?= ./rdma/verbs/... ./app/doctor ./internal/test/e2e
+RDMA_PKGS   ?= ./rdma/verbs/... ./internal/diagnostics/doctor ./internal/test/e2e
 FUZZ_TIME   ?= 3s
 # The duration of each run. With setup and checking, the runs take one hour.
 JEPSEN_TIME ?= 108s
@@ -111,7 +111,7 @@ TEST_LINKER = $(if $(filter linux/amd64,$(shell $(GO) env GOOS)/$(shell $(GO) en
 SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
 # The programs that test or measure kvd are linked and tested only by test-full, or if PKGS names them.
-TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen|model|internal/tools)
+TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen|internal/test/model|internal/tools)
 test: PKGS = $(SLOWEST_PKGS) $(shell $(GO) list work | grep -Ev '$(TOOL_PKGS)')
 test: ## tier 1: fast tests with fixed seeds
 	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
@@ -192,7 +192,7 @@ test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob #
 
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
-	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./app/s3gateway
+	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./internal/frontend/s3gateway
 
 # MosaicML Streaming requires older versions of packages that the other tests use, but works without them.
 test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3
@@ -247,10 +247,10 @@ replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim
 
 model-check: ## check the read and takeover protocols and their broken variants with Spin
-	@$(GOTEST) -tags $(TAGS),spin -count=1 $(TEST_FLAGS) ./model
+	@$(GOTEST) -tags $(TAGS),spin -count=1 $(TEST_FLAGS) ./internal/test/model
 
 model: ## run model-check with larger bounds (30 minutes)
-	$(GO) run ./model -full
+	$(GO) run ./internal/test/model -full
 
 # The Python targets share a virtual environment. python-env-GROUP installs a dependency group from
 # python/pyproject.toml and a freshly built wheel.

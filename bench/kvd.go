@@ -7,9 +7,9 @@ import (
 	"path/filepath"
 	"slices"
 
-	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 

@@ -18,7 +18,7 @@ import (
 	"github.com/jedib0t/go-pretty/v6/text"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/devcluster"
+	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
 // nodeFlags holds the flags shared by all benchmarks.

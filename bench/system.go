@@ -3,8 +3,8 @@ package main
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
 // key holds a key as both string and bytes, to avoid conversions in the measured loop.

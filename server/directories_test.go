@@ -9,10 +9,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/health"
-	"github.com/kvd-io/kvd/app/revisionfile"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
+	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 

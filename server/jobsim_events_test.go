@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/test/faultfs"
 	"github.com/kvd-io/kvd/server"
 )

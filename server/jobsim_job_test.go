@@ -13,8 +13,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 

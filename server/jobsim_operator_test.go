@@ -10,9 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 )
 
 // settleTimeout is how long after the end of all faults the jobs must work again. A request to the

@@ -12,9 +12,9 @@ import (
 	"google.golang.org/grpc/codes"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/app/backup"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/backup"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

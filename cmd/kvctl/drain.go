@@ -14,9 +14,9 @@ import (
 	"github.com/spf13/cobra"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 )
 
 func newDrain(s *settings) *cobra.Command {

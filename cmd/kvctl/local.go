@@ -8,9 +8,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/frontend/local"
 )
 
 var (

@@ -24,8 +24,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/app/backup"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/backup"
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )

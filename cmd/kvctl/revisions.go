@@ -11,10 +11,10 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/revisionfile"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 )
 
 // addRevisionFlag adds --revision to a command that reads.

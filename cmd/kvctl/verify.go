@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 )
 
 func newVerify(s *settings) *cobra.Command {

@@ -6,7 +6,7 @@ package main
 import (
 	"os"
 
-	"github.com/kvd-io/kvd/app/agent"
+	"github.com/kvd-io/kvd/internal/frontend/agent"
 )
 
 func main() { os.Exit(agent.Main()) }

@@ -24,9 +24,9 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/internal/test/issuer"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
 	"github.com/kvd-io/kvd/internal/test/testutil"

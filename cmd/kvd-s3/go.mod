@@ -70,7 +70,7 @@ require (
 	github.com/inconshreveable/mousetrap v1.1.0 // indirect
 	github.com/klauspost/cpuid/v2 v2.4.0 // indirect
 	github.com/kvd-io/kvd v0.0.0
-	github.com/kvd-io/kvd/app/s3gateway v0.0.0
+	github.com/kvd-io/kvd/internal/frontend/s3gateway v0.0.0
 	github.com/mattn/go-colorable v0.1.15 // indirect
 	github.com/mattn/go-isatty v0.0.24 // indirect
 	github.com/mitchellh/go-homedir v1.1.0 // indirect
@@ -95,4 +95,4 @@ require (
 
 replace github.com/kvd-io/kvd => ../../
 
-replace github.com/kvd-io/kvd/app/s3gateway => ../../app/s3gateway
+replace github.com/kvd-io/kvd/internal/frontend/s3gateway => ../../internal/frontend/s3gateway

@@ -10,9 +10,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/s3gateway"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/frontend/s3gateway"
 )
 
 // Set by the linker.

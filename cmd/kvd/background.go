@@ -14,7 +14,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kvd-io/kvd/app/local"
+	"github.com/kvd-io/kvd/internal/frontend/local"
 )
 
 const (

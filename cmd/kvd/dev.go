@@ -16,10 +16,10 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/devcluster"
-	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/storage/origin"
 )

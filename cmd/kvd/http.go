@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"net"
 
-	"github.com/kvd-io/kvd/app/web"
+	"github.com/kvd-io/kvd/internal/diagnostics/web"
 	"github.com/kvd-io/kvd/internal/hostcheck"
 	"github.com/kvd-io/kvd/server"
 )

@@ -14,9 +14,9 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/local"
-	"github.com/kvd-io/kvd/app/local/node"
-	"github.com/kvd-io/kvd/app/mount"
+	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/local/node"
+	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 

@@ -12,9 +12,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/local"
-	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server"
 )

@@ -15,12 +15,12 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/app/local"
-	"github.com/kvd-io/kvd/app/mount"
-	"github.com/kvd-io/kvd/app/revisionfile"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/mount"
+	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )

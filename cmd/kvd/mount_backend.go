@@ -7,9 +7,9 @@ import (
 	"os"
 	"time"
 
-	"github.com/kvd-io/kvd/app/local"
-	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/mount"
 )
 
 // A backend is what serves a mount's source: a cluster, or the origin and the local cache.

@@ -16,10 +16,10 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/app/local"
-	"github.com/kvd-io/kvd/app/mount"
-	"github.com/kvd-io/kvd/app/revisionfile"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/frontend/mount"
+	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 

@@ -20,8 +20,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/app/doctor"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/diagnostics/doctor"
 	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/rdma"

@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 

@@ -19,10 +19,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/jepsen/history"

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/bench"
+	"github.com/kvd-io/kvd/internal/diagnostics/bench"
 )
 
 // runBench runs kvctl bench and returns its output and report. It checks that no key remains.

@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/devcluster"
+	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
 func TestCacheDirectory(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/devcluster"
+	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
 func TestKvctlWaitAndAdd(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/doctor"
+	"github.com/kvd-io/kvd/internal/diagnostics/doctor"
 )
 
 const doctorFoundProblems = 9

@@ -12,8 +12,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/devcluster"
-	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

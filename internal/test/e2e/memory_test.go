@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
 // A node stays within its memory budget and completes every request, even if the concurrent

@@ -40,7 +40,7 @@ func TestMonitoringMetricNames(t *testing.T) {
 	reference := readFile(t, moduleRoot+"/docs/reference/metrics.md")
 	for _, file := range []string{
 		monitoringDir + "alerts.yml", monitoringDir + "dashboard.json",
-		moduleRoot + "/app/web/view.go", moduleRoot + "/app/web/ranks.go",
+		moduleRoot + "/internal/diagnostics/web/view.go", moduleRoot + "/internal/diagnostics/web/ranks.go",
 	} {
 		for _, name := range regexp.MustCompile(`\bkvd_\w+`).FindAllString(readFile(t, file), -1) {
 			known := strings.Contains(reference, "`"+strings.TrimSuffix(name, "_bucket")+"`")

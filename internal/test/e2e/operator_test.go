@@ -14,10 +14,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

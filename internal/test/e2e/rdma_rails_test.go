@@ -13,9 +13,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/devcluster"
-	"github.com/kvd-io/kvd/app/doctor"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/diagnostics/doctor"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/storage/layout"
 )

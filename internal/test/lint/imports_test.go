@@ -80,36 +80,35 @@ var allowed = map[string][]string{
 	"client/internal/sessiontest": {"client/internal/...", "internal/test/...", "rdma"},
 	"client/internal/clienttest":  {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
 
-	"app/agent":             {"client", "client/frontend", "app/local", "app/revisionfile"},
-	"app/revisionfile":      {"client", "app/local"},
-	"app/backup":            {"api/...", "storage/layout"},
-	"app/bench":             {"client/...", "rdma/...", "app/doctor"},
-	"app/report":            {"client/...", "rdma/...", "app/doctor", "app/bench"},
-	"app/devcluster":        {"internal/memory", "internal/ports"},
-	"app/doctor":            {"client/...", "rdma/..."},
-	"app/health":            {"api/...", "client/..."},
-	"app/mount":             {"client", "client/frontend", "app/mount/filesystem", "app/mount/fuseconn"},
-	"app/mount/filesystem":  {"client", "client/frontend", "app/mount/fuseconn"},
-	"app/mount/fuseconn":    nil,
-	"app/local":             {"client", "storage/layout", "storage/origin/..."},
-	"app/local/node":        {"app/local", "client/...", "internal/memory", "raft", "rdma/...", "server", "storage/..."},
-	"internal/memory":       nil,
-	"internal/tuning":       {"storage/origin"},
-	"internal/ports":        nil,
-	"app/s3gateway":         {"client", "client/admin", "client/clientprom", "client/frontend"},
-	"app/web":               {"api/...", "client/...", "app/health"},
-	"internal/tools":        nil,
-	"internal/tools/s3test": {"internal/test/s3test"},
-	"internal/test":         {"..."},
+	"internal/frontend/agent":            {"client", "client/frontend", "internal/frontend/local", "internal/frontend/revisionfile"},
+	"internal/frontend/revisionfile":     {"client", "internal/frontend/local"},
+	"internal/backup":                    {"api/...", "storage/layout"},
+	"internal/diagnostics/bench":         {"client/...", "rdma/...", "internal/diagnostics/doctor"},
+	"internal/diagnostics/report":        {"client/...", "rdma/...", "internal/diagnostics/doctor", "internal/diagnostics/bench"},
+	"internal/devcluster":                {"internal/memory", "internal/ports"},
+	"internal/diagnostics/doctor":        {"client/...", "rdma/..."},
+	"internal/diagnostics/health":        {"api/...", "client/..."},
+	"internal/frontend/mount":            {"client", "client/frontend", "internal/frontend/mount/filesystem", "internal/frontend/mount/fuseconn"},
+	"internal/frontend/mount/filesystem": {"client", "client/frontend", "internal/frontend/mount/fuseconn"},
+	"internal/frontend/mount/fuseconn":   nil,
+	"internal/frontend/local":            {"client", "storage/layout", "storage/origin/..."},
+	"internal/frontend/local/node":       {"internal/frontend/local", "client/...", "internal/memory", "raft", "rdma/...", "server", "storage/..."},
+	"internal/memory":                    nil,
+	"internal/tuning":                    {"storage/origin"},
+	"internal/ports":                     nil,
+	"internal/frontend/s3gateway":        {"client", "client/admin", "client/clientprom", "client/frontend"},
+	"internal/diagnostics/web":           {"api/...", "client/...", "internal/diagnostics/health"},
+	"internal/tools":                     nil,
+	"internal/tools/s3test":              {"internal/test/s3test"},
+	"internal/test":                      {"..."},
 
 	"cmd": {"..."},
-	"bench": {"api/...", "client/...", "rdma/...", "app/devcluster", "internal/ports",
+	"bench": {"api/...", "client/...", "rdma/...", "internal/devcluster", "internal/ports",
 		"internal/test/netns", "internal/test/s3test", "internal/test/seaweed"},
-	"demo": {"client/...", "app/devcluster", "internal/test/s3test"},
-	"jepsen": {"api/...", "client/...", "jepsen/...", "app/health", "internal/ports", "internal/test/corrupt",
+	"demo": {"client/...", "internal/devcluster", "internal/test/s3test"},
+	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/diagnostics/health", "internal/ports", "internal/test/corrupt",
 		"internal/test/faults", "internal/test/netns", "internal/test/s3test", "internal/test/testcreds",
 		"storage/layout"},
-	"model": nil,
 }
 
 func matches(pkg string, patterns ...string) bool {
@@ -167,7 +166,7 @@ func checkImport(file, to string) error {
 		}
 		return nil
 	}
-	if to == "storage/origin/cloud" && !matches(from, "cmd/kvd", "app/local/...") {
+	if to == "storage/origin/cloud" && !matches(from, "cmd/kvd", "internal/frontend/local/...") {
 		return fmt.Errorf("%s: only kvd and the programs that work without a cluster may link the cloud SDKs", file)
 	}
 	if matches(to, utilities...) {
@@ -229,7 +228,7 @@ func TestCheckImportRejects(t *testing.T) {
 		{"client/internal/read/a_test.go", "client"},
 		{"client/internal/session/a.go", "client/internal/read"},
 		{"client/internal/chunk/a.go", "client/internal/object"},
-		{"app/agent/a.go", "client/internal/object"},
+		{"internal/frontend/agent/a.go", "client/internal/object"},
 		{"server/a.go", "internal/test/testutil"},
 		{"server/internal/store/fsm/a.go", "server"},
 		{"server/internal/store/fsm/a_test.go", "server"},

@@ -15,8 +15,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

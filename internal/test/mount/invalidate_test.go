@@ -11,9 +11,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/local"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/frontend/local"
 )
 
 // A writer that is killed right after its request has invalidated nothing, like another program.

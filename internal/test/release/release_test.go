@@ -17,7 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/app/devcluster"
+	"github.com/kvd-io/kvd/internal/devcluster"
 )
 
 const releaseDir = "../../../artifacts/release"

@@ -1,4 +1,4 @@
-"""Connections to the agent. The Go package app/agent documents the protocol."""
+"""Connections to the agent. The Go package internal/frontend/agent documents the protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measures where a dataset spends its time. app/agent/meter.go reads the results."""
+"""Measures where a dataset spends its time. internal/frontend/agent/meter.go reads the results."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@
 // The job waits for these steps:
 //
 //  1. The job writes a file through the mount, the S3 gateway or an SDK. Each of them ends up in
-//     the Go client's object.Writer. In the mount (app/mount/filesystem), a sequential write passes
+//     the Go client's object.Writer. In the mount (internal/frontend/mount/filesystem), a sequential write passes
 //     through FS.Write, file.write and writeBuffer.write to object.Writer.Write. Once the value
 //     outgrows the inline size limit, that calls upload.Uploader.Begin.
 //  2. The leader serves that in kv.Service.BeginUpload. writeback.Service.ClaimRoom checks the

@@ -118,7 +118,7 @@
 //
 // # Invariants
 //
-// model/takeover.pml checks the lease, the permits and the dirty list with Spin. It assumes that
+// internal/test/model/takeover.pml checks the lease, the permits and the dirty list with Spin. It assumes that
 // only the leader deletes records.
 //
 //  1. A blob is complete before a record names it, and its name is never used again. A reader thus

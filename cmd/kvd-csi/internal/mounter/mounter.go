@@ -13,8 +13,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 

@@ -14,9 +14,9 @@ import (
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
 
-	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/objecturl"
 )
 

@@ -1,0 +1,423 @@
+package filesystem
+
+import (
+	"cmp"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/time/rate"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+)
+
+const (
+	// preferredIO is the value of st_blksize, by which libraries size their buffers. It is large
+	// enough for them to read a typical training sample with one call.
+	preferredIO = 256 << 10
+	// defaultFileMode is the default of Config.FileMode.
+	defaultFileMode = 0o644
+	// forever is the cache timeout for names and attributes that cannot change.
+	forever = 365 * 24 * time.Hour
+	// revisionUseInterval is how often a mount of a revision (a fixed version of the dataset) tells
+	// the cluster that the revision is in use. It is well below the hours after which the cluster
+	// may delete an unused revision.
+	revisionUseInterval = 10 * time.Minute
+	// largeDirEntries is the size from which a directory is not listed to look up one name.
+	largeDirEntries = 4096
+)
+
+// An FS presents a namespace as a file system. It is safe for concurrent use.
+//
+// The methods that are named after FUSE requests implement [fuseconn.FileSystem], and are called
+// only through the dispatcher from [FS.NewDispatcher]. The others control the file system's life
+// cycle.
+type FS struct {
+	fuse.RawFileSystem // answers ENOSYS to the requests that FS does not implement
+	*fileEnv
+
+	cfg        Config
+	immutable  bool   // the mount shows a fixed version of the dataset
+	baseID     uint64 // inodes with lower IDs predate the mount's latest restart
+	kernel     Kernel
+	logLimiter *rate.Limiter
+	// skipLimiter limits warnings of hidden names. Only the log reports those, so failures must not
+	// use up their share.
+	skipLimiter   *rate.Limiter
+	hiddenWarning sync.Once                  // logs that /proc does not show a writer
+	owner         atomic.Pointer[fuse.Owner] // the user and group that own all files
+
+	files   fileTable
+	handles registry[handle]
+	dirs    registry[dirHandle]
+	retries retryTable
+
+	locks     *lockTable
+	lockCalls registry[lockCall]
+	nameCheck nameCheck
+
+	renames *renameLock
+}
+
+// New returns a file system for cfg. Call Restore before serving any request.
+func New(cfg Config, kernel Kernel) *FS {
+	fs := &FS{
+		RawFileSystem: fuse.NewDefaultRawFileSystem(),
+		cfg:           cfg,
+		kernel:        kernel,
+		immutable:     cfg.Client.Revision() != "",
+		logLimiter:    rate.NewLimiter(1, 100),
+		skipLimiter:   rate.NewLimiter(1, 100),
+	}
+	fs.owner.Store(&fuse.Owner{Uid: cfg.UID, Gid: cfg.GID})
+	if fs.immutable {
+		fs.cfg.TTL = forever
+	}
+	fs.fileEnv = &fileEnv{
+		tree:   tree{client: cfg.Client, timeout: cfg.Timeout, direct: cfg.Direct},
+		inodes: newInodeTable(cfg.Prefix),
+		spool:  &spoolArea{dir: cfg.SpoolDir, limit: cfg.SpoolBytes},
+		// Notify from another goroutine. The notification needs the directory's lock in the kernel,
+		// which may be held until the current request is answered.
+		invalidate: func(l dentry) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
+		dropCache:  func(n *inode, from int64) { fs.kernel.InodeNotify(n.id, from, 0) },
+		logError:   func(op string, n *inode, err error) { fs.status(op, n, err) },
+	}
+	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
+	fs.renames = newRenameLock(fs.inodes)
+	var service lockService = noopLockService{}
+	if sharesLocks(cfg) {
+		service = clusterLockService{cfg.Client}
+	}
+	fs.locks = newLockTable(fs.tree, service, fs.inodes)
+	return fs
+}
+
+// Admit implements [fuseconn.FileSystem]. It rejects a request for an unknown inode. It also
+// rejects a request that would modify files if the mount is read-only, or if programs still rely on
+// file locks that were lost when the mount restarted.
+func (fs *FS) Admit(in *fuse.InHeader, changesFiles bool) fuse.Status {
+	switch {
+	case in.NodeId != 0 && fs.inodes.get(in.NodeId) == nil:
+		return fuse.Status(syscall.ESTALE)
+	case changesFiles && fs.cfg.ReadOnly:
+		// The kernel normally rejects changes to a read-only mount itself. If another program, such
+		// as the CSI driver, made the mount system call, the kernel may lack the read-only flag and
+		// pass changes on.
+		return fuse.EROFS
+	case changesFiles && fs.locks.handles.anyLost():
+		return fs.status("change a file", fs.inodes.get(in.NodeId), errLockLostInRestart)
+	}
+	fs.setOwner(&in.Owner)
+	return fuse.OK
+}
+
+// status converts the result of the operation op on n to a FUSE status. A program sees only the
+// error number, so status also logs the cause of any error that a local file system would not have
+// had.
+func (fs *FS) status(op string, n *inode, err error) fuse.Status {
+	if err == nil {
+		return fuse.OK
+	}
+	errno := errnoOf(err)
+	routine := errno == syscall.ENOENT || errno == syscall.ENOTEMPTY || errno == syscall.ENAMETOOLONG ||
+		errors.Is(err, errLookUpAgain)
+	if !routine && fs.logLimiter.Allow() {
+		fs.cfg.Logger.Warn("failed to "+op, "key", fs.inodes.key(n), "err", err)
+	}
+	return fuse.Status(errno)
+}
+
+// locate returns the dentry (parent and name) for a name in the directory with the given node ID,
+// and the key that a regular file of that name has.
+func (fs *FS) locate(dirID uint64, name string) (dentry, string) {
+	l := dentry{fs.inodes.get(dirID), name}
+	return l, fs.inodes.key(l.parent) + name
+}
+
+func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
+	l, key := fs.locate(in.NodeId, name)
+	if len(name) > maxName || len(key) > client.MaxKeySize {
+		return fuse.Status(syscall.ENAMETOOLONG)
+	}
+	started := fs.inodes.currentSeq()
+	found, err := fs.find(fuseconn.Thread(in.Pid), key, fs.lookupFor(l))
+	if err != nil {
+		return fs.status("look up a name", l.parent, err)
+	}
+	fs.followAt(l, found)
+	known := fs.inodes.at(l)
+	if n := fs.inodes.observe(l, found, started); n != nil {
+		if n != known {
+			fs.prefetchDirAttr(n)
+		}
+		fs.fillEntry(out, n)
+		if fs.inodes.isLookupExpired(started) {
+			out.SetEntryTimeout(0)
+		}
+	} else {
+		// A successful reply with a node ID of zero tells the kernel that the name does not exist,
+		// and lets it cache that fact.
+		out.SetEntryTimeout(fs.absentTTL(l.parent))
+	}
+	return fuse.OK
+}
+
+// lookupFor returns the cheaper way to look up l. Each file's creation begins with the lookup of a
+// missing name, which takes tree.lookup three requests to the bucket on a direct mount. A
+// listing takes one, but costs more than a lookup that finds a file, and some stores read the whole
+// directory for it. It is therefore used only for unknown names in small directories that this mount
+// is filling.
+func (fs *FS) lookupFor(l dentry) func(path string) (attr, error) {
+	entries := fs.inodes.copyOf(l.parent).entries
+	if entries > 0 && entries < largeDirEntries && fs.inodes.at(l) == nil {
+		return fs.tree.lookupByListing
+	}
+	return fs.tree.lookup
+}
+
+// countNewFile updates the estimate of a directory's size on which lookupFor relies.
+func (fs *FS) countNewFile(dir *inode) {
+	if !fs.cfg.Direct {
+		return
+	}
+	added := 1
+	if n := fs.inodes.copyOf(dir); n.entries == 0 && !n.hasMarker {
+		items, err := fs.tree.list(fs.inodes.key(dir), "", pageSize)
+		added += len(items)
+		if err != nil || len(items) == pageSize {
+			added = largeDirEntries
+		}
+	}
+	fs.inodes.addEntries(dir, added)
+}
+
+// prefetchDirAttr fetches a directory's attributes ahead of need if the cluster accepts writes
+// before it uploads them to the bucket. Jobs should be able to save checkpoints there while the
+// bucket is unavailable, but they first stat the directory, as os.makedirs does, and that requires
+// listing it. Prefetching puts the listings in the client's cache while the bucket is reachable.
+func (fs *FS) prefetchDirAttr(n *inode) {
+	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.Direct {
+		// The error is ignored, because a later stat fetches the attributes again.
+		_ = fs.refreshAttr(n)
+	}
+}
+
+// find returns the attributes of the file, directory or symbolic link whose path is key, or nil if
+// there is none. If the kernel is repeating caller's open after ESTALE, find returns the version
+// that the repeated open will get. Otherwise it calls lookup.
+func (fs *FS) find(caller fuseconn.Thread, key string, lookup func(path string) (attr, error)) (*attr, error) {
+	if fs.retries.takeAbsent(caller, key) {
+		// The calling thread tried to open a file that had been removed, and the mount answered
+		// ESTALE. The kernel retries such an open only once, starting with this lookup. If the file
+		// exists again, open it now and keep the Reader for the retried open. Otherwise another
+		// host could remove the file again between the lookup and the open, as is common with lock
+		// files, and the program would get ESTALE.
+		if r, err := fs.tree.open(key); err == nil {
+			fs.retries.put(caller, key, r)
+		}
+	}
+	if info, ok := fs.retries.peek(caller, key); ok {
+		return new(fileAttr(info)), nil
+	}
+	found, err := lookup(key)
+	if errors.Is(err, client.ErrInvalidKey) && fs.logLimiter.Allow() {
+		fs.cfg.Logger.Warn("hiding a name that the mount cannot serve", "key", key, "err", err)
+	}
+	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrInvalid) {
+		return nil, nil
+	}
+	return &found, err
+}
+
+func (fs *FS) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
+
+func (fs *FS) fillEntry(out *fuse.EntryOut, n *inode) {
+	fs.inodes.markCached(n)
+	out.NodeId = n.id
+	out.SetEntryTimeout(fs.ttl(n))
+	out.SetAttrTimeout(fs.attrTTL(n))
+	fs.fillAttr(&out.Attr, n)
+}
+
+// WrittenTTL is the default TTL of a writable mount, and the longest in the written directories of any other.
+const WrittenTTL = time.Second
+
+// isWritten reports whether clients may be changing a file, or anything in a directory. An open file then grows
+// with what other hosts append.
+func (fs *FS) isWritten(n *inode) bool {
+	return !fs.immutable && (fs.cfg.Client.Writable() || frontend.IsWritten(fs.cfg.Client, fs.inodes.key(n)))
+}
+
+// ttl returns how long the kernel may cache what it is told about n.
+func (fs *FS) ttl(n *inode) time.Duration {
+	if !fs.cfg.Client.Writable() && fs.isWritten(n) {
+		return min(fs.cfg.TTL, WrittenTTL)
+	}
+	return fs.cfg.TTL
+}
+
+// absentTTL returns how long the kernel may remember that a name does not exist in a directory.
+func (fs *FS) absentTTL(dir *inode) time.Duration {
+	if fs.isWritten(dir) {
+		return 0
+	}
+	return fs.cfg.TTL
+}
+
+// attrTTL returns how much longer the kernel may cache the attributes of an inode. The attributes
+// of a directory start out expired, because finding its modification time takes a listing that only
+// programs that ask for the time should pay for.
+func (fs *FS) attrTTL(node *inode) time.Duration {
+	n := fs.inodes.copyOf(node)
+	switch {
+	case n.unlinked, !n.isDir && !fs.isWritten(node):
+		// The inode's attributes cannot become stale. Either the file was removed, or the mount
+		// gives every version that another host writes a new inode.
+		return forever
+	case !n.isDir:
+		// Other hosts may append to the file, but the kernel asks for its size again only after the
+		// cached attributes have expired. The attributes must therefore expire, or readers would
+		// keep stopping at the old end of the file.
+		return fs.ttl(node)
+	}
+	return max(fs.ttl(node)-time.Since(n.modTimeCheckedAt), 0)
+}
+
+// refreshAttr renews the attributes of an inode if they have expired.
+func (fs *FS) refreshAttr(n *inode) error {
+	if fs.isWritten(n) && !fs.inodes.copyOf(n).isDir {
+		return fs.follow(n, time.Now().Add(-fs.ttl(n)/2))
+	}
+	if fs.attrTTL(n) > 0 {
+		return nil
+	}
+	started := time.Now()
+	unixMS, err := fs.tree.dirTime(fs.inodes.key(n))
+	if err == nil {
+		fs.inodes.observeDirTime(n, unixMS, started)
+	}
+	return err
+}
+
+func (fs *FS) fillAttr(out *fuse.Attr, node *inode) {
+	n := fs.inodes.copyOf(node)
+	*out = fuse.Attr{
+		Ino:     n.number,
+		Size:    uint64(n.size),
+		Blocks:  uint64(n.size+511) / 512,
+		Blksize: preferredIO,
+		Mode:    fs.modeOf(n.attr),
+		Owner:   *fs.owner.Load(),
+	}
+	// Every inode that has not been removed has a link count of one. For a directory, that value
+	// tells programs such as find that the number of subdirectories is unknown.
+	if !n.unlinked {
+		out.Nlink = 1
+	}
+	t := time.UnixMilli(n.modTime)
+	out.SetTimes(&t, &t, &t)
+}
+
+// setOwner makes caller the owner of all files if Config.AnyOwner is set. The kernel lets only a
+// file's owner set an access control list, which cp -p does. Root is skipped: it needs no
+// ownership, and monitoring agents that run as root would keep taking ownership from the job.
+func (fs *FS) setOwner(caller *fuse.Owner) {
+	if fs.cfg.AnyOwner && !fs.cfg.ReadOnly && caller.Uid != 0 && *caller != *fs.owner.Load() {
+		fs.owner.Store(new(*caller))
+	}
+}
+
+func (fs *FS) modeOf(a attr) uint32 {
+	switch {
+	case a.isDir:
+		return syscall.S_IFDIR | 0o755
+	case a.isSymlink:
+		return syscall.S_IFLNK | 0o777
+	}
+	return syscall.S_IFREG | cmp.Or(fs.cfg.FileMode, defaultFileMode)
+}
+
+func (fs *FS) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
+	n := fs.inodes.get(in.NodeId)
+	err := fs.refreshAttr(n)
+	out.SetTimeout(fs.attrTTL(n))
+	fs.fillAttr(&out.Attr, n)
+	return fs.status("get attributes", n, err)
+}
+
+// SetAttr changes the size and the modification time. It accepts and ignores other attributes.
+func (fs *FS) SetAttr(_ <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
+	n := fs.inodes.get(in.NodeId)
+	var err error
+	if size, ok := in.GetSize(); ok {
+		err = fs.truncate(n, in, int64(size))
+	} else if t, ok := in.GetMTime(); ok {
+		err = fs.setModTime(n, t.UnixMilli())
+	}
+	out.SetTimeout(fs.attrTTL(n))
+	fs.fillAttr(&out.Attr, n)
+	return fs.status("set attributes", n, err)
+}
+
+func (fs *FS) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
+	if size > maxFileSize {
+		return syscall.EFBIG
+	}
+	if id, ok := in.GetFh(); ok {
+		return fs.handles.get(id).resize(func(int64) int64 { return size })
+	}
+	unshare := fs.renames.share(n)
+	defer unshare()
+	f := fs.files.acquire(n)
+	defer fs.files.release(f)
+	if err := fs.revalidate(f, fuseconn.Thread(in.Pid)); err != nil {
+		return err
+	}
+	return f.truncate(size)
+}
+
+func (fs *FS) setModTime(n *inode, unixMS int64) error {
+	if fs.inodes.copyOf(n).isDir {
+		fs.inodes.setModTime(n, unixMS)
+		return nil
+	}
+	unshare := fs.renames.share(n)
+	defer unshare()
+	f := fs.files.acquire(n)
+	defer fs.files.release(f)
+	return f.setModTime(unixMS)
+}
+
+// StatFs reports a large and empty volume. A namespace has no fixed capacity, and some programs
+// refuse to write unless they see free space.
+func (fs *FS) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
+	const blockSize, blocks, files = 4096, 1 << 38, 1 << 40
+	*out = fuse.StatfsOut{
+		Bsize:   blockSize,
+		Frsize:  blockSize,
+		Blocks:  blocks,
+		Bfree:   blocks,
+		Bavail:  blocks,
+		Files:   files,
+		Ffree:   files,
+		NameLen: maxName,
+	}
+	return fuse.OK
+}
+
+// Mknod and Link fail with EPERM, which is Linux's error for a kind of file or link that a file
+// system does not support.
+
+func (fs *FS) Mknod(<-chan struct{}, *fuse.MknodIn, string, *fuse.EntryOut) fuse.Status {
+	return fuse.EPERM
+}
+
+func (fs *FS) Link(<-chan struct{}, *fuse.LinkIn, string, *fuse.EntryOut) fuse.Status {
+	return fuse.EPERM
+}

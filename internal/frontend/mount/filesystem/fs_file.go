@@ -1,0 +1,350 @@
+package filesystem
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
+)
+
+// maxFileSize is the size in bytes of the largest file that can be written.
+const maxFileSize = 1 << 43
+
+// errLookUpAgain is returned as ESTALE, on which the kernel looks the name up again and repeats the
+// request once.
+var errLookUpAgain = fmt.Errorf("%w: the name refers to another file now", syscall.ESTALE)
+
+func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+	if fs.immutable {
+		// The files of a fixed dataset version never change. After ENOSYS, the kernel opens all
+		// files without asking the mount, and sends reads without a handle.
+		return fuse.ENOSYS
+	}
+	if wantsWrite(in.Flags) {
+		unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+		defer unshare()
+	}
+	caller := fuseconn.Thread(in.Pid)
+	f := fs.files.acquire(fs.inodes.get(in.NodeId))
+	if err := fs.revalidate(f, caller); err != nil {
+		fs.files.release(f)
+		return fs.status("open", f.node, err)
+	}
+	h := newHandle(f, in.Flags, caller)
+	if in.Flags&syscall.O_TRUNC != 0 {
+		if err := f.resize(func(int64) int64 { return 0 }); err != nil {
+			fs.release(h)
+			return fs.status("truncate", f.node, err)
+		}
+	}
+	fs.fillOpen(out, h)
+	return fuse.OK
+}
+
+// revalidate checks that f is still the current version of its file. If other hosts have
+// only appended to the file, revalidate extends f. If the file was replaced or removed, revalidate
+// returns errLookUpAgain, on which the kernel repeats the lookup and the open, and saves what it
+// found in fs.retries for those requests.
+func (fs *FS) revalidate(f *file, caller fuseconn.Thread) error {
+	key := fs.inodes.key(f.node)
+	started := fs.inodes.currentSeq()
+	r := fs.retries.take(caller, key)
+	if r == nil {
+		var err error
+		r, err = fs.tree.open(key)
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return err
+		}
+	}
+	if r != nil && tagOf(r.Info().ETag) != fs.inodes.copyOf(f.node).tag {
+		// Another host has changed the file. If this mount has buffered appends, commit them now.
+		// The commit also brings the other host's appends into the inode, so that this open sees
+		// them.
+		fs.logError("commit a log", f.node, f.commitAppends())
+	}
+	if f.useIfCurrent(r, started) {
+		return nil
+	}
+	if r != nil && fs.isWritten(f.node) && f.grow(r) {
+		return nil
+	}
+	fs.retries.put(caller, key, r)
+	return errLookUpAgain
+}
+
+func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
+	out.Fh = fs.handles.add(h)
+	// Keep the page cache across opens. The mount invalidates it explicitly when an inode changes.
+	out.OpenFlags = fuse.FOPEN_KEEP_CACHE
+	if h.log {
+		// Use direct I/O for a file that is open for appending. The page cache would split a write
+		// at page boundaries, letting another host's append land in the middle. It would also cache
+		// the bytes at this host's end of file, which is the wrong offset if another host appends
+		// first.
+		out.OpenFlags |= fuse.FOPEN_DIRECT_IO
+	}
+	if !h.writable {
+		out.OpenFlags |= fuse.FOPEN_NOFLUSH
+	}
+	if h.writable && h.opener == fuseconn.UnknownProcess {
+		fs.hiddenWarning.Do(func() {
+			fs.cfg.Logger.Warn("cannot see a process that is writing, so it can leave half a file if it is killed; " +
+				"run the mount in that process's PID namespace or in the host's")
+		})
+	}
+}
+
+func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
+	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
+	defer unshare()
+	l, key := fs.locate(in.NodeId, name)
+	if len(name) > maxName {
+		return fuse.Status(syscall.ENAMETOOLONG)
+	}
+	if strings.HasSuffix(name, symlinkSuffix) {
+		return fs.status("create a file", l.parent, errSymlinkName)
+	}
+	// Reject an invalid key now instead of at the commit in close. Programs check the result of
+	// open far more often than that of close.
+	if err := frontend.CheckKey(fs.tree.client, []byte(key)); err != nil {
+		return fs.status("create a file", l.parent, err)
+	}
+	var reservation *frontend.Reservation
+	if in.Flags&syscall.O_EXCL != 0 && sharesLocks(fs.cfg) {
+		var err error
+		reservation, err = fs.tree.reserve(key)
+		if errors.Is(err, client.ErrConflict) {
+			return fuse.Status(syscall.EEXIST) // Programs poll for lock files, so this is not logged.
+		}
+		if err != nil {
+			return fs.status("create a file", l.parent, err)
+		}
+	}
+	fs.countNewFile(l.parent)
+	f := fs.files.acquire(fs.inodes.create(l, false))
+	f.create(in.Flags, reservation)
+	h := newHandle(f, in.Flags|syscall.O_CREAT, fuseconn.Thread(in.Pid))
+	fs.fillEntry(&out.EntryOut, f.node)
+	fs.fillOpen(&out.OpenOut, h)
+	return fuse.OK
+}
+
+func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
+	n := fs.inodes.get(in.NodeId)
+	// READ_LOCKOWNER identifies a read with direct I/O. The kernel does not refresh the file's size
+	// before such a read, so check here whether other hosts have appended.
+	if in.ReadFlags&fuse.READ_LOCKOWNER != 0 && fs.isWritten(n) {
+		if err := fs.refreshAttr(n); err != nil {
+			return nil, fs.status("read", n, err)
+		}
+	}
+	f := fs.files.acquire(n)
+	data, err := f.read(buf[:in.Size], int64(in.Offset))
+	switch current := fs.inodes.copyOf(n); {
+	case fs.immutable && int64(len(data)) < current.size:
+		// This read returned only part of the file, so more reads are likely to follow. Keep the
+		// file's Reader open, so that those reads can use the data that it has fetched ahead.
+		fs.files.releaseLater(f)
+	case err == nil && current.hasDigest():
+		// A program opened the file before the mount restarted, so this process may have no handle
+		// that keeps the file's Reader open between reads. If the file has grown since the restart,
+		// opening a Reader requires hashing the old contents to verify that they are unchanged.
+		// Keep the Reader open for a while, so that not every read pays that cost.
+		fs.files.releaseLater(f)
+	default:
+		fs.files.release(f)
+	}
+	if err != nil {
+		return nil, fs.status("read", n, err)
+	}
+	return fuse.ReadResultData(data), fuse.OK
+}
+
+func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	if in.Offset+uint64(len(data)) > maxFileSize {
+		return 0, fuse.Status(syscall.EFBIG)
+	}
+	h := fs.handles.get(in.Fh)
+	if err := h.write(in, data); err != nil {
+		return 0, fs.status("write", h.file.node, err)
+	}
+	return uint32(len(data)), fuse.OK
+}
+
+func (h *handle) write(in *fuse.WriteIn, data []byte) error {
+	h.beginChange()
+	f := h.file
+	if in.WriteFlags&fuse.WRITE_CACHE != 0 || !h.log {
+		return f.write(data, int64(in.Offset), h.appending)
+	}
+	from := int64(in.Offset)
+	var err error
+	// Check the flags of this write, because fcntl can clear O_APPEND after the open.
+	if in.Flags&syscall.O_APPEND != 0 {
+		from, err = f.append(data)
+	} else {
+		err = f.write(data, from, false)
+	}
+	// This write used direct I/O, which bypasses the page cache. Not all kernels drop the affected
+	// pages after such a write, so drop them explicitly, or other readers of the file could see the
+	// old bytes.
+	f.dropCache(f.node, from)
+	return err
+}
+
+// Fallocate extends a file. It reserves no space.
+func (fs *FS) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
+	end := int64(in.Offset + in.Length)
+	switch {
+	case in.Mode == unix.FALLOC_FL_KEEP_SIZE:
+		return fuse.OK
+	case in.Mode != 0:
+		return fuse.ENOTSUP
+	case end > maxFileSize:
+		return fuse.Status(syscall.EFBIG)
+	}
+	h := fs.handles.get(in.Fh)
+	err := h.resize(func(size int64) int64 { return max(size, end) })
+	return fs.status("allocate", h.file.node, err)
+}
+
+func (h *handle) resize(newSize func(current int64) int64) error {
+	h.beginChange()
+	return h.file.resize(newSize)
+}
+
+func (fs *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
+	if fs.cfg.ReadOnly {
+		// A read-only mount has nothing to commit. After ENOSYS, the kernel stops sending FLUSH
+		// requests.
+		return fuse.ENOSYS
+	}
+	h := fs.handles.get(in.Fh)
+	err := h.flush(fuseconn.Thread(in.Pid))
+	return fs.status("close", h.file.node, cmp.Or(err, fs.unlockAtClose(h.file.node, in)))
+}
+
+func (fs *FS) Fsync(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+	f := fs.files.acquire(fs.inodes.get(in.NodeId))
+	defer fs.files.release(f)
+	return fs.status("sync", f.node, f.sync())
+}
+
+func (fs *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
+	if h := fs.handles.remove(in.Fh); h != nil {
+		fs.release(h)
+	}
+	if !fs.locks.handles.isLost(in.Fh, true) {
+		n := fs.inodes.get(in.NodeId)
+		fs.logError("unlock", n, fs.unlockAtRelease(n, in.Fh))
+	}
+}
+
+func (fs *FS) release(h *handle) {
+	// No program waits for the release of a handle, so status is called only to log any error.
+	fs.status("close", h.file.node, h.release())
+	fs.files.release(h.file)
+}
+
+// retryTimeout is how long a retryTable keeps a Reader for an open that the kernel has yet to
+// repeat.
+const retryTimeout = time.Second
+
+// A retryTable makes the kernel's retry of an open succeed. An open that finds a newer version of a
+// file fails with ESTALE, and the kernel then repeats the lookup and the open, but only once. If
+// the file changed again in between, the program would get the error. The table therefore keeps a
+// Reader of the newer version, from which both repeated requests are answered.
+//
+// If the first open found that the file was gone, the table records that instead, and the repeated
+// lookup stores a Reader if the file exists again. A retryTable is safe for concurrent use.
+type retryTable struct {
+	mu      sync.Mutex
+	readers map[retry]*client.Reader
+}
+
+type retry struct {
+	caller fuseconn.Thread
+	key    string
+}
+
+// put is called when caller's open of key has failed with ESTALE, which makes the kernel retry it.
+// put keeps r for up to retryTimeout, so that the retry gets the version that r reads. It takes
+// ownership of r, which is nil if the key was absent.
+func (t *retryTable) put(caller fuseconn.Thread, key string, r *client.Reader) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	id := retry{caller, key}
+	if t.readers == nil {
+		t.readers = map[retry]*client.Reader{}
+	}
+	if old := t.readers[id]; old != nil {
+		_ = old.Close()
+	}
+	t.readers[id] = r
+	time.AfterFunc(retryTimeout, func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if t.readers[id] != r {
+			return
+		}
+		delete(t.readers, id)
+		if r != nil {
+			_ = r.Close()
+		}
+	})
+}
+
+// takeAbsent reports whether caller's previous open of key found no file, and if so removes that
+// entry from the table.
+func (t *retryTable) takeAbsent(caller fuseconn.Thread, key string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	id := retry{caller, key}
+	if r, ok := t.readers[id]; !ok || r != nil {
+		return false
+	}
+	delete(t.readers, id)
+	return true
+}
+
+func (t *retryTable) peek(caller fuseconn.Thread, key string) (client.Info, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.readers[retry{caller, key}]
+	if r == nil {
+		return client.Info{}, false
+	}
+	return r.Info(), true
+}
+
+// take removes and returns the Reader that was kept for caller's repeated open of key, or returns
+// nil if there is none.
+func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.readers[retry{caller, key}]
+	delete(t.readers, retry{caller, key})
+	return r
+}
+
+// AbortOpen releases the handle of an open whose reply the kernel has rejected, as when the caller
+// was killed. If the open created or truncated the file, AbortOpen discards that change, because
+// releasing the handle would otherwise commit an empty file.
+func (fs *FS) AbortOpen(id uint64) {
+	h := fs.handles.remove(id)
+	if h.changed.Load() {
+		// The error is ignored, because no program is waiting for a result.
+		_ = h.file.discard(errKilled)
+	}
+	fs.release(h)
+}
