@@ -67,7 +67,7 @@ linters:
       checks: [all, -QF*, -ST1000, -ST1003, -ST1016, -ST1020, -ST1021, -ST1022]
   exclusions:
     rules:
-      - path: _test\.go$|^(bench|cmd|demo|jepsen|model|internal/tools)/
+      - path: _test\.go$|^(bench|cmd|demo|jepsen|internal/test/model|internal/tools)/
         text: libraries return errors
       - path: _test\.go$|^(bench|cmd|jepsen|internal)/
         text: drops the monotonic reading

@@ -32,7 +32,7 @@ const (
 	connectAllTimeout = 5 * time.Minute
 )
 
-// scale measures what many client processes cost a cluster. docs/guides/sizing.md is based on it.
+// scale measures what many client processes cost a cluster. docs/operating/sizing.md is based on it.
 type scale struct {
 	nodeFlags
 	servers, cacheNodes   int

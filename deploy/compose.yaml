@@ -1,4 +1,4 @@
-# Three nodes on one host, without authentication. See docs/guides/deployment.md.
+# Three nodes on one host, without authentication. See docs/operating/deployment.md.
 name: kvd
 
 x-node: &node

@@ -23,7 +23,7 @@ time limit unless you give --timeout. Requires an operator token.
 A corrupt node is rebuilt from its peers. A replica that differs from the others is halted.
 The exit code is 10 if anything is damaged or could not be checked.
 
-See docs/guides/integrity.md.`,
+See docs/reference/integrity.md.`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.withAdmin(cmd.Context(), func(_ context.Context, a *admin.Client) error {

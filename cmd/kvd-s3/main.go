@@ -1,4 +1,4 @@
-// Command kvd-s3 serves a cluster's namespaces as S3 buckets. See docs/guides/s3.md.
+// Command kvd-s3 serves a cluster's namespaces as S3 buckets. See docs/using/s3.md.
 package main
 
 import (

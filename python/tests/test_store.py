@@ -16,7 +16,7 @@ import pytest
 import kvd
 from cluster import dev_cluster, running
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/store.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs/using/store.md"
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Compares read throughput from Python with other stores. See docs/guides/python.md.
+"""Compares read throughput from Python with other stores. See docs/using/datasets.md.
 
 All stores hold the same random values and are read in the same shuffled order, with default
 settings. Rounds alternate between the stores, and the median round is reported. The stores named

@@ -1,4 +1,4 @@
-"""Follows docs/guides/tutorial.md in an empty directory, with the programs on PATH.
+"""Follows docs/using/tutorial.md in an empty directory, with the programs on PATH.
 
 It saves each block that is marked `<!-- file: NAME -->`, and runs the commands of each `console`
 block. The lines that the tutorial shows must appear in a command's output, in order, except for
@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 ROOT = Path(__file__).resolve().parents[2]
-TUTORIAL = ROOT / "docs/guides/tutorial.md"
+TUTORIAL = ROOT / "docs/using/tutorial.md"
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SET_BUCKET = "export BUCKET=file://$PWD/bucket"
 # Omissions, revision IDs, losses and sizes.

@@ -1,4 +1,4 @@
-# docs/guides/kubernetes.md explains the usual settings.
+# docs/operating/kubernetes.md explains the usual settings.
 
 # An image built from deploy/Dockerfile, such as registry.example.com/kvd:v1. A released chart defaults to the
 # image of its release. A clone of the repository has no default.
@@ -98,7 +98,7 @@ podMonitor:
 podAnnotations: {}
 clusterDomain: cluster.local
 
-# Run the servers' pods without kvd, to work on their volumes. See docs/guides/recovery.md.
+# Run the servers' pods without kvd, to work on their volumes. See docs/operating/recovery.md.
 maintenance: false
 
 # More flags for `kvd start`, such as --shards=64, and more settings for the pods of all nodes.

@@ -174,7 +174,7 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	case st.GetDamage() != "":
 		c.add(Degraded, NodeDamaged, id, fmt.Sprintf(
 			"%s has damaged data (%s); it is rebuilt automatically once the other nodes have a quorum without it; "+
-				"if they cannot form one, see docs/guides/integrity.md", subject, st.GetDamage()))
+				"if they cannot form one, see docs/reference/integrity.md", subject, st.GetDamage()))
 		return
 	case n.ReplicasErr != nil && (n.NodeID == 0 || (n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING)):
 		c.add(Info, NodeJoining, id,

@@ -110,7 +110,7 @@ func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 		level, _ = outageImpact(shard)
 	}
 	c.addShard(level, Diverged, shard, halted, fmt.Sprintf(
-		"replicas hold different data and are halted on %s; choose the copy to keep as described in docs/guides/integrity.md",
+		"replicas hold different data and are halted on %s; choose the copy to keep as described in docs/reference/integrity.md",
 		formatNodes(halted)))
 	return quorum
 }
@@ -203,7 +203,7 @@ func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
 	})
 	if quorum && len(absent) > 0 && spareVoters(best.ShardReplica, certain) < 0 {
 		inDoubt := without(reachable, certain)
-		remedy := "see docs/guides/integrity.md"
+		remedy := "see docs/reference/integrity.md"
 		if down := c.stopped(absent); len(down) > 0 {
 			remedy = fmt.Sprintf("start %s, or %s if the data is lost", formatNodes(down), remedy)
 		}

@@ -1,5 +1,5 @@
 // Package mount presents a namespace as a Linux file system, and keeps that file system available
-// while the process that serves it is replaced. docs/guides/semantics.md states the behavior that
+// while the process that serves it is replaced. docs/reference/semantics.md states the behavior that
 // programs see.
 //
 // The mount consists of three packages, each of which imports only those after it:

@@ -59,7 +59,7 @@ func TestTutorial(t *testing.T) {
 		mounts: []mount{
 			kernelFS("tmpfs", "/dev/shm", "mode=1777"),
 			bind(os.Getenv("KVD_TEST_TORCH"), "/opt/torch", true),
-			bind(source+"/docs/guides", "/src/docs/guides", true),
+			bind(source+"/docs", "/src/docs", true),
 			bind(source+"/python/tools", "/src/python/tools", true),
 		},
 	})

@@ -16,7 +16,7 @@ import (
 // guideBlock returns the code block of a guide that follows the marker <!-- test: NAME -->.
 func guideBlock(t testing.TB, guide, name string) string {
 	t.Helper()
-	b, err := os.ReadFile(filepath.Join(moduleRoot, "docs/guides", guide))
+	b, err := os.ReadFile(filepath.Join(moduleRoot, "docs", guide))
 	require.NoError(t, err)
 	m := regexp.MustCompile("(?s)<!-- test: " + regexp.QuoteMeta(name) + " -->\n```[a-z]+\n(.*?)```\n").FindSubmatch(b)
 	require.NotNil(t, m, "%s has no block marked %q", guide, name)
@@ -37,7 +37,7 @@ func (c *cluster) runExample(t testing.TB, dir, name string, args ...string) res
 // comment.
 func TestGuideKvctl(t *testing.T) {
 	c := sharedNodes(t)
-	block := guideBlock(t, "bulk-data.md", "kvctl")
+	block := guideBlock(t, "reference/bulk-data.md", "kvctl")
 	dir := tempDir(t)
 	// Print a marker after each command to separate the outputs.
 	const mark = "=== line done"
@@ -95,7 +95,7 @@ func TestGuideSDK(t *testing.T) {
 	root, err := filepath.Abs(moduleRoot)
 	require.NoError(t, err)
 	file := filepath.Join(tempDir(t), "main.go")
-	require.NoError(t, os.WriteFile(file, []byte(guideBlock(t, "go.md", "sdk")), 0o600))
+	require.NoError(t, os.WriteFile(file, []byte(guideBlock(t, "using/go.md", "sdk")), 0o600))
 	r := c.runExample(t, root, "go", "run", file)
 	require.Zero(t, r.code, r.text())
 	require.Regexp(t, `^step 42, version \d+\n$`, r.stdout)

@@ -108,7 +108,7 @@ func (s *site) find(text, pattern string) string {
 }
 
 func (s *site) guide(name string) string {
-	return readFile(s.t, filepath.Join(moduleRoot, "docs/guides", name))
+	return readFile(s.t, filepath.Join(moduleRoot, "docs", name))
 }
 
 // awaitReason returns the text of a reason, once health reports it.
@@ -174,7 +174,7 @@ func TestRemediesForLimits(t *testing.T) {
 	require.NoError(t, put(waitTimeout))
 
 	reach("--dirty-limit")
-	operator.follow(s.guide("checkpoints.md"), `kvctl namespace set \S+ --dirty-limit \w+`)
+	operator.follow(s.guide("using/checkpoints.md"), `kvctl namespace set \S+ --dirty-limit \w+`)
 	require.NoError(t, put(waitTimeout))
 
 	reach("--dirty-limit")
@@ -187,14 +187,14 @@ func TestRemediesForLimits(t *testing.T) {
 	require.NoError(t, put(waitTimeout))
 
 	s.origin.SetFaults(s3test.Faults{})
-	team.follow(s.guide("troubleshooting.md"), `kvctl flush URL`)
+	team.follow(s.guide("using/troubleshooting.md"), `kvctl flush URL`)
 }
 
 func TestRemediesForTheBucket(t *testing.T) {
 	testutil.Slow(t)
 	s := newSite(t, devcluster.Config{Nodes: 1})
 	operator, team := s.operator(), s.newTeam("team", grantURL)
-	guide := s.guide("checkpoints.md")
+	guide := s.guide("using/checkpoints.md")
 	team.run("echo weights >model.pt")
 	team.follow(guide, `kvctl -n s3:\S+ put .*`)
 	team.follow(guide, `kvctl flush s3://[\w/-]+`)
@@ -257,7 +257,7 @@ func TestSaveAfterRestore(t *testing.T) {
 	testutil.Slow(t)
 	s := newSite(t, devcluster.Config{Nodes: 1})
 	operator, team := s.operator(), s.newTeam("team", grantURL+"/runs")
-	guide := s.guide("recovery.md")
+	guide := s.guide("operating/recovery.md")
 	operator.run("kvctl namespace create named --origin s3://my-bucket/named --writable")
 	team.save("before")
 	team.run("kvctl flush " + jobURL)

@@ -20,10 +20,10 @@ import (
 	"github.com/kvd-io/kvd/internal/ports"
 )
 
-// TestSecurityGuide runs every shell block of docs/guides/security.md in one shell. Environment
+// TestSecurityGuide runs every shell block of docs/operating/security.md in one shell. Environment
 // variables override only the node's ports and resource settings.
 func TestSecurityGuide(t *testing.T) {
-	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/guides/security.md"))
+	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/operating/security.md"))
 	require.NoError(t, err)
 	script := "trap 'kill $!; wait' EXIT\n"
 	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllSubmatch(guide, -1) {

@@ -112,7 +112,7 @@ func (sh shell) logState(t *testing.T) {
 
 // guide returns the block of the guide that has the given mark.
 func guide(t *testing.T, mark string) string {
-	text, err := os.ReadFile(repo + "/docs/guides/kubernetes.md")
+	text, err := os.ReadFile(repo + "/docs/operating/kubernetes.md")
 	require.NoError(t, err)
 	block := regexp.MustCompile("(?s)<!-- test: " + mark + " -->\n```[a-z]+\n(.*?)```\n").FindSubmatch(text)
 	require.NotNil(t, block, "the guide has no block marked %q", mark)

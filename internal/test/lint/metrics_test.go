@@ -27,7 +27,7 @@ var observedByTests = []string{
 // TestMetricsAreUsed checks that each metric of the server is on the dashboard or the status page, in
 // an alert or in a guide.
 func TestMetricsAreUsed(t *testing.T) {
-	used := readSources(t, "deploy/monitoring", "internal/diagnostics/web", "docs/guides")
+	used := readSources(t, "deploy/monitoring", "internal/diagnostics/web", "docs/using", "docs/operating")
 	defined := regexp.MustCompile(`"(kvd_\w+)"`).FindAllStringSubmatch(readSources(t, "server"), -1)
 	require.NotEmpty(t, defined)
 	for _, match := range defined {

@@ -33,7 +33,7 @@ const (
 	stateLease  = 3 * time.Second
 )
 
-// TestLosingHosts follows docs/guides/failures.md from top to bottom. Throughout, one PyTorch job, one reader of a
+// TestLosingHosts follows docs/operating/failures.md from top to bottom. Throughout, one PyTorch job, one reader of a
 // mount and one S3 client verify every sample of a tag. None of them may see a read fail.
 func TestLosingHosts(t *testing.T) {
 	testutil.Slow(t)

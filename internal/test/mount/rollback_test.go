@@ -73,7 +73,7 @@ func (m team) remedy(text, flag string) string {
 func (m team) guideRemedy(text, flag string) string {
 	m.t.Helper()
 	command := m.remedy(text, flag)
-	require.Contains(m.t, readFile(m.t, "../../../docs/guides/checkpoints.md"), "$ "+command+"\n")
+	require.Contains(m.t, readFile(m.t, "../../../docs/using/checkpoints.md"), "$ "+command+"\n")
 	return command
 }
 

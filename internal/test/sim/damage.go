@@ -47,7 +47,7 @@ type Damage struct {
 	// Detected is the error with which the node was taken out of service, or nil.
 	Detected error
 	// Undetectable is set if neither the damaged nor the lagging node can know of the damage; see
-	// docs/guides/integrity.md.
+	// docs/reference/integrity.md.
 	Undetectable bool
 	// Halted is set if a replica found that its history differs from its leader's.
 	Halted bool

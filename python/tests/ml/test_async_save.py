@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/checkpoints.md"
+GUIDE = Path(__file__).resolve().parents[3] / "docs/using/checkpoints.md"
 
 
 def new_model():

@@ -86,7 +86,7 @@ def test_the_guides_recipe_streams_one_revision(origin, key, suffix, tmp_path, m
         add_file(2)
         client.refresh()
 
-    guide = (Path(__file__).parents[3] / "docs/guides/samples.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/reference/samples.md").read_text()
     (recipe,) = re.findall(r"```python\n(rows = datasets.*?)```", guide, re.DOTALL)
     recipe = recipe.replace("s3://datasets/web/*.parquet", f"file://{origin}/{key}/*.{suffix}")
     recipe = recipe.replace('"parquet"', repr(kind)).replace('"v1"', repr(suffix))

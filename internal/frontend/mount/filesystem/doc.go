@@ -1,5 +1,5 @@
 // Package filesystem implements the files, directories and locks of a mount with the client's
-// public API. An [FS] answers the requests that package fuseconn delivers. docs/guides/semantics.md
+// public API. An [FS] answers the requests that package fuseconn delivers. docs/reference/semantics.md
 // states the behavior that programs see.
 //
 // # Structure

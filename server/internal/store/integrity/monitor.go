@@ -41,7 +41,7 @@
 // Divergence means that replicas have committed different histories. Any of them, even a minority,
 // may be the only one with an acknowledged write, so divergence is never repaired automatically.
 // [Monitor.ReportDivergence] halts the shard's replicas. They stay halted across restarts until an
-// operator chooses among them, as docs/guides/integrity.md describes.
+// operator chooses among them, as docs/reference/integrity.md describes.
 //
 // # Rejected alternatives
 //
@@ -288,7 +288,7 @@ func (m *Monitor) stopReplica(shard uint32, reason string) bool {
 	}
 	g.Halt(errors.New(reason))
 	m.cfg.Logger.Error("halted a diverged replica, whose data differs from the other replicas; "+
-		"see docs/guides/integrity.md", "shard", shard, "reason", reason)
+		"see docs/reference/integrity.md", "shard", shard, "reason", reason)
 	return true
 }
 
