@@ -2,4 +2,6 @@
 // the results. See README.md for the method and its limits.
 //
 //	go run ./bench epoch --scenarios direct --size 512MiB
+//
+// This package is not public: it may change in any release.
 package main

@@ -10,6 +10,8 @@
 // files under that URL. It reads values straight from the nodes' memory, and writes over gRPC.
 // [Dial] reads no environment variables; [FromEnv] does.
 //
+// This package is public, as are its subpackages admin and clientprom. No other package of kvd is.
+//
 // # Keys and values
 //
 // [Client.Put], [Client.Get], [Client.Delete] and [Client.Stat] take one key, and [Client.List] a

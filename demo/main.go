@@ -10,6 +10,8 @@
 //
 //	rdma link add rxe0 type rxe netdev eth1
 //	make demo DEMO_ARGS='--hosts 10.0.0.1,10.0.0.2,10.0.0.3 --transport verbs'
+//
+// This package is not public: it may change in any release.
 package main
 
 import (

@@ -6,4 +6,6 @@
 // run.go drives a run. Package env manages hosts and processes, workload generates operations,
 // worker executes them, nemesis injects faults, history records both, and check verifies the
 // result.
+//
+// This package is not public: it may change in any release.
 package main

@@ -8,4 +8,6 @@
 //
 // DESIGN.md describes the goroutines, the order in which terms and leadership are published, and
 // crash recovery.
+//
+// This package is not public: it may change in any release.
 package raft

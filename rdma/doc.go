@@ -1,6 +1,8 @@
 // Package rdma defines the interface to kvd's one-sided transports: a node exposes memory, and
 // clients fetch it with READ operations. The package does not interpret the bytes.
 //
+// This package is not public: it may change in any release.
+//
 // # Roles
 //
 // A [Target] is the server side of a [Provider]. It has one [Domain] (protection domain) per

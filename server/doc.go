@@ -13,4 +13,6 @@
 //
 // components.go connects the groups, and node.go has the order of startup and shutdown. See
 // DESIGN.md for how they work together.
+//
+// This package is not public: it may change in any release.
 package server

@@ -1,5 +1,7 @@
 // Package admin is the Go client for administering a kvd cluster: status, namespaces, tokens,
 // membership, and backup and restore. It shares its configuration and errors with package client.
+//
+// This package is public: it is part of the Go SDK.
 package admin
 
 import (

@@ -7,4 +7,6 @@
 //
 //	labels := prometheus.Labels{"namespace": "train"}
 //	prometheus.WrapRegistererWith(labels, registry).MustRegister(clientprom.Collector(c))
+//
+// This package is public: it is part of the Go SDK.
 package clientprom

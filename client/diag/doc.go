@@ -2,4 +2,6 @@
 //
 // It serves tools such as kvctl explain and kvctl doctor. Programs that only read and write data do
 // not need it.
+//
+// This package is not public: it may change in any release.
 package diag

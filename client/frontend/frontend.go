@@ -1,5 +1,7 @@
 // Package frontend has the calls that only kvd's own front ends need: the mount, the S3 endpoint,
-// the Python agent and kvctl. It is not part of the SDK, and may change in any release.
+// the Python agent and kvctl.
+//
+// This package is not public: it may change in any release.
 package frontend
 
 import (

@@ -6,4 +6,6 @@
 //   - lock.go checks mutual exclusion of locks built from conditional writes.
 //
 // A check that times out is never reported as a pass.
+//
+// This package is not public: it may change in any release.
 package check

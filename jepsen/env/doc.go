@@ -4,4 +4,6 @@
 //
 // Close releases everything. If the harness is killed, PDEATHSIG kills its children and the next
 // run removes the leftover cgroups and data.
+//
+// This package is not public: it may change in any release.
 package env

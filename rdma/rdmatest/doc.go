@@ -8,4 +8,6 @@
 //
 // Also run the suite with -race. It writes to each Dst after completion, so a provider that still
 // uses the buffer causes a data race. Use goleak in TestMain to detect leaked goroutines.
+//
+// This package is not public: it may change in any release.
 package rdmatest

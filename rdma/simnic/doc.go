@@ -6,6 +6,8 @@
 //	target, _ := fabric.Host("n1").NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 7})
 //	initiator, _ := fabric.Host("client").NewInitiator(rdma.InitiatorConfig{})
 //
+// This package is not public: it may change in any release.
+//
 // # Model
 //
 //   - READs are one-sided. A frozen target's memory remains readable, and clients detect a killed

@@ -3,4 +3,6 @@
 // optional TLS. A successful READ also proves that the server was alive after the READ was posted.
 //
 // See DESIGN.md for the wire format and for how callers share a socket.
+//
+// This package is not public: it may change in any release.
 package tcp

@@ -1,5 +1,7 @@
 // Package wire encodes and decodes transport handshake messages, which consist of fixed-size
 // little-endian integers and length-prefixed strings.
+//
+// This package is not public: it may change in any release.
 package wire
 
 import (

@@ -7,4 +7,6 @@
 //
 // A Namespace owns regions of registered memory, divided into 4 KiB pages. A run of pages holds
 // either an index table or a slab of equal-sized blocks for objects.
+//
+// This package is not public: it may change in any release.
 package arena

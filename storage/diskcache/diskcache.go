@@ -6,6 +6,8 @@
 // (evict.go). An index in memory locates the chunks (index.go). Reads and writes bypass the page
 // cache where the file system allows it.
 //
+// This package is not public: it may change in any release.
+//
 // # Invariants
 //
 //  1. Nothing is synced. A chunk is stored with its identity and checksums, so whatever a crash or

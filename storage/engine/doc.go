@@ -16,4 +16,6 @@
 //  5. Call Engine.Collect periodically, or the value log never shrinks.
 //
 // DESIGN.md describes the key layout and crash recovery.
+//
+// This package is not public: it may change in any release.
 package engine

@@ -11,6 +11,8 @@
 // The keys of an index are relative to its base, the URL of a directory. An entry's hash covers its
 // whole URL, so indexes with different bases agree on the ID of a [Revision].
 //
+// This package is not public: it may change in any release.
+//
 // # Format
 //
 // An index is a sequence of blocks, children before their parents, followed by a footer. As in ZFS,

@@ -5,6 +5,8 @@
 // of bounds. Encoders never truncate a field, and most panic instead, so callers must validate what
 // comes from outside. Clients reject nodes with a different Version.
 //
+// This package is not public: it may change in any release.
+//
 // # Control record
 //
 // Region 0 holds a 64-byte record per shard replica. Each word is stored atomically.

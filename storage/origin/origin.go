@@ -17,6 +17,8 @@
 //
 // This package has the driver for directories. The drivers for object stores are in package cloud,
 // so that the users of the SDK do not link their libraries.
+//
+// This package is not public: it may change in any release.
 package origin
 
 import (

@@ -18,6 +18,8 @@
 // the whole file, and seals it if all chunks are intact. Files use direct I/O where the file system
 // allows it.
 //
+// This package is not public: it may change in any release.
+//
 // # Invariants
 //
 //  1. Confirm succeeds only if the file has the given contents, and the file and its name are

@@ -6,6 +6,8 @@
 // The log counts the referenced bytes of each segment in memory. After Open, the caller restores
 // the counts from the pointers that it had stored, and can use the log meanwhile. From then on, a
 // segment that has no references and no Writer is dead and can never be referenced again.
+//
+// This package is not public: it may change in any release.
 package vlog
 
 import (

@@ -1679,7 +1679,7 @@ type NamespaceInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // Never changes.
-	// A second name, which an operator has given to a namespace whose name was derived from its origin.
+	// A second name, which an operator has given to a namespace whose name is its URL.
 	Alias            string `protobuf:"bytes,13,opt,name=alias,proto3" json:"alias,omitempty"`
 	Immutable        bool   `protobuf:"varint,3,opt,name=immutable,proto3" json:"immutable,omitempty"`
 	OneSided         bool   `protobuf:"varint,4,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`

@@ -1636,7 +1636,7 @@ func (x *ArenaStatus) GetEvictions() uint64 {
 
 type CreateNamespaceRequest struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
-	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // With an origin, it may be empty, and is then derived from that.
+	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // With an origin, it may be empty, and is then the URL.
 	Immutable         bool                   `protobuf:"varint,2,opt,name=immutable,proto3" json:"immutable,omitempty"`
 	TwoSidedOnly      bool                   `protobuf:"varint,3,opt,name=two_sided_only,json=twoSidedOnly,proto3" json:"two_sided_only,omitempty"` // Disables one-sided reads.
 	DefaultTtlMs      uint64                 `protobuf:"varint,4,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`

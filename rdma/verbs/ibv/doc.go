@@ -5,6 +5,8 @@
 // the bindings requires Linux, cgo and the rdma-core headers. Without these, the package compiles
 // to stubs that return ErrUnavailable; see [Status].
 //
+// This package is not public: it may change in any release.
+//
 // # Object lifetime
 //
 // Close is idempotent. It returns ErrBusy, and leaves the object open, while other objects depend

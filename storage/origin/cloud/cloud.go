@@ -6,6 +6,8 @@
 // writeAPI, historyAPI, orderAPI and tagAPI. newBucket checks its responses, and package origin adds
 // timeouts, retries and limits. A driver is done when it passes conform, in conformance_test.go, and has
 // its errors in the table of errors_test.go.
+//
+// This package is not public: it may change in any release.
 package cloud
 
 import (
