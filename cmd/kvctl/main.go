@@ -208,7 +208,7 @@ Exit codes:
 	fs := root.PersistentFlags()
 	fs.SortFlags = false
 	root.Flags().SortFlags = false
-	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(),
+	cliflags.EndpointsVar(fs, &s.endpoints,
 		"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	fs.StringVarP(&s.namespace, "namespace", "n", defaultNamespace,
 		"namespace to use, or a URL to which keys are relative")

@@ -2,7 +2,6 @@ package main
 
 import (
 	"os"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -12,13 +11,6 @@ import (
 
 func TestReference(t *testing.T) {
 	const path = "../../docs/reference/kvctl.md"
-	// Clear the KVD_ environment variables, because they would change the flag defaults in the
-	// generated reference.
-	for _, kv := range os.Environ() {
-		if name, _, _ := strings.Cut(kv, "="); strings.HasPrefix(name, "KVD_") && name != "KVD_UPDATE_DOCS" {
-			t.Setenv(name, "")
-		}
-	}
 	want := cliflags.Reference(newRoot())
 	if os.Getenv("KVD_UPDATE_DOCS") == "1" {
 		require.NoError(t, os.WriteFile(path, []byte(want), 0o644))
@@ -26,4 +18,12 @@ func TestReference(t *testing.T) {
 	got, err := os.ReadFile(path)
 	require.NoError(t, err)
 	require.Equal(t, want, string(got), "the reference is stale; rerun with KVD_UPDATE_DOCS=1")
+}
+
+func TestHelpIgnoresTheEnvironment(t *testing.T) {
+	want := cliflags.Reference(newRoot())
+	for _, name := range []string{"ENDPOINTS", "TLS", "CA", "CERT", "KEY", "SERVER_NAME", "TOKEN", "TOKEN_FILE"} {
+		t.Setenv("KVD_"+name, "1")
+	}
+	require.Equal(t, want, cliflags.Reference(newRoot()))
 }

@@ -103,7 +103,7 @@ func newPlugin(dir *ipc.Dir, log *slog.Logger) *cobra.Command {
 	fs.StringVar(&cfg.KubeletDir, "kubelet-dir", "/var/lib/kubelet",
 		"the kubelet's root directory, at its path on the host")
 	fs.StringVar(&cfg.ShmDir, "shm-dir", "/run/kvd/shm", "directory with the sockets of this host's nodes")
-	fs.StringSliceVar(&endpoints, "endpoints", cliflags.Endpoints(),
+	cliflags.EndpointsVar(fs, &endpoints,
 		"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	credentials.Define(fs)
 	_ = fs.MarkHidden("token-file") // see errOwnToken

@@ -75,7 +75,7 @@ that have the same token. The cluster is not contacted.`,
 			return err
 		},
 	}
-	cmd.Flags().StringVar(&cfg.TokenFile, "token-file", os.Getenv("KVD_TOKEN_FILE"),
+	cliflags.EnvStringVar(cmd.Flags(), &cfg.TokenFile, "token-file", "KVD_TOKEN_FILE",
 		"file containing the token (KVD_TOKEN_FILE; or set KVD_TOKEN)")
 	cmd.Flags().StringVar(&gatewayKeyFile, "gateway-key-file", "", "file containing the key of a shared gateway")
 	return cmd

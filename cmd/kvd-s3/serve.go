@@ -72,7 +72,7 @@ func (s *settings) addFlags(fs *pflag.FlagSet) {
 			`further DNS names under which to serve requests without authentication, or "*"`)
 	})
 	cliflags.Group(fs, "Cluster", func() {
-		fs.StringSliceVar(&s.client.Endpoints, "endpoints", cliflags.Endpoints(),
+		cliflags.EndpointsVar(fs, &s.client.Endpoints,
 			"addresses of one or more nodes (KVD_ENDPOINTS)")
 		fs.StringVar(&s.client.Transport, "transport", client.TransportAuto,
 			"how to read values: auto, verbs, shm, tcp or grpc")

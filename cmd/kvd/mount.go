@@ -134,7 +134,7 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		s.ignoreTerm.define(fs)
 	})
 	cliflags.Group(fs, "Cluster", func() {
-		fs.StringSliceVar(&s.cluster.Endpoints, "endpoints", cliflags.Endpoints(),
+		cliflags.EndpointsVar(fs, &s.cluster.Endpoints,
 			"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 		fs.StringVar(&s.cluster.ClusterID, "cluster-id", "", "fail unless the cluster has this ID")
 		fs.StringVar(&s.cluster.Transport, "transport", client.TransportAuto, "read transport: auto, shm, verbs, tcp or grpc")

@@ -13,12 +13,19 @@ import (
 	"github.com/kvd-io/kvd/client/diag"
 )
 
-// Endpoints returns the default for --endpoints.
-func Endpoints() []string {
+// EndpointsVar defines --endpoints, which overrides KVD_ENDPOINTS.
+func EndpointsVar(fs *pflag.FlagSet, p *[]string, usage string) {
+	fs.StringSliceVar(p, "endpoints", []string{"127.0.0.1:7400"}, usage)
 	if e := os.Getenv("KVD_ENDPOINTS"); e != "" {
-		return strings.Split(e, ",")
+		*p = strings.Split(e, ",")
 	}
-	return []string{"127.0.0.1:7400"}
+}
+
+// EnvStringVar defines a flag that overrides an environment variable. The variable does not become the
+// flag's default, so the help is the same for every caller.
+func EnvStringVar(fs *pflag.FlagSet, p *string, name, variable, usage string) {
+	fs.StringVar(p, name, "", usage)
+	*p = os.Getenv(variable)
 }
 
 // ErrTLSRequired reports a conflict between the flags of [Credentials].
@@ -40,17 +47,17 @@ type Credentials struct {
 
 // Define adds the flags to fs.
 func (c *Credentials) Define(fs *pflag.FlagSet) {
-	fs.BoolVar(&c.tls, "tls", os.Getenv("KVD_TLS") == "1",
-		"use TLS and verify servers with the system CAs (or set KVD_TLS=1)")
-	fs.StringVar(&c.files.CA, "ca", os.Getenv("KVD_CA"), "use TLS with this PEM CA bundle (KVD_CA)")
-	fs.StringVar(&c.files.Cert, "cert", os.Getenv("KVD_CERT"), "use TLS with this client certificate (KVD_CERT)")
-	fs.StringVar(&c.files.Key, "key", os.Getenv("KVD_KEY"), "private key for --cert (KVD_KEY)")
-	fs.StringVar(&c.files.ServerName, "server-name", os.Getenv("KVD_SERVER_NAME"),
+	fs.BoolVar(&c.tls, "tls", false, "use TLS and verify servers with the system CAs (or set KVD_TLS=1)")
+	c.tls = os.Getenv("KVD_TLS") == "1"
+	EnvStringVar(fs, &c.files.CA, "ca", "KVD_CA", "use TLS with this PEM CA bundle (KVD_CA)")
+	EnvStringVar(fs, &c.files.Cert, "cert", "KVD_CERT", "use TLS with this client certificate (KVD_CERT)")
+	EnvStringVar(fs, &c.files.Key, "key", "KVD_KEY", "private key for --cert (KVD_KEY)")
+	EnvStringVar(fs, &c.files.ServerName, "server-name", "KVD_SERVER_NAME",
 		"name to verify in server certificates instead of the address (KVD_SERVER_NAME)")
 	fs.BoolVar(&c.requireTLS, "require-tls", false, "refuse to send requests or read values over unencrypted connections")
 	fs.BoolVar(&c.plainReads, "allow-plaintext-reads", false,
 		"allow unencrypted reads over the RDMA and TCP transports despite --require-tls")
-	fs.StringVar(&c.tokenFile, "token-file", os.Getenv("KVD_TOKEN_FILE"),
+	EnvStringVar(fs, &c.tokenFile, "token-file", "KVD_TOKEN_FILE",
 		"file containing the access token (KVD_TOKEN_FILE; or set KVD_TOKEN)")
 	fs.BoolVar(&c.plainToken, "allow-plaintext-token", false, "allow sending the token to other hosts without TLS")
 	c.token = os.Getenv("KVD_TOKEN")
