@@ -16,6 +16,15 @@ TAGS = pebblegozstd
 # Using -trimpath everywhere lets binaries, tests and separate checkouts share the build cache.
 export GOFLAGS := $(shell $(GO) env GOFLAGS) -trimpath -tags=$(TAGS)
 
+# With COVER=DIR, tests and the programs that they start add their coverage counters to DIR. Some of
+# those programs run as other users.
+ifneq ($(COVER),)
+GOFLAGS += -cover -coverpkg=github.com/kvd-io/kvd/...
+COVER_FLAGS = -count=1 -exec '$(CURDIR)/internal/tools/coverreport/exec.sh $(abspath $(COVER))'
+export GOCOVERDIR := $(abspath $(COVER))/programs
+$(shell mkdir -p -m 777 $(GOCOVERDIR))
+endif
+
 # Only the verbs transport needs a C compiler.
 ifeq ($(shell command -v "$$($(GO) env CC 2>/dev/null | cut -d' ' -f1)" 2>/dev/null),)
 export CGO_ENABLED := 0
@@ -37,7 +46,7 @@ ON_SKIP      = $(if $(KVD_FAIL_ON_SKIP),$(FAIL_ON_SKIP),--hide-summary skipped)
 
 # Each test target records results and per-test durations in artifacts/tests. lint covers vet.
 GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg $(ON_SKIP) \
-	--jsonfile artifacts/tests/$@$(TEST_SHARD:%=.%).json -- -vet=off -timeout 45m
+	--jsonfile artifacts/tests/$@$(TEST_SHARD:%=.%).json -- -vet=off -timeout 45m $(COVER_FLAGS)
 
 # In the targets that use it, TEST_SHARD=KofN selects the tests whose names have a length of K modulo
 # N. Every test is thus in exactly one of the N shards, and there is no list to keep up to date.
@@ -60,8 +69,10 @@ PKGS        ?= $(SLOWEST_PKGS) work
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
 RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./client/internal/,chunk lock session upload write) \
 	$(addprefix ./server/internal/,access/session cache/readthrough cache/revision grpcapi store/kv store/snapshot) \
-	./storage/origin ./storage/piece ./storage/vlog
-RACE_SKIP   ?= ^(TestSim|TestConformanceTLS|Example)
+	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
+	./storage/origin ./storage/piece ./storage/vlog \
+	./internal/frontend/... ./internal/frontend/s3gateway ./cmd/kvd-s3
+RACE_SKIP   ?= ^(TestSim|Example)
 RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/diskcache ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
 NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/diagnostics/doctor
@@ -77,7 +88,7 @@ SMOKE_FAULTS ?= kill,stop,transfer,halves,one-way,isolate-leader
 PIECES_FAULTS ?= wipe,rollback,bit-flip,drain,kill-all,kill-writer
 SMOKE_SEED ?= 134
 
-MAIN_TARGETS = build demo test check check-full lint generate tidy bench clean
+MAIN_TARGETS = build demo test cover check check-full lint generate tidy bench clean
 
 # describe prints the targets that match the regular expression $1.
 describe = grep -hE '^($1):.*\#\# ' $(MAKEFILE_LIST) | awk -F':.*\#\# ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -110,8 +121,9 @@ TEST_PACKAGES_AT_ONCE = $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 TEST_LINKER = $(if $(filter linux/amd64,$(shell $(GO) env GOOS)/$(shell $(GO) env GOARCH)),-ldflags=-linkmode=internal)
 SHORT_FLAGS = -short -p $(TEST_PACKAGES_AT_ONCE) $(TEST_LINKER)
 
-# The programs that test or measure kvd are linked and tested only by test-full, or if PKGS names them.
-TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen|internal/test/model|internal/tools)
+# The tests of these tools build or start programs, or depend on real time. They run only in test-full,
+# or if PKGS names them.
+TOOL_PKGS = ^github.com/kvd-io/kvd/(bench|jepsen(/env|/nemesis|/worker)?$$|internal/tools/(fuzzsmoke|genproto|rdmaguest))
 test: PKGS = $(SLOWEST_PKGS) $(shell $(GO) list work | grep -Ev '$(TOOL_PKGS)')
 test: ## tier 1: fast tests with fixed seeds
 	@GOGC=400 $(GOTEST) $(SHORT_FLAGS) $(TEST_FLAGS) $(PKGS)
@@ -121,6 +133,18 @@ check: ## tier 2: what CI runs; installs missing Debian packages
 
 check-full: ## tier 3: every check; installs missing Debian packages
 	@.ci/run full
+
+.PHONY: cover cover-report
+NOT_PRODUCT = ^github.com/kvd-io/kvd/(api|bench|demo|jepsen|internal/(chaos|test|tools)|rdma/simnic|.*test$$)
+
+cover: ## report coverage by package, and the error paths that the fast tests do not reach
+	rm -rf artifacts/cover
+	@$(MAKE) --no-print-directory test COVER=artifacts/cover
+	@$(MAKE) --no-print-directory cover-report COVER=artifacts/cover
+
+cover-report: ## report on all targets that have run with COVER=DIR
+	@$(GO) run -cover=false ./internal/tools/coverreport $(or $(COVER),artifacts/cover) \
+		$$($(GO) list work | grep -Ev '$(NOT_PRODUCT)')
 
 .PHONY: lint vulncheck tidy generate clean
 lint: ## run static checks
@@ -145,9 +169,13 @@ clean: ## remove binaries and test artifacts
 test-full: ## run fast and slow tests with random seeds
 	@$(GOTEST) -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
-race: ## run the fast tests of the concurrent core under the race detector
+# kvd-csi is tested as a real process, so it is the program that needs the detector, and not its tests.
+race: build ## run the fast tests of the core and the front ends under the race detector (needs root and fuse3)
 	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race -skip '$(RACE_SKIP)' $(TEST_FLAGS) $(RACE_PKGS)
 	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
+	CGO_ENABLED=1 $(GO) build -race -buildvcs=false -o bin/race/ ./cmd/kvd-csi
+	@ln -sf ../kvd ../kvctl bin/race/
+	@KVD_BIN=$(CURDIR)/bin/race/kvd $(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./cmd/kvd-csi
 
 race-full: ## run fast and slow tests under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
