@@ -1,8 +1,33 @@
-"""What .ci/run needs of every suite: test shards, and skipped tests that count as failures."""
+"""What all suites share: an isolated environment, test shards, and skips that count as failures."""
 
+import atexit
 import os
+import shutil
+import tempfile
+from fnmatch import fnmatchcase
+from pathlib import Path
 
 import pytest
+
+VARIABLES = Path(__file__).parent.parent / "internal/test/testenv/variables.txt"
+
+
+def isolate_environment():
+    """Hide the caller's cluster, credentials and home, as package testenv does for Go."""
+    lines = VARIABLES.read_text().splitlines()
+    patterns = [word for line in lines for word in line.partition("#")[0].split()]
+    for name in list(os.environ):
+        matches = [each for each in patterns if fnmatchcase(name, each.removeprefix("!"))]
+        if matches and not matches[-1].startswith("!"):
+            del os.environ[name]
+    home = tempfile.mkdtemp(prefix="kvd-test-home-")
+    atexit.register(shutil.rmtree, home, ignore_errors=True)
+    os.environ.update(HOME=home, AWS_EC2_METADATA_DISABLED="true", TESTENV_ISOLATED="1")
+
+
+# Libraries read the environment when they are imported, which is before any fixture runs.
+if "TESTENV_ISOLATED" not in os.environ:
+    isolate_environment()
 
 
 def pytest_addoption(parser):

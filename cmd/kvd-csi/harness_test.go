@@ -29,6 +29,7 @@ import (
 	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/internal/test/issuer"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
+	"github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -154,11 +155,11 @@ func (h *host) install(name, contents string) {
 }
 
 func (h *host) env() []string {
-	return []string{
-		"PATH=" + h.path("bin") + ":/usr/bin:/bin",
-		"KVD_ENDPOINTS=" + strings.Join(h.cluster.Endpoints(), ","),
-		"KVD_CA=" + h.creds.CAFile(),
-	}
+	return testenv.Minimal(
+		"PATH="+h.path("bin")+":/usr/bin:/bin",
+		"KVD_ENDPOINTS="+strings.Join(h.cluster.Endpoints(), ","),
+		"KVD_CA="+h.creds.CAFile(),
+	)
 }
 
 // kvctl runs a command as the operator.
@@ -209,6 +210,10 @@ func (h *host) start(cmd *exec.Cmd) *process {
 	}()
 	h.t.Cleanup(func() {
 		p.signal(syscall.SIGKILL)
+		// A program that is killed cannot report a race by its exit status.
+		if _, race, found := strings.Cut(p.log(), "WARNING: DATA RACE"); found {
+			h.t.Errorf("data race in %v:%s", cmd.Args, race)
+		}
 		if h.t.Failed() {
 			h.t.Logf("log of %v:\n%.6000s", cmd.Args, p.log())
 		}

@@ -20,15 +20,6 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-func TestMain(m *testing.M) {
-	for _, kv := range os.Environ() {
-		if name, _, _ := strings.Cut(kv, "="); strings.HasPrefix(name, "KVD_") && name != "KVD_UPDATE_DOCS" {
-			_ = os.Unsetenv(name)
-		}
-	}
-	os.Exit(m.Run())
-}
-
 func writeFile(t *testing.T, data string) string {
 	path := filepath.Join(t.TempDir(), "file")
 	require.NoError(t, os.WriteFile(path, []byte(data), 0o600))

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/machine"
 	"github.com/kvd-io/kvd/internal/memory"
+	_ "github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/server"
 )
 

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	_ "github.com/kvd-io/kvd/internal/test/testenv"
 )
 
 func TestCheck(t *testing.T) {

@@ -46,9 +46,6 @@ def gateway(request, cluster):
     directory, endpoint = cluster
     flags = ["--listen=127.0.0.1:0", f"--endpoints={endpoint}", "--token-file=job"]
     with pytest.MonkeyPatch.context() as patch:
-        for name in list(os.environ):
-            if name.startswith("AWS_") or name.upper().endswith("_PROXY"):
-                patch.delenv(name)
         if request.param == "shared-https":
             flags += ["--tls-cert=s3.pem", "--tls-key=s3.pem", "--gateway-key-file=key"]
             for name in "AWS_CA_BUNDLE", "SSL_CERT_FILE", "REQUESTS_CA_BUNDLE":

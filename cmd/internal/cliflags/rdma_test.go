@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
+	_ "github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 

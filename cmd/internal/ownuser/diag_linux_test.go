@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	_ "github.com/kvd-io/kvd/internal/test/testenv"
 )
 
 func TestQueryAgreesWithTheTable(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	_ "github.com/kvd-io/kvd/internal/test/testenv"
 )
 
 func TestDenialHasARemedy(t *testing.T) {

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	_ "github.com/kvd-io/kvd/internal/test/testenv"
 )
 
 func TestOnlyTheEndpointSelectsACache(t *testing.T) {

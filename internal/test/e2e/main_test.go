@@ -14,6 +14,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvd-io/kvd/internal/test/testcreds"
+	"github.com/kvd-io/kvd/internal/test/testenv"
 )
 
 const (
@@ -72,6 +73,7 @@ func build(dir string) error {
 	}
 	cmd := exec.Command("go", append(args, module+"/cmd/kvd", module+"/cmd/kvctl")...)
 	cmd.Dir = moduleRoot
+	cmd.Env = testenv.Original()
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("build: %w\n%s", err, out)
 	}

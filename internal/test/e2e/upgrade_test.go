@@ -21,6 +21,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -43,6 +44,7 @@ func buildBaseline(t testing.TB) binaries {
 	run := func(in, name string, args ...string) (string, error) {
 		cmd := exec.Command(name, args...)
 		cmd.Dir = in
+		cmd.Env = testenv.Original()
 		out, err := cmd.CombinedOutput()
 		return string(out), err
 	}
@@ -55,6 +57,7 @@ func buildBaseline(t testing.TB) binaries {
 	require.NoError(t, err, out)
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version=earlier -X main.commit=" +
 		commit[:12], "-o", bin + string(filepath.Separator)}
+	args = append(args, "-cover=false") // Its counters would refer to other lines.
 	if os.Getenv("KVD_E2E_RACE") == "1" {
 		args = append(args, "-race")
 	}

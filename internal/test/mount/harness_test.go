@@ -71,7 +71,7 @@ func createCredentials() (err error) {
 			return err
 		}
 	}
-	return os.Unsetenv("KVD_TOKEN_FILE") // which would take precedence
+	return nil
 }
 
 // kvdCommand returns a command that runs kvd. Unless that is given a cluster's address, it does not get the

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/test/netns"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
+	"github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -54,9 +55,9 @@ func startSite(t *testing.T, addrs []string, origin string) *site {
 	require.NoError(t, err)
 	private := tempDir(t)
 	endpoints := strings.Join(addrs, ":7400,") + ":7400"
-	common := []string{
-		"PATH=" + workDir + ":" + root + "/bin:" + os.Getenv("PATH"), "TMPDIR=" + private, "HOME=" + private,
-	}
+	common := testenv.Minimal(
+		"PATH="+workDir+":"+root+"/bin:"+os.Getenv("PATH"), "TMPDIR="+private, "HOME="+private,
+	)
 	s := &site{env: slices.Concat(common, secrets.Env(secrets.RootToken))}
 	s.env = append(s.env, "KVD_ENDPOINTS="+endpoints, "PYTHONPATH="+root+"/python/src")
 

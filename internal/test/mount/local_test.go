@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testenv"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -385,7 +386,8 @@ func inContainer(t *testing.T, volume, script string) string {
 	const setup = `hostname "c${KVD_CACHE_DIR##*/}"; mount --bind "$0" "$KVD_CACHE_DIR"; exec "$@"`
 	cmd := exec.Command("unshare", "--uts", "--pid", "--fork", "--mount-proc", "sh", "-ec", setup, volume,
 		"setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "sh", "-ec", script)
-	cmd.Env = []string{"PATH=" + workDir + ":" + os.Getenv("PATH"), "KVD_CACHE_DIR=" + dir, "KVD_CACHE_SIZE=128MiB"}
+	cmd.Env = testenv.Minimal("PATH="+workDir+":"+os.Getenv("PATH"),
+		"KVD_CACHE_DIR="+dir, "KVD_CACHE_SIZE=128MiB")
 	out, err := cmd.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	return string(out)
@@ -484,7 +486,8 @@ func (m *sharedMachine) try(host, script string) (string, error) {
 	cmd := exec.Command("unshare", "--uts", "sh", "-ec", `hostname "$0"; exec "$@"`, host,
 		"setpriv", "--reuid", nobody, "--regid", nobody, "--clear-groups", "bash", "-ec", script)
 	cmd.Dir = dir
-	cmd.Env = []string{"PATH=" + workDir + ":" + os.Getenv("PATH"), "HOME=" + m.home, "KVD_CACHE_DIR=" + m.scratch[host]}
+	cmd.Env = testenv.Minimal("PATH="+workDir+":"+os.Getenv("PATH"),
+		"HOME="+m.home, "KVD_CACHE_DIR="+m.scratch[host])
 	m.t.Cleanup(func() { _ = exec.Command("umount", "-l", dir+"/1", dir+"/2").Run() })
 	out, err := cmd.CombinedOutput()
 	return string(out), err

@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/devcluster"
+	_ "github.com/kvd-io/kvd/internal/test/testenv"
 )
 
 const releaseDir = "../../../artifacts/release"

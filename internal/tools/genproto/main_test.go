@@ -7,13 +7,10 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // TestGeneratedCodeIsCurrent compiles the plugins, so "make lint" runs it instead of "make test".
 func TestGeneratedCodeIsCurrent(t *testing.T) {
-	testutil.Slow(t)
 	t.Chdir("../../..")
 	fresh := t.TempDir()
 	require.NoError(t, run(t.Context(), fresh))

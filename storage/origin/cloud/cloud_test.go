@@ -35,16 +35,14 @@ const (
 
 var object = origin.Object{Key: "key", Size: int64(len(content)), Version: "7"}
 
+// isolate clears the credentials and endpoints that the test has set so far.
 func isolate(t testing.TB) {
 	for _, v := range os.Environ() {
 		if name, _, _ := strings.Cut(v, "="); regexp.MustCompile(`^(AWS|AZURE|HF|HUGGING)_`).MatchString(name) {
 			t.Setenv(name, "")
 		}
 	}
-	t.Setenv("AWS_CONFIG_FILE", os.DevNull)
-	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", os.DevNull)
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
-	t.Setenv("HF_TOKEN_PATH", os.DevNull)
 }
 
 func useEndpoint(t testing.TB, server *httptest.Server) {
