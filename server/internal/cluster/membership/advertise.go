@@ -3,6 +3,7 @@ package membership
 import (
 	"context"
 	"net"
+	"net/netip"
 	"strings"
 )
 
@@ -24,6 +25,25 @@ func (m *Manager) Advertise(ctx context.Context, advertise, listen string, bound
 	}
 	_, port, _ := net.SplitHostPort(bound.String())
 	m.SetAddress(net.JoinHostPort(host, port))
+}
+
+// resolveOwnHost returns the IP address at which other hosts reach this one, given its advertised
+// name or address. A host may resolve its own name differently than others do: Debian's /etc/hosts
+// maps it to 127.0.1.1. Such an answer is of no use to peers, so the route to them decides instead.
+func (m *Manager) resolveOwnHost(ctx context.Context, host string) (string, error) {
+	if _, err := netip.ParseAddr(host); err == nil {
+		return host, nil
+	}
+	ips, err := m.lookup(ctx, host)
+	if err != nil {
+		return "", err
+	}
+	for _, ip := range ips {
+		if net.ParseIP(ip).IsGlobalUnicast() {
+			return ip, nil
+		}
+	}
+	return m.localIP(ctx), nil
 }
 
 // localIP returns the address from which this host reaches the nodes in --join. If there is no

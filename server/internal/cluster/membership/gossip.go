@@ -108,10 +108,9 @@ func (g *Gossip) resolveAdvertise(ctx context.Context, port int) error {
 	ctx, cancel := g.members.withStartupTimeout(ctx)
 	defer cancel()
 	return retry(ctx, g.members.log, "waiting for the --advertise name to resolve", func() error {
-		ips, err := g.members.lookup(ctx, host)
+		ip, err := g.members.resolveOwnHost(ctx, host)
 		if err == nil {
-			external := slices.IndexFunc(ips, func(ip string) bool { return net.ParseIP(ip).IsGlobalUnicast() })
-			g.advertise = net.JoinHostPort(ips[max(external, 0)], strconv.Itoa(port))
+			g.advertise = net.JoinHostPort(ip, strconv.Itoa(port))
 		}
 		return err
 	})

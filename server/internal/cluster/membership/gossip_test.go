@@ -1,7 +1,7 @@
 package membership
 
 import (
-	"cmp"
+	"context"
 	"net/netip"
 	"testing"
 
@@ -29,11 +29,31 @@ func prepareGossip(t *testing.T, n *node) *Gossip {
 func TestGossipPrepare(t *testing.T) {
 	n := startNode(t)
 	require.Error(t, NewGossip(n.Manager, GossipConfig{Listen: "192.0.2.1:1"}).Prepare(t.Context(), ""))
-	n.SetAddress("seeds.test:1")
-	for _, listen := range []string{"localhost:0", ":0"} {
-		g := NewGossip(n.Manager, GossipConfig{Listen: listen})
-		require.NoError(t, g.Prepare(t.Context(), ""))
-		require.True(t, netip.MustParseAddrPort(cmp.Or(g.advertise, g.cfg.Listen)).Addr().IsLoopback())
+	g := NewGossip(n.Manager, GossipConfig{Listen: "localhost:0"})
+	require.NoError(t, g.Prepare(t.Context(), ""))
+	require.True(t, netip.MustParseAddrPort(g.cfg.Listen).Addr().IsLoopback())
+}
+
+// A node that listens on all interfaces must tell its peers an address that they can reach.
+func TestGossipAdvertisedAddress(t *testing.T) {
+	hosts := map[string][]string{
+		"debian.test": {"127.0.1.1"},
+		"both.test":   {"127.0.1.1", "192.0.2.1"},
+	}
+	n := (&env{t: t}).newCluster(1)[0]
+	n.config.Lookup = func(_ context.Context, host string) ([]string, error) { return hosts[host], nil }
+	require.NoError(t, n.start())
+	for _, test := range []struct{ name, host, want string }{
+		{name: "an IP address is kept", host: "127.0.0.2", want: "127.0.0.2"},
+		{name: "a name's external address is preferred", host: "both.test", want: "192.0.2.1"},
+		{name: "a name's loopback address is replaced", host: "debian.test", want: n.localIP(t.Context())},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			n.SetAddress(test.host + ":7400")
+			g := NewGossip(n.Manager, GossipConfig{Listen: ":0"})
+			require.NoError(t, g.Prepare(t.Context(), ""))
+			require.Equal(t, test.want, netip.MustParseAddrPort(g.advertise).Addr().String())
+		})
 	}
 }
 
