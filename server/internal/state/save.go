@@ -142,7 +142,10 @@ func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.mu.saveFault = fault
+	// An index that could not be written is pending again while it is retried, which ends no fault.
+	if fault != nil || len(result.pending) == 0 {
+		t.mu.saveFault = fault
+	}
 	return result
 }
 
