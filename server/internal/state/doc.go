@@ -114,7 +114,8 @@
 // has read, so its creation proves nothing about other clusters: the deleted records may have been
 // those of a successor. The cluster therefore grants no permit until L after it. Of two clusters
 // that both write, the one with the lower number finds the higher one in the listing that ends its
-// next append. It renews no more, and so its permits end within that wait.
+// next append. It renews no more, and so its permits end within that wait. Deletes wait for a
+// further Config.RequestLifetime, as after a takeover.
 //
 // # Invariants
 //

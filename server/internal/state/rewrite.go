@@ -3,6 +3,7 @@ package state
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -78,6 +79,9 @@ func (t *leaderTerm) rewrite(ctx context.Context, cause error) error {
 	r.Collected = lease.GetNumber() - min(lease.GetNumber(), progressInterval)
 	r.Dirty = t.writableNamespaces()
 	r.PermitWaitMs = t.cfg.LeaseDuration.Milliseconds()
+	// As after a takeover, another cluster's requests may arrive after its permits have ended.
+	r.Unsettled = slices.Clone(r.Dirty)
+	r.DeleteWaitMs = r.PermitWaitMs + t.cfg.RequestLifetime.Milliseconds()
 	// The record may arrive although the write fails. Its wait must not count from an earlier one.
 	t.mu.Lock()
 	t.mu.first = nil
