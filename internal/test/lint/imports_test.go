@@ -21,7 +21,7 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 // before it, and never the parent package that wires them together. The server has two levels: its
 // groups, and the components of each group.
 var layers = map[string][]string{
-	"server": {"base", "cluster", "access", "store", "cache", "state", "checkpoint", "grpcapi"},
+	"server": {"base", "cluster", "access", "store", "cache", "state", "checkpoint", "grpcapi", "clustertest"},
 
 	"server/internal/base": {"rpcerr", "lifecycle", "proposal"},
 	"server/internal/cluster": {
@@ -77,6 +77,7 @@ var allowed = map[string][]string{
 	"client/frontend":   {"api/...", "client", "client/internal/...", "storage/layout"},
 	"client/diag":       {"api/...", "client", "client/internal/..."},
 
+	"server/internal/clustertest": {"api/...", "server/internal/...", "internal/test/...", "raft", "storage/..."},
 	"client/internal/sessiontest": {"client/internal/...", "internal/test/...", "rdma"},
 	"client/internal/clienttest":  {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
 

@@ -1,0 +1,155 @@
+package state
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// otherURL is the state of a cluster that does not use stateURL as its own.
+const otherURL = "s3://state/other/"
+
+func TestValidateSettings(t *testing.T) {
+	stores := newBucketClient(newVersionedBucket()).storesAt("s3://state/")
+	for name, test := range map[string]struct {
+		state, from string
+		valid       bool
+	}{
+		"none":          {valid: true},
+		"apart":         {state: stateURL, from: otherURL, valid: true},
+		"nested":        {state: stateURL, from: stateURL + "nested/"},
+		"not a URL":     {state: "://"},
+		"without store": {from: "gs://state/"},
+	} {
+		err := Settings{Stores: stores, Name: test.state, From: test.from}.Validate()
+		require.Equal(t, test.valid, err == nil, "%s: %v", name, err)
+	}
+}
+
+func TestInvalidStateIsRefusedAndLeftAlone(t *testing.T) {
+	clustertest.RunCases(t, map[string]func(*cluster){
+		"record damaged":   func(c *cluster) { c.bucket.flipLastBit(c.recordKey()) },
+		"record empty":     func(c *cluster) { c.bucket.overwrite(c.recordKey(), nil) },
+		"records missing":  func(c *cluster) { c.bucket.deleteAll(logDir) },
+		"snapshot damaged": func(c *cluster) { c.bucket.flipLastBit(c.snapshotKey()) },
+		"snapshot missing": func(c *cluster) { c.bucket.delete(c.snapshotKey()) },
+		"index damaged":    func(c *cluster) { c.bucket.flipLastBit(c.indexKey()) },
+		"index missing":    func(c *cluster) { c.bucket.delete(c.indexKey()) },
+		"denied":           func(c *cluster) { c.inject(denied) },
+		"no such bucket":   func(c *cluster) { c.inject(noSuchBucket) },
+		"record under another number": func(c *cluster) {
+			c.bucket.overwrite(recordKey(c.newestRecord().GetNumber()+1), c.bucket.contents()[c.recordKey()])
+		},
+		"other objects": func(c *cluster) {
+			c.bucket.deleteAll("")
+			c.bucket.overwrite("model.pt", nil)
+		},
+		"no atomic create": func(c *cluster) {
+			c.bucket.deleteAll("")
+			c.bucket.ignoresConditions = true
+		},
+		"empty source": func(c *cluster) {
+			c.bucket.deleteAll("")
+			c.settings = Settings{Stores: c.first.client.storesAt(stateURL), From: stateURL}
+		},
+	}, func(t *testing.T, damage func(*cluster)) {
+		old := startCluster(t)
+		old.stop()
+		c := newCluster(t, old.bucket)
+		damage(c)
+		before := c.bucket.contents()
+		err := c.inherit()
+		if err == nil {
+			c.start()
+			err = c.first.AwaitRestored(t.Context())
+		}
+		require.ErrorIs(t, err, ErrInvalid)
+		require.Equal(t, before, c.bucket.contents())
+	})
+}
+
+func TestOutageDoesNotMakeAStateInvalid(t *testing.T) {
+	clustertest.RunCases(t, map[string]fault{
+		"hung":          hung,
+		"log listing":   only(opList, logDir, unavailable),
+		"record":        only(opRead, logDir, unavailable),
+		"snapshot":      only(opRead, blobDir, unavailable),
+		"index listing": only(opList, blobDir, unavailable),
+	}, func(t *testing.T, f fault) {
+		next := newCluster(t, startCluster(t).bucket)
+		next.inject(f)
+		err := next.inherit()
+		require.ErrorIs(t, err, origin.ErrUnavailable)
+		require.NotErrorIs(t, err, ErrInvalid)
+	})
+}
+
+func TestSnapshotThatIsCollectedWhileReadIsNotDamage(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		old := startCluster(t)
+		next := newCluster(t, old.bucket)
+		superseded := old.snapshotKey()
+		next.inject(only(opRead, superseded, precededBy(func() {
+			old.createToken("job")
+			old.save()
+			old.bucket.delete(superseded)
+		})))
+		next.bootstrap()
+		require.Equal(t, []string{"job"}, next.tokens())
+	})
+}
+
+func TestClustersThatCreateAStateAtOnceAgreeOnItsSeed(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		bucket := newVersionedBucket()
+		winner := newCluster(t, bucket)
+		loser := newCluster(t, bucket)
+		loser.inject(only(opCreate, logDir, precededBy(func() { assert.NoError(t, winner.inherit()) })))
+		require.NoError(t, loser.inherit())
+		require.Equal(t, winner.spec.GetHashSeed(), loser.spec.GetHashSeed())
+	})
+}
+
+// newCopy returns a cluster that is to copy another's state. own is the URL of its own state, or "".
+func newCopy(source *cluster, own string) *cluster {
+	c := newCluster(source.t, newVersionedBucket())
+	c.settings = Settings{Stores: newBucketClient(source.bucket).storesAt(stateURL), Name: own, From: stateURL}
+	return c
+}
+
+func TestSourceGivesOnlyItsReadOnlyNamespaces(t *testing.T) {
+	clustertest.RunCases(t, map[string]string{
+		"without a state": "",
+		"with a state":    otherURL,
+	}, func(t *testing.T, own string) {
+		source := startCluster(t)
+		source.createToken("job")
+		source.stop()
+		before := source.bucket.contents()
+
+		c := newCopy(source, own)
+		c.bootstrap()
+		elapse(leaseDuration)
+		c.requireListing(firstIndex)
+		require.Nil(t, c.Meta.Namespaces.ByID(runs))
+		require.Empty(t, c.tokens())
+		require.NotEqual(t, source.spec.GetHashSeed(), c.spec.GetHashSeed())
+		require.Equal(t, before, source.bucket.contents())
+	})
+}
+
+// A successor that finds a snapshot does not copy the source again.
+func TestFirstSnapshotWaitsForTheCopiedIndexes(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := newCopy(startCluster(t), otherURL)
+		c.inject(only(opCreate, blobDir, responseDelayed(renewInterval)))
+		c.bootstrap()
+		c.await("a snapshot", func() bool { return c.newestRecord().GetSnapshot() != nil })
+		require.Contains(t, c.savedSnapshot().GetIndexes(), firstIndex)
+	})
+}

@@ -1,0 +1,94 @@
+package state
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func TestOnlyTheFirstWriteWaitsForTheDirtyList(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		require.Empty(t, c.newestRecord().GetDirty())
+		require.NoError(t, c.write(c.second))
+		require.Equal(t, []uint32{runs}, c.newestRecord().GetDirty())
+
+		c.inject(hung)
+		start := time.Now()
+		require.NoError(t, c.write(c.third))
+		require.Zero(t, time.Since(start))
+	})
+}
+
+func TestPermitCountsFromItsRequest(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		c.inject(only(opCreate, logDir, responseDelayed(permitDuration/4)))
+		end := time.Now().Add(permitDuration)
+		require.NoError(t, c.write(c.second))
+		require.True(t, c.second.hasPermit())
+		elapse(time.Until(end))
+		require.False(t, c.second.hasPermit())
+	})
+}
+
+// Without a permit, a node acknowledges writes only on evidence of an outage, and never uploads.
+func TestWritesWithoutAPermit(t *testing.T) {
+	type test struct {
+		fault      fault
+		noLeader   bool
+		released   bool
+		wantReason kvdv1.ErrorDetail_Reason
+	}
+	clustertest.RunCases(t, map[string]test{
+		"unavailable":               {fault: unavailable},
+		"denied":                    {fault: denied},
+		"bucket deleted":            {fault: noSuchBucket},
+		"read-only":                 {fault: only(opCreate, "", denied)},
+		"responses lost":            {fault: only(opCreate, "", responseLost)},
+		"hung":                      {fault: hung, wantReason: reasonNotReady},
+		"no leader":                 {fault: healthy, noLeader: true, wantReason: reasonNotReady},
+		"no leader and hung":        {fault: hung, noLeader: true, wantReason: reasonNotReady},
+		"no leader and unavailable": {fault: unavailable, noLeader: true},
+		"denied after a clean stop": {fault: denied, released: true, wantReason: reasonNotReady},
+	}, func(t *testing.T, test test) {
+		c := startCluster(t)
+		if test.released {
+			c.stop()
+			c.start()
+		}
+		if test.noLeader {
+			c.Elect(clustertest.NoLeader)
+		}
+		c.inject(test.fault)
+		requireReason(t, test.wantReason, c.write(c.second))
+		require.ErrorIs(t, c.second.AwaitUploadable(t.Context(), runs), origin.ErrUnavailable)
+
+		c.inject(healthy)
+		if test.noLeader {
+			c.Elect(c.first.ID)
+		}
+		c.await("a permit", c.second.mayUpload)
+		require.Equal(t, []uint32{runs}, c.newestRecord().GetDirty())
+	})
+}
+
+func TestReplacedClusterWithoutALeaderRefusesWrites(t *testing.T) {
+	clustertest.RunCases(t, map[string]fault{
+		"the node reads the state": healthy,
+		"a peer reads it instead":  hung,
+	}, func(t *testing.T, f fault) {
+		old := startCluster(t)
+		old.Elect(clustertest.NoLeader)
+		old.startSuccessor().awaitLease(held)
+		old.first.Kill()
+		old.second.client.inject(f)
+		requireReason(t, reasonReplaced, old.write(old.second))
+	})
+}

@@ -1,0 +1,178 @@
+package state
+
+import (
+	"context"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/clustertest"
+)
+
+func TestChangesAreSavedUnasked(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		unchanged := c.snapshotKey()
+		elapse(collectionPeriod)
+		require.Equal(t, unchanged, c.snapshotKey())
+
+		c.createToken("job")
+		last := secondIndex + parallelUploads // one more than can be written at once
+		for id := secondIndex; id <= last; id++ {
+			c.addListing(dataset, id)
+		}
+		c.inject(only(opCreate, blobDir, responseDelayed(sampleInterval)))
+		elapse(2 * renewInterval)
+
+		next := c.replace()
+		require.Equal(t, []string{"job"}, next.tokens())
+		for id := firstIndex; id <= last; id++ {
+			next.requireListing(id)
+		}
+	})
+}
+
+func TestFailedSaveIsReportedAndRetried(t *testing.T) {
+	clustertest.RunCases(t, map[string]fault{
+		"unavailable":    unavailable,
+		"hung":           hung,
+		"blobs denied":   only(opCreate, blobDir, denied),
+		"records denied": only(opCreate, logDir, denied),
+		"responses lost": only(opCreate, logDir, responseLost),
+	}, func(t *testing.T, f fault) {
+		c := startCluster(t)
+		c.inject(f)
+		c.createToken("job")
+		c.addListing(dataset, secondIndex)
+		ctx, cancel := context.WithTimeout(t.Context(), renewInterval)
+		defer cancel()
+		requireReason(t, reasonNotSaved, c.second.AwaitSaved(ctx, dataset))
+		require.NoError(t, ctx.Err(), "the client gets the reason before its deadline")
+		c.await("the report", func() bool { return c.first.Status().GetSaveFault() != "" })
+
+		c.inject(healthy)
+		c.await("the end of the report", func() bool { return c.first.Status().GetSaveFault() == "" })
+		next := c.replace()
+		require.Equal(t, []string{"job"}, next.tokens())
+		next.requireListing(secondIndex)
+	})
+}
+
+func TestUnsavedIndexIsReportedWhileItIsRetried(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		c.inject(only(opCreate, blobDir, denied))
+		c.addListing(dataset, secondIndex)
+		elapse(2 * renewInterval) // one save starts to write the index, and the next sees the result
+		throughout(leaseDuration, func() { require.NotEmpty(t, c.first.Status().GetSaveFault()) })
+	})
+}
+
+func TestChangeThatUndoesAnUncertainSaveIsSaved(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		c.createToken("job")
+		c.inject(only(opCreate, logDir, once(responseLost)))
+		requireReason(t, reasonNotSaved, c.first.AwaitSaved(t.Context(), dataset))
+		require.NotEmpty(t, c.savedSnapshot().GetCluster().GetTokens())
+
+		c.revokeToken("job")
+		elapse(renewInterval)
+		require.Empty(t, c.savedSnapshot().GetCluster().GetTokens())
+	})
+}
+
+func TestSaveWithoutChangesNoticesASuccessor(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		takeover := c.newestRecord()
+		takeover.Number++
+		takeover.ClusterId = "successor"
+		require.NoError(t, c.bucket.open(t).append(t.Context(), takeover))
+		requireReason(t, reasonNotSaved, c.first.AwaitSaved(t.Context(), dataset))
+	})
+}
+
+func TestUnreadableCatalogKeepsItsSavedVersion(t *testing.T) {
+	clustertest.RunCases(t, map[string]func(*cluster){
+		"no quorum":  func(c *cluster) { c.Shard.SetError(clustertest.ErrNoQuorum) },
+		"index lost": func(c *cluster) { c.addRevision(dataset, secondIndex) },
+	}, func(t *testing.T, damage func(*cluster)) {
+		c := startCluster(t)
+		damage(c)
+		c.createToken("job")
+		const noCatalog = 0
+		require.NoError(t, c.first.AwaitSaved(t.Context(), noCatalog))
+		requireReason(t, reasonNotSaved, c.first.AwaitSaved(t.Context(), dataset))
+		elapse(2 * collectionPeriod)
+
+		next := c.replace()
+		require.Equal(t, []string{"job"}, next.tokens())
+		next.requireListing(firstIndex)
+	})
+}
+
+func TestLostBlobsAreWrittenAgain(t *testing.T) {
+	clustertest.RunCases(t, map[string]func(*cluster){
+		"all deleted":     func(c *cluster) { c.bucket.deleteAll(blobDir) },
+		"index truncated": func(c *cluster) { c.bucket.overwrite(c.indexKey(), nil) },
+		"snapshot damaged before an election": func(c *cluster) {
+			c.bucket.flipLastBit(c.snapshotKey())
+			c.Elect(c.second.ID)
+		},
+	}, func(t *testing.T, damage func(*cluster)) {
+		c := startCluster(t)
+		damage(c)
+		elapse(collectionPeriod)
+		c.replace().requireListing(firstIndex)
+	})
+}
+
+func TestSaveIsRepeatedAfterTheBucketWasRolledBack(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		backup := c.bucket.contents()
+		c.createToken("job")
+		c.save()
+		c.bucket.deleteAll("")
+		for key, data := range backup {
+			c.bucket.overwrite(key, data)
+		}
+		elapse(2 * renewInterval)
+		require.Equal(t, []string{"job"}, c.replace().tokens())
+	})
+}
+
+func TestGarbageIsCollected(t *testing.T) {
+	clustertest.RunCases(t, map[string]fault{
+		"at once":                    healthy,
+		"after deletes were denied":  only(opDelete, "", denied),
+		"after listings were denied": only(opList, blobDir, denied),
+	}, func(t *testing.T, f fault) {
+		c := startCluster(t)
+		elapse(2 * collectionPeriod) // regular listings now start after the index
+		c.inject(f)
+		c.ChangeNamespace(&kvdv1.NamespaceOp{Drop: dataset})
+		elapse(3 * collectionPeriod)
+		c.inject(healthy)
+		elapse(collectionPeriod)
+
+		require.Equal(t, []string{c.snapshotKey()}, c.bucket.keys(blobDir))
+		const renewalsSince = int(collectionPeriod / renewInterval)
+		require.LessOrEqual(t, len(c.bucket.keys(logDir)), keptRecords+1+renewalsSince)
+	})
+}
+
+func TestCollectionSparesAnIndexThatIsBeingWritten(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := startCluster(t)
+		elapse(leaseDuration)
+		untilAfterCollection := collectionPeriod - leaseDuration + renewInterval
+		c.inject(only(opCreate, blobDir, once(responseDelayed(untilAfterCollection))))
+		c.addListing(dataset, secondIndex)
+		c.save()
+		c.replace().requireListing(secondIndex)
+	})
+}
