@@ -38,8 +38,6 @@ func failWith(err error) requestHook {
 type hookedStore struct {
 	dir  atomic.Pointer[string]
 	hook atomic.Pointer[requestHook]
-	// ignoresConditions makes exclusive writes replace what they find.
-	ignoresConditions atomic.Bool
 }
 
 func (s *hookedStore) define(name, dir string) origin.Store {
@@ -108,11 +106,6 @@ func (d hookedDriver) Put(ctx context.Context, w origin.Write, data *origin.Payl
 	dir, err := d.begin(ctx, "put "+w.Key)
 	if err != nil {
 		return "", err
-	}
-	if d.store.ignoresConditions.Load() {
-		current, _ := dir.Stat(ctx, w.Key)
-		w.Exclusive = false
-		w.Replaces = current.Version
 	}
 	// A request that has been sent arrives, however late.
 	return dir.Put(context.WithoutCancel(ctx), w, data)

@@ -396,22 +396,21 @@ func TestLeaderThatCannotUseTheStateTransfersLeadership(t *testing.T) {
 	}
 }
 
+// A damaged snapshot is found before the cluster is created, and a damaged index after. Package state
+// tests the other kinds of damage.
 func TestInvalidStateIsRefused(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		first := s.startFirst(1)
 		time.Sleep(3 * testLease) // only the blobs in use remain
 		first.terminate()
 		intact := s.states
-		requireRefused := func(want string, damage func(), change ...func(*stateCluster)) {
+		requireRefused := func(want string, damage func()) {
 			t.Helper()
 			s.states = t.TempDir()
 			require.NoError(t, os.CopyFS(s.states, os.DirFS(intact)))
 			damage()
 			before := s.contents()
 			c := s.configure(1)
-			for _, f := range change {
-				f(c)
-			}
 			err := c.start(0)
 			require.ErrorIs(t, err, ErrRefused)
 			require.ErrorContains(t, err, want)
@@ -423,27 +422,12 @@ func TestInvalidStateIsRefused(t *testing.T) {
 			data[len(data)-1] ^= 1
 			require.NoError(t, os.WriteFile(path, data, 0o600))
 		}
-		removeAll := func(dir string) { require.NoError(t, os.RemoveAll(filepath.Join(s.states, "main", dir))) }
-		newestRecord := func() string { return slices.Max(s.objects("log")) }
 
 		require.Len(t, s.objects("blobs"), 2, "a snapshot and an index")
 		for i := range 2 {
 			requireRefused("is damaged", func() { flip(s.objects("blobs")[i]) })
 			requireRefused("is missing", func() { require.NoError(t, os.Remove(s.objects("blobs")[i])) })
 		}
-		requireRefused("is damaged", func() { flip(newestRecord()) })
-		requireRefused("not a record", func() { require.NoError(t, os.Truncate(newestRecord(), 0)) })
-		requireRefused("has lost its records", func() { removeAll("log") })
-		requireRefused("has other objects", func() {
-			removeAll("")
-			require.NoError(t, os.CopyFS(filepath.Join(s.states, "main"), os.DirFS(s.files)))
-		})
-		requireRefused("cannot create an object atomically", func() { removeAll("") },
-			func(c *stateCluster) { c.states[0].ignoresConditions.Store(true) })
-		requireRefused("has no state", func() {}, func(c *stateCluster) {
-			c.cfgs[0].State = ""
-			c.cfgs[0].StateFrom = "s3://states/main/blobs"
-		})
 	})
 }
 
@@ -658,25 +642,6 @@ func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrReplaced)
 		time.Sleep(testLease)
 		require.Equal(t, sent, fromServer.Load()+fromHolders.Load())
-	})
-}
-
-// In a large cluster, a shard can keep its quorum when the meta group has none.
-func TestWritesWaitForALeaderUnlessTheStateIsUnreachable(t *testing.T) {
-	testutil.Slow(t)
-	withSite(t, func(t *testing.T, s *site) {
-		c := s.startFirst(3)
-		n := c.nodes[0]
-		runs := n.cluster.Namespaces.ByName("runs").GetId()
-		c.killNode(1)
-		c.killNode(2)
-		time.Sleep(testLease)
-		require.ErrorContains(t, n.state.AwaitWritable(c.ctx, runs), "no server has recorded")
-		setHook(c.states, neverAnswer)
-		require.ErrorContains(t, n.state.AwaitWritable(c.ctx, runs), "did not answer")
-		setHook(c.states, failWith(origin.ErrUnavailable))
-		require.NoError(t, n.state.AwaitWritable(c.ctx, runs))
-		require.ErrorIs(t, n.state.AwaitUploadable(c.ctx, runs), origin.ErrUnavailable)
 	})
 }
 

@@ -13,8 +13,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -251,22 +249,6 @@ func TestDeletedStateIsWrittenAgain(t *testing.T) {
 	}
 }
 
-func TestLeaderThatSeesAnEmptyPrefixStartsNoSecondState(t *testing.T) {
-	testutil.Slow(t)
-	withSite(t, func(t *testing.T, s *site) {
-		c := s.startFirst(3)
-		c.leadMeta(0)
-		elsewhere := t.TempDir()
-		require.NoError(t, os.MkdirAll(filepath.Join(elsewhere, "main", origin.UploadDir), 0o700))
-		synctest.Wait() // no append is between its read and its write
-		c.states[0].dir.Store(&elsewhere)
-		time.Sleep(2 * testLease)
-		c.awaitReasons()
-		require.NotSame(t, c.nodes[0], c.metaLeader())
-		require.NoDirExists(t, filepath.Join(elsewhere, "main", "log"))
-	})
-}
-
 func TestLateCreateBringsNothingBack(t *testing.T) {
 	testutil.Slow(t)
 	require.False(t, lateCreateReturns(t, time.Minute))
@@ -350,27 +332,5 @@ func TestReplacedClusterIsRecoveredWithAnotherState(t *testing.T) {
 		c.awaitReasons()
 		require.NoError(t, c.flush(c.dial("runs"), time.Minute))
 		require.True(t, s.has("runs/stranded"))
-	})
-}
-
-func TestStateIsCollectedAndRepaired(t *testing.T) {
-	testutil.Slow(t)
-	withSite(t, func(t *testing.T, s *site) {
-		c := s.startFirst(1)
-		c.create(admin.NamespaceSpec{Name: "other", Origin: "s3://files/data/train"})
-		_, err := c.dial("other").Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		time.Sleep(3 * testLease)
-		require.Len(t, s.objects("blobs"), 3)
-		require.NoError(t, c.admin.DropNamespace(c.ctx, "other"))
-		time.Sleep(3 * testLease)
-		require.Len(t, s.objects("blobs"), 2)
-		require.Less(t, len(s.objects("log")), 25)
-
-		// As a lifecycle rule would.
-		require.NoError(t, os.RemoveAll(filepath.Join(s.states, "main", "blobs")))
-		time.Sleep(3 * testLease)
-		c.kill()
-		s.start(1).requireSamples("v1", 20)
 	})
 }

@@ -277,7 +277,7 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 		return permitResult{outage: outage, err: err}
 	}
 	// The bucket is reachable, but there is no leader to record in it that there are writes to upload
-	// to upload. Refuse writes until there is one. If this cluster accepted them and then failed,
+	// to the origin. Refuse writes until there is one. If this cluster accepted them and then failed,
 	// its replacement would not report that they were lost.
 	return permitResult{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 		"no server has recorded in state %s that there are writes to upload: %s; see kvctl cluster health",
