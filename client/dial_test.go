@@ -71,17 +71,17 @@ func TestDialFailures(t *testing.T) {
 		err    error
 		took   time.Duration
 	}{
-		{"connection refused", nil, Config{Endpoints: []string{"127.0.0.1:1"}}, ErrUnavailable, 0},
-		{"no response", raw(func(net.Conn) {}), Config{}, ErrUnavailable, timeout},
-		{"connection closed", hangUp, Config{}, ErrUnavailable, timeout},
-		{"SSH server", reply("SSH-2.0-OpenSSH_9.9\r\n"), Config{}, ErrIncompatible, 0},
-		{"HTTP server", reply("HTTP/1.1 404 Not Found\r\n\r\n"), Config{}, ErrIncompatible, 0},
-		{"no endpoint", nil, Config{}, ErrInvalid, 0},
-		{"bad endpoint", nil, Config{Endpoints: []string{"nonsense"}}, ErrInvalid, 0},
-		{"unknown namespace", kvd(0), Config{Namespace: "nope"}, ErrUnknownNamespace, 0},
-		{"wrong cluster", kvd(0), Config{ClusterID: "other"}, ErrWrongCluster, 0},
-		{"unsupported memory layout", kvd(layout.Version + 1), Config{}, ErrIncompatible, 0},
-		{"unknown transport", kvd(0), Config{Transport: "pigeon"}, ErrInvalid, 0},
+		{name: "connection refused", cfg: Config{Endpoints: []string{"127.0.0.1:1"}}, err: ErrUnavailable, took: 0},
+		{name: "no response", server: raw(func(net.Conn) {}), cfg: Config{}, err: ErrUnavailable, took: timeout},
+		{name: "connection closed", server: hangUp, cfg: Config{}, err: ErrUnavailable, took: timeout},
+		{name: "SSH server", server: reply("SSH-2.0-OpenSSH_9.9\r\n"), cfg: Config{}, err: ErrIncompatible, took: 0},
+		{name: "HTTP server", server: reply("HTTP/1.1 404 Not Found\r\n\r\n"), cfg: Config{}, err: ErrIncompatible, took: 0},
+		{name: "no endpoint", cfg: Config{}, err: ErrInvalid, took: 0},
+		{name: "bad endpoint", cfg: Config{Endpoints: []string{"nonsense"}}, err: ErrInvalid, took: 0},
+		{name: "unknown namespace", server: kvd(0), cfg: Config{Namespace: "nope"}, err: ErrUnknownNamespace, took: 0},
+		{name: "wrong cluster", server: kvd(0), cfg: Config{ClusterID: "other"}, err: ErrWrongCluster, took: 0},
+		{name: "unsupported memory layout", server: kvd(layout.Version + 1), cfg: Config{}, err: ErrIncompatible, took: 0},
+		{name: "unknown transport", server: kvd(0), cfg: Config{Transport: "pigeon"}, err: ErrInvalid, took: 0},
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
 			if c.server != nil {

@@ -183,17 +183,33 @@ func TestRequireRDMA(t *testing.T) {
 			err  error
 			text []string
 		}{
-			"no device": {func(_ *Config, n *clienttest.Net) {
-				n.Down = fmt.Errorf("%w: no device on this host", rdma.ErrUnsupported)
-			}, ErrNoRDMA, []string{"fake: ", "no device on this host"}},
-			"no provider": {func(c *Config, _ *clienttest.Net) {
-				c.Providers = c.Providers[1:]
-			}, ErrInvalid, []string{"RDMA is required"}},
-			"another transport": {func(c *Config, _ *clienttest.Net) { c.Transport = "tcp" }, ErrInvalid, []string{`"tcp"`}},
-			"plain text": {func(c *Config, _ *clienttest.Net) {
-				c.RequireTLS = true
-				c.TLS = testTLS()
-			}, ErrNoRDMA, []string{"AllowPlaintextReads"}},
+			"no device": {
+				edit: func(_ *Config, n *clienttest.Net) {
+					n.Down = fmt.Errorf("%w: no device on this host", rdma.ErrUnsupported)
+				},
+				err:  ErrNoRDMA,
+				text: []string{"fake: ", "no device on this host"},
+			},
+			"no provider": {
+				edit: func(c *Config, _ *clienttest.Net) {
+					c.Providers = c.Providers[1:]
+				},
+				err:  ErrInvalid,
+				text: []string{"RDMA is required"},
+			},
+			"another transport": {
+				edit: func(c *Config, _ *clienttest.Net) { c.Transport = "tcp" },
+				err:  ErrInvalid,
+				text: []string{`"tcp"`},
+			},
+			"plain text": {
+				edit: func(c *Config, _ *clienttest.Net) {
+					c.RequireTLS = true
+					c.TLS = testTLS()
+				},
+				err:  ErrNoRDMA,
+				text: []string{"AllowPlaintextReads"},
+			},
 		} {
 			_, err := dial(f.edit)
 			require.ErrorIs(t, err, f.err, name)

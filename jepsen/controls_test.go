@@ -20,12 +20,16 @@ func TestControlRequiresViolation(t *testing.T) {
 		err      string
 		runs     int // 0 means until the time limit
 	}{
-		{"violation", []check.Verdict{check.Violation}, "register, stop over shm: lost", "", 1},
-		{"later", []check.Verdict{check.Broken, check.Undecided, check.Pass, check.Violation},
-			"register, stop over shm: lost", "", 4},
-		{"pass", []check.Verdict{check.Pass}, "", "the last verdict was PASS", 0},
-		{"broken", []check.Verdict{check.Broken}, "", "the last verdict was BROKEN", 0},
-		{"unknown", []check.Verdict{check.Undecided}, "", "the last verdict was UNKNOWN", 0},
+		{name: "violation", verdicts: []check.Verdict{check.Violation}, by: "register, stop over shm: lost", runs: 1},
+		{
+			name:     "later",
+			verdicts: []check.Verdict{check.Broken, check.Undecided, check.Pass, check.Violation},
+			by:       "register, stop over shm: lost",
+			runs:     4,
+		},
+		{name: "pass", verdicts: []check.Verdict{check.Pass}, err: "the last verdict was PASS", runs: 0},
+		{name: "broken", verdicts: []check.Verdict{check.Broken}, err: "the last verdict was BROKEN", runs: 0},
+		{name: "unknown", verdicts: []check.Verdict{check.Undecided}, err: "the last verdict was UNKNOWN", runs: 0},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {

@@ -92,30 +92,70 @@ func TestVerdictsAndExitCodes(t *testing.T) {
 		code    int
 		message string
 	}{
-		"violation": {func(_ *history.Header, ops []*history.Op, _ *history.End) {
-			ops[1].Outcome = history.Absent
-		}, check.Violation, exitViolation, "linearizability"},
-		"nothing": {func(_ *history.Header, ops []*history.Op, _ *history.End) {
-			ops[1].Outcome = history.Fail
-		}, check.Broken, exitBroken, "nothing was tested"},
-		"not shm": {func(_ *history.Header, _ []*history.Op, end *history.End) {
-			end.Gets = map[string]uint64{"grpc": 1}
-		}, check.Broken, exitBroken, "over shm"},
-		"not verbs": {func(h *history.Header, _ []*history.Op, end *history.End) {
-			h.Settings["transport"], end.Gets = "verbs", map[string]uint64{"tcp": 1, "grpc": 1}
-		}, check.Broken, exitBroken, "over verbs"},
-		"no progress": {func(_ *history.Header, _ []*history.Op, end *history.End) {
-			end.Progress = "stuck"
-		}, check.Broken, exitBroken, "no progress"},
-		"no fault": {func(h *history.Header, _ []*history.Op, _ *history.End) {
-			h.Schedule = []json.RawMessage{[]byte(`{"kind":"kill"}`)}
-		}, check.Broken, exitBroken, "no fault was observed"},
-		"no fault planned": {func(h *history.Header, _ []*history.Op, _ *history.End) {
-			h.Nemesis = "all"
-		}, check.Broken, exitBroken, "no fault was observed"},
-		"skipped fault": {func(h *history.Header, _ []*history.Op, _ *history.End) {
-			h.Nemesis, h.Skipped = "kill,halves", []string{"halves"}
-		}, check.Broken, exitBroken, "nemesis kill,halves (without halves: unsupported here)"},
+		"violation": {
+			change: func(_ *history.Header, ops []*history.Op, _ *history.End) {
+				ops[1].Outcome = history.Absent
+			},
+			want:    check.Violation,
+			code:    exitViolation,
+			message: "linearizability",
+		},
+		"nothing": {
+			change: func(_ *history.Header, ops []*history.Op, _ *history.End) {
+				ops[1].Outcome = history.Fail
+			},
+			want:    check.Broken,
+			code:    exitBroken,
+			message: "nothing was tested",
+		},
+		"not shm": {
+			change: func(_ *history.Header, _ []*history.Op, end *history.End) {
+				end.Gets = map[string]uint64{"grpc": 1}
+			},
+			want:    check.Broken,
+			code:    exitBroken,
+			message: "over shm",
+		},
+		"not verbs": {
+			change: func(h *history.Header, _ []*history.Op, end *history.End) {
+				h.Settings["transport"], end.Gets = "verbs", map[string]uint64{"tcp": 1, "grpc": 1}
+			},
+			want:    check.Broken,
+			code:    exitBroken,
+			message: "over verbs",
+		},
+		"no progress": {
+			change: func(_ *history.Header, _ []*history.Op, end *history.End) {
+				end.Progress = "stuck"
+			},
+			want:    check.Broken,
+			code:    exitBroken,
+			message: "no progress",
+		},
+		"no fault": {
+			change: func(h *history.Header, _ []*history.Op, _ *history.End) {
+				h.Schedule = []json.RawMessage{[]byte(`{"kind":"kill"}`)}
+			},
+			want:    check.Broken,
+			code:    exitBroken,
+			message: "no fault was observed",
+		},
+		"no fault planned": {
+			change: func(h *history.Header, _ []*history.Op, _ *history.End) {
+				h.Nemesis = "all"
+			},
+			want:    check.Broken,
+			code:    exitBroken,
+			message: "no fault was observed",
+		},
+		"skipped fault": {
+			change: func(h *history.Header, _ []*history.Op, _ *history.End) {
+				h.Nemesis, h.Skipped = "kill,halves", []string{"halves"}
+			},
+			want:    check.Broken,
+			code:    exitBroken,
+			message: "nemesis kill,halves (without halves: unsupported here)",
+		},
 	} {
 		line, err := analyze(t, saved(t, c.change))
 		var v verdictError
@@ -264,14 +304,19 @@ func TestRunsWithoutFaults(t *testing.T) {
 		message string // expected error, if any
 		skipped []string
 	}{
-		{"none", time.Second, "", nil},
-		{"kill", nemesis.MinDuration(1), "", nil},
-		{"kill,halves,fail-sync", time.Minute, "", []string{"fail-sync", "halves"}},
-		{"kill", 2 * time.Second, "--time 2s: too short", nil},
-		{"halves,kill", 2 * time.Second, "too short", []string{"halves"}},
-		{"network", time.Minute, "--nemesis network", []string{
-			"bridge", "client-leader", "flap", "halves", "isolate-leader", "one-way", "ring",
-		}},
+		{nemesis: "none", length: time.Second},
+		{nemesis: "kill", length: nemesis.MinDuration(1)},
+		{nemesis: "kill,halves,fail-sync", length: time.Minute, skipped: []string{"fail-sync", "halves"}},
+		{nemesis: "kill", length: 2 * time.Second, message: "--time 2s: too short"},
+		{nemesis: "halves,kill", length: 2 * time.Second, message: "too short", skipped: []string{"halves"}},
+		{
+			nemesis: "network",
+			length:  time.Minute,
+			message: "--nemesis network",
+			skipped: []string{
+				"bridge", "client-leader", "flap", "halves", "isolate-leader", "one-way", "ring",
+			},
+		},
 	} {
 		for seed := range uint64(50) {
 			f := &flags{
@@ -314,8 +359,8 @@ func TestPlanIsPortable(t *testing.T) {
 			env   *env.Env
 			not   []string
 		}{
-			"bare":    {false, &env.Env{NoCgroups: os.ErrPermission}, []string{"oom", "disk", "network"}},
-			"cgroups": {true, &env.Env{}, []string{"network"}},
+			"bare":    {chaos: false, env: &env.Env{NoCgroups: os.ErrPermission}, not: []string{"oom", "disk", "network"}},
+			"cgroups": {chaos: true, env: &env.Env{}, not: []string{"network"}},
 		} {
 			f := &flags{
 				workload: "register",
@@ -350,8 +395,10 @@ func TestFaultsBySize(t *testing.T) {
 		nodes, replication int
 		skipped            []string
 	}{
-		{1, 0, []string{"isolate-leader", "replace", "transfer"}}, {3, 1, []string{"replace", "transfer"}},
-		{3, 3, nil}, {7, 0, nil},
+		{nodes: 1, replication: 0, skipped: []string{"isolate-leader", "replace", "transfer"}},
+		{nodes: 3, replication: 1, skipped: []string{"replace", "transfer"}},
+		{nodes: 3, replication: 3, skipped: nil},
+		{nodes: 7, replication: 0, skipped: nil},
 	} {
 		f := &flags{
 			workload:    "register",
@@ -470,10 +517,10 @@ func TestInterruptedSuite(t *testing.T) {
 		code    int        // exit code
 		message string
 	}{
-		"after the first run": {[]*outcome{passed}, exitBroken, "1 of 3 runs"},
-		"before the last run": {[]*outcome{passed, passed, nil}, exitBroken, "2 of 3 runs"},
-		"after the last run":  {[]*outcome{passed, passed, passed}, 0, ""},
-		"after a violation":   {[]*outcome{passed, violation}, exitViolation, "2 of 3 runs"},
+		"after the first run": {runs: []*outcome{passed}, code: exitBroken, message: "1 of 3 runs"},
+		"before the last run": {runs: []*outcome{passed, passed, nil}, code: exitBroken, message: "2 of 3 runs"},
+		"after the last run":  {runs: []*outcome{passed, passed, passed}, code: 0, message: ""},
+		"after a violation":   {runs: []*outcome{passed, violation}, code: exitViolation, message: "2 of 3 runs"},
 	} {
 		ctx, interrupt := context.WithCancel(t.Context())
 		f := &flags{workload: "register", nemesis: "none", transport: "all", seed: 7}

@@ -37,23 +37,35 @@ func TestCoverage(t *testing.T) {
 		ops      []*history.Op
 		message  string // expected problem, if any
 	}{
-		{"register", []*history.Op{put, get}, ""},
-		{"register", []*history.Op{put, ok(history.Many, "")}, ""},
-		{"register", []*history.Op{put, empty}, "1 writes and 0 reads succeeded"},
-		{"register", []*history.Op{get, ok(history.Del, "")}, "0 writes and 1 reads succeeded"},
-		{"register", append(most, put, get), "2 of 102 operations"},
-		{"set", []*history.Op{ok(history.Add, ""), ok(history.List, "")}, ""},
-		{"set", []*history.Op{ok(history.Add, ""), get, failed(ok(history.List, ""))}, "no list succeeded"},
-		{"set", []*history.Op{ok(history.Add, ""), early, failed(ok(history.List, ""))}, "1 acknowledged elements"},
-		{"stale", []*history.Op{put, get, failed(ok(history.Get, "stale"))}, "no stale get succeeded"},
-		{"stale", []*history.Op{put, ok(history.Get, "stale")}, ""},
-		{"stale", []*history.Op{put, get}, "no stale get succeeded"},
-		{"lock", []*history.Op{ok(history.Add, ""), ok(history.Drop, ""), get}, ""},
-		{"lock", []*history.Op{ok(history.Add, ""), get}, "no drop succeeded"},
-		{"once", []*history.Op{ok(history.Swap, ""), get}, ""},
-		{"once", []*history.Op{put, get}, "no swap succeeded"},
-		{"list", []*history.Op{put, ok(history.List, "")}, ""},
-		{"list", []*history.Op{put, get}, "no list succeeded"},
+		{workload: "register", ops: []*history.Op{put, get}, message: ""},
+		{workload: "register", ops: []*history.Op{put, ok(history.Many, "")}, message: ""},
+		{workload: "register", ops: []*history.Op{put, empty}, message: "1 writes and 0 reads succeeded"},
+		{workload: "register", ops: []*history.Op{get, ok(history.Del, "")}, message: "0 writes and 1 reads succeeded"},
+		{workload: "register", ops: append(most, put, get), message: "2 of 102 operations"},
+		{workload: "set", ops: []*history.Op{ok(history.Add, ""), ok(history.List, "")}, message: ""},
+		{
+			workload: "set",
+			ops:      []*history.Op{ok(history.Add, ""), get, failed(ok(history.List, ""))},
+			message:  "no list succeeded",
+		},
+		{
+			workload: "set",
+			ops:      []*history.Op{ok(history.Add, ""), early, failed(ok(history.List, ""))},
+			message:  "1 acknowledged elements",
+		},
+		{
+			workload: "stale",
+			ops:      []*history.Op{put, get, failed(ok(history.Get, "stale"))},
+			message:  "no stale get succeeded",
+		},
+		{workload: "stale", ops: []*history.Op{put, ok(history.Get, "stale")}, message: ""},
+		{workload: "stale", ops: []*history.Op{put, get}, message: "no stale get succeeded"},
+		{workload: "lock", ops: []*history.Op{ok(history.Add, ""), ok(history.Drop, ""), get}, message: ""},
+		{workload: "lock", ops: []*history.Op{ok(history.Add, ""), get}, message: "no drop succeeded"},
+		{workload: "once", ops: []*history.Op{ok(history.Swap, ""), get}, message: ""},
+		{workload: "once", ops: []*history.Op{put, get}, message: "no swap succeeded"},
+		{workload: "list", ops: []*history.Op{put, ok(history.List, "")}, message: ""},
+		{workload: "list", ops: []*history.Op{put, get}, message: "no list succeeded"},
 	} {
 		h := &history.History{Header: history.Header{Workload: c.workload, Nemesis: "none"}, Ops: c.ops, End: &history.End{}}
 		got := strings.Join(coverage(h)(nil), "\n")

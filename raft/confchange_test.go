@@ -22,15 +22,15 @@ func TestAfterConfChange(t *testing.T) {
 		cc   *raftpb.ConfChangeV2
 		ok   bool
 	}{
-		{plain, change(t, "v4"), true},
-		{plain, change(t, "v4 r1"), true},
-		{plain, change(t, "r1 r2 r3"), false}, // no voter left
-		{plain, &raftpb.ConfChangeV2{}, false},
-		{plain, &raftpb.ConfChangeV2{Transition: raftpb.ConfChangeTransition(77).Enum()}, false},
-		{joint, &raftpb.ConfChangeV2{}, true},
-		{joint, change(t, "v5"), false},
-		{joint, change(t, "v5 r1"), false},
-		{&raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{1}}, change(t, "v2"), false},
+		{conf: plain, cc: change(t, "v4"), ok: true},
+		{conf: plain, cc: change(t, "v4 r1"), ok: true},
+		{conf: plain, cc: change(t, "r1 r2 r3"), ok: false}, // no voter left
+		{conf: plain, cc: &raftpb.ConfChangeV2{}, ok: false},
+		{conf: plain, cc: &raftpb.ConfChangeV2{Transition: raftpb.ConfChangeTransition(77).Enum()}, ok: false},
+		{conf: joint, cc: &raftpb.ConfChangeV2{}, ok: true},
+		{conf: joint, cc: change(t, "v5"), ok: false},
+		{conf: joint, cc: change(t, "v5 r1"), ok: false},
+		{conf: &raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{1}}, cc: change(t, "v2"), ok: false},
 	} {
 		_, err := afterConfChange(c.conf, c.cc)
 		require.Equal(t, c.ok, err == nil, "%v then %v: %v", c.conf, c.cc, err)

@@ -69,13 +69,13 @@ func TestSnapshotMustExtendCommittedHistory(t *testing.T) {
 		last EntryID
 		want error
 	}{
-		"same term":           {[]EntryID{{1, 1}}, EntryID{9, 2}, nil},
-		"term ends with it":   {[]EntryID{{1, 1}, {2, 2}, {5, 3}}, EntryID{9, 4}, nil},
-		"older snapshot":      {nil, EntryID{1, 1}, nil},
-		"its term is omitted": {[]EntryID{{5, 3}}, EntryID{9, 4}, nil},
-		"term is missing":     {[]EntryID{{1, 1}, {5, 3}}, EntryID{9, 4}, ErrDiverged},
-		"older term goes on":  {[]EntryID{{5, 1}}, EntryID{9, 4}, ErrDiverged},
-		"shorter but newer":   {nil, EntryID{1, 3}, ErrDiverged},
+		"same term":           {ends: []EntryID{{1, 1}}, last: EntryID{9, 2}, want: nil},
+		"term ends with it":   {ends: []EntryID{{1, 1}, {2, 2}, {5, 3}}, last: EntryID{9, 4}, want: nil},
+		"older snapshot":      {ends: nil, last: EntryID{1, 1}, want: nil},
+		"its term is omitted": {ends: []EntryID{{5, 3}}, last: EntryID{9, 4}, want: nil},
+		"term is missing":     {ends: []EntryID{{1, 1}, {5, 3}}, last: EntryID{9, 4}, want: ErrDiverged},
+		"older term goes on":  {ends: []EntryID{{5, 1}}, last: EntryID{9, 4}, want: ErrDiverged},
+		"shorter but newer":   {ends: nil, last: EntryID{1, 3}, want: ErrDiverged},
 	} {
 		m := newManual(t, 3, 1, nil)
 		m.elect(1, 0)

@@ -191,7 +191,11 @@ func TestProposalRequiresMatchingTerm(t *testing.T) {
 	for _, c := range []struct {
 		term uint64
 		err  error
-	}{{2, nil}, {3, ErrOutcomeUnknown}, {1, ErrOutcomeUnknown}} {
+	}{
+		{term: 2, err: nil},
+		{term: 3, err: ErrOutcomeUnknown},
+		{term: 1, err: ErrOutcomeUnknown},
+	} {
 		w := g.newProposal([]byte("x"))
 		w.term = 2
 		g.mu.waiters[w.id] = w

@@ -287,12 +287,22 @@ func TestQuiescedPartitions(t *testing.T) {
 		stays    []NodeID // nodes that must remain leaders in the same term
 		inactive map[NodeID]NodeID
 	}{
-		{"one direction of one link", cuts(1, 2), []NodeID{1, 2, 3}, map[NodeID]NodeID{1: 2, 2: 1}},
-		{"node cannot receive", cuts(0, 1), []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
-		{"node cannot send", cuts(1, 0), []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
-		{"node isolated", func(p packet) bool {
-			return p.from == 1 || p.to == 1
-		}, []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
+		{
+			name:     "one direction of one link",
+			cut:      cuts(1, 2),
+			stays:    []NodeID{1, 2, 3},
+			inactive: map[NodeID]NodeID{1: 2, 2: 1},
+		},
+		{name: "node cannot receive", cut: cuts(0, 1), stays: []NodeID{2, 3}, inactive: map[NodeID]NodeID{2: 1, 3: 1}},
+		{name: "node cannot send", cut: cuts(1, 0), stays: []NodeID{2, 3}, inactive: map[NodeID]NodeID{2: 1, 3: 1}},
+		{
+			name: "node isolated",
+			cut: func(p packet) bool {
+				return p.from == 1 || p.to == 1
+			},
+			stays:    []NodeID{2, 3},
+			inactive: map[NodeID]NodeID{2: 1, 3: 1},
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			m := startIdle(t, 3, nil)

@@ -35,11 +35,15 @@ func TestSnapshotIsInstalledOrDropped(t *testing.T) {
 		in   []GroupMessage
 		want []string
 	}{
-		{"duplicate snapshot", []GroupMessage{snap(5, 10), snap(5, 10)}, []string{"Drop 10", "Install 10"}},
-		{"deposed sender", []GroupMessage{snap(4, 20)}, []string{"Drop 20"}},
-		{"stale index", []GroupMessage{snap(5, 9)}, []string{"Drop 9"}},
-		{"invalid index", []GroupMessage{snap(5, 0)}, []string{"Drop 0"}},
-		{"two snapshots in one batch", []GroupMessage{snap(5, 11), snap(5, 12)}, []string{"Install 11", "Install 12"}},
+		{why: "duplicate snapshot", in: []GroupMessage{snap(5, 10), snap(5, 10)}, want: []string{"Drop 10", "Install 10"}},
+		{why: "deposed sender", in: []GroupMessage{snap(4, 20)}, want: []string{"Drop 20"}},
+		{why: "stale index", in: []GroupMessage{snap(5, 9)}, want: []string{"Drop 9"}},
+		{why: "invalid index", in: []GroupMessage{snap(5, 0)}, want: []string{"Drop 0"}},
+		{
+			why:  "two snapshots in one batch",
+			in:   []GroupMessage{snap(5, 11), snap(5, 12)},
+			want: []string{"Install 11", "Install 12"},
+		},
 	} {
 		m.trace = nil
 		n.host.Step(step.in)

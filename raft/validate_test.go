@@ -347,11 +347,11 @@ func TestDivergenceHaltsReplica(t *testing.T) {
 		to, term, index, logTerm uint64
 		want                     error
 	}{
-		"matching entry":            {raftpb.MsgApp, 2, 3, 2, 2, nil},
-		"deposed leader":            {raftpb.MsgApp, 2, 1, 2, 1, nil},
-		"replaced entry":            {raftpb.MsgApp, 2, 3, 2, 3, ErrDiverged},
-		"later entry of older term": {raftpb.MsgApp, 2, 3, 5, 1, ErrDiverged},
-		"follower ahead of leader":  {raftpb.MsgAppResp, 1, 2, 9, 0, ErrDiverged},
+		"matching entry":            {kind: raftpb.MsgApp, to: 2, term: 3, index: 2, logTerm: 2},
+		"deposed leader":            {kind: raftpb.MsgApp, to: 2, term: 1, index: 2, logTerm: 1},
+		"replaced entry":            {kind: raftpb.MsgApp, to: 2, term: 3, index: 2, logTerm: 3, want: ErrDiverged},
+		"later entry of older term": {kind: raftpb.MsgApp, to: 2, term: 3, index: 5, logTerm: 1, want: ErrDiverged},
+		"follower ahead of leader":  {kind: raftpb.MsgAppResp, to: 1, term: 2, index: 9, logTerm: 0, want: ErrDiverged},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newManual(t, 3, 1, nil)

@@ -39,12 +39,12 @@ func TestMemoryInvalidArguments(t *testing.T) {
 		size uint64
 		is   error
 	}{
-		{"zero", 0, nil},
-		{"all", math.MaxUint64, ErrNoMemory},
-		{"overflow when rounded", math.MaxInt64, ErrNoMemory},
-		{"too large", 1 << 60, ErrNoMemory},
-		{"nul\x00", 1, nil},
-		{strings.Repeat("n", maxMemoryName+1), 1, nil},
+		{name: "zero", size: 0, is: nil},
+		{name: "all", size: math.MaxUint64, is: ErrNoMemory},
+		{name: "overflow when rounded", size: math.MaxInt64, is: ErrNoMemory},
+		{name: "too large", size: 1 << 60, is: ErrNoMemory},
+		{name: "nul\x00", size: 1, is: nil},
+		{name: strings.Repeat("n", maxMemoryName+1), size: 1, is: nil},
 	} {
 		for _, opt := range []MemoryOptions{{}, {Shareable: true}, {HugePages: true}, {HugePages: true, Shareable: true}} {
 			m, err := AllocMemory(c.name, c.size, opt)

@@ -150,10 +150,10 @@ func TestWarmInFlight(t *testing.T) {
 		budget     memory.Budget
 		rate, want int64
 	}{
-		"large node":                 {budgetOn(t, largeHost, 256<<30), 0, 384},
-		"limited rate":               {budgetOn(t, largeHost, 256<<30), 1 << 30, 64},
-		"small host":                 {budgetOn(t, smallHost, 6<<30), 0, 32},
-		"small node on a large host": {budgetOn(t, largeHost, memory.Min), 0, 7},
+		"large node":                 {budget: budgetOn(t, largeHost, 256<<30), rate: 0, want: 384},
+		"limited rate":               {budget: budgetOn(t, largeHost, 256<<30), rate: 1 << 30, want: 64},
+		"small host":                 {budget: budgetOn(t, smallHost, 6<<30), rate: 0, want: 32},
+		"small node on a large host": {budget: budgetOn(t, largeHost, memory.Min), rate: 0, want: 7},
 	} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {
@@ -201,8 +201,8 @@ func TestReadAheadInFlight(t *testing.T) {
 		files int
 		want  int64
 	}{
-		"eight files on a large host": {largeHost, largeObjects, 230},
-		"one file on a small host":    {smallHost, 1, 30},
+		"eight files on a large host": {host: largeHost, files: largeObjects, want: 230},
+		"one file on a small host":    {host: smallHost, files: 1, want: 30},
 	} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {

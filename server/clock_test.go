@@ -28,7 +28,12 @@ func TestWrongClockDestroysNothing(t *testing.T) {
 	for _, c := range []struct {
 		nodes  int // running
 		offset time.Duration
-	}{{3, year}, {3, -year}, {2, year}, {2, -year}} {
+	}{
+		{nodes: 3, offset: year},
+		{nodes: 3, offset: -year},
+		{nodes: 2, offset: year},
+		{nodes: 2, offset: -year},
+	} {
 		withLargeValues(t, 3, func(t *testing.T, ctx context.Context, f *largeFixture) {
 			if c.nodes == 2 { // restart, so that the two know nothing of the third clock
 				f.stop()

@@ -342,9 +342,9 @@ func TestDamagedNodeStartsWithIntactShards(t *testing.T) {
 		damage func(f damageFixture)
 		votes  bool // in shard 2
 	}{
-		"state table": {func(f damageFixture) { f.flip(2, "state/*.sst", small[100:120]) }, true},
-		"value log":   {func(f damageFixture) { f.removeFiles(2, "values") }, true},
-		"log table":   {func(f damageFixture) { f.flip(2, "log/*.sst", small[100:120]) }, false},
+		"state table": {damage: func(f damageFixture) { f.flip(2, "state/*.sst", small[100:120]) }, votes: true},
+		"value log":   {damage: func(f damageFixture) { f.removeFiles(2, "values") }, votes: true},
+		"log table":   {damage: func(f damageFixture) { f.flip(2, "log/*.sst", small[100:120]) }, votes: false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {

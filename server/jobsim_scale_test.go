@@ -48,13 +48,13 @@ type phase struct {
 }
 
 var phases = []phase{
-	{"start", 12 * time.Second, (*largeJob).start},
-	{"epoch", 3 * time.Second, (*largeJob).readEpoch},
-	{"append", 4 * time.Second, (*largeJob).appendToLogs},
-	{"save", 5 * time.Second, (*largeJob).save},
-	{"full drives", 12 * time.Second, (*largeJob).saveToFullDrives},
-	{"replace", 10 * time.Second, (*largeJob).replaceHosts},
-	{"resume", 5 * time.Second, (*largeJob).resume},
+	{name: "start", length: 12 * time.Second, run: (*largeJob).start},
+	{name: "epoch", length: 3 * time.Second, run: (*largeJob).readEpoch},
+	{name: "append", length: 4 * time.Second, run: (*largeJob).appendToLogs},
+	{name: "save", length: 5 * time.Second, run: (*largeJob).save},
+	{name: "full drives", length: 12 * time.Second, run: (*largeJob).saveToFullDrives},
+	{name: "replace", length: 10 * time.Second, run: (*largeJob).replaceHosts},
+	{name: "resume", length: 5 * time.Second, run: (*largeJob).resume},
 }
 
 // TestLargeJobs runs the same job at three sizes, and checks that its cost grows no faster than its

@@ -74,18 +74,18 @@ func TestJobSimulationRegressions(t *testing.T) {
 		scenario scenario
 		short    bool
 	}{
-		{"PreemptedPartnersTakeTheLastCopies", newPlainScenario(3432), true},
-		{"SaveLosesBothHoldersOfAnOpenPiece", newPlainScenario(24825), false},
-		{"MarkerFollowsLostDataToASuccessor", newPlainScenario(316), true},
-		{"FlushSucceedsAfterAnUnrecordedLoss", newPlainScenario(1395), false},
-		{"FlushedNamespaceReportsALoss", newPlainScenario(1073), false},
-		{"RevivedClusterUndoesItsSuccessor", newPlainScenario(1800), false},
-		{"ConflictStopsAnotherJob", newScenario(7), true},
-		{"DenialStopsAnotherJob", newScenario(17), false},
-		{"LostLogStopsAnotherJob", newScenario(62), false},
-		{"FlushSucceedsAfterARollback", newScenario(25), false},
-		{"AcknowledgementHidesAnotherJobsLoss", newScenario(13), false},
-		{"LossHidesAnEarlierConflict", newScenario(163), false},
+		{name: "PreemptedPartnersTakeTheLastCopies", scenario: newPlainScenario(3432), short: true},
+		{name: "SaveLosesBothHoldersOfAnOpenPiece", scenario: newPlainScenario(24825), short: false},
+		{name: "MarkerFollowsLostDataToASuccessor", scenario: newPlainScenario(316), short: true},
+		{name: "FlushSucceedsAfterAnUnrecordedLoss", scenario: newPlainScenario(1395), short: false},
+		{name: "FlushedNamespaceReportsALoss", scenario: newPlainScenario(1073), short: false},
+		{name: "RevivedClusterUndoesItsSuccessor", scenario: newPlainScenario(1800), short: false},
+		{name: "ConflictStopsAnotherJob", scenario: newScenario(7), short: true},
+		{name: "DenialStopsAnotherJob", scenario: newScenario(17), short: false},
+		{name: "LostLogStopsAnotherJob", scenario: newScenario(62), short: false},
+		{name: "FlushSucceedsAfterARollback", scenario: newScenario(25), short: false},
+		{name: "AcknowledgementHidesAnotherJobsLoss", scenario: newScenario(13), short: false},
+		{name: "LossHidesAnEarlierConflict", scenario: newScenario(163), short: false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if !c.short {

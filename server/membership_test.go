@@ -257,10 +257,10 @@ func TestAddressChangeWithoutQuorum(t *testing.T) {
 		restart, move []int
 		staleStreams  bool
 	}{
-		"all move":            {[]int{0, 1, 2}, []int{0, 1, 2}, false},
-		"two move":            {[]int{0, 1, 2}, []int{1, 2}, false},
-		"seed keeps running":  {[]int{1, 2}, []int{1, 2}, false},
-		"old streams persist": {[]int{1, 2}, []int{1, 2}, true},
+		"all move":            {restart: []int{0, 1, 2}, move: []int{0, 1, 2}, staleStreams: false},
+		"two move":            {restart: []int{0, 1, 2}, move: []int{1, 2}, staleStreams: false},
+		"seed keeps running":  {restart: []int{1, 2}, move: []int{1, 2}, staleStreams: false},
+		"old streams persist": {restart: []int{1, 2}, move: []int{1, 2}, staleStreams: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {
@@ -305,12 +305,12 @@ func TestFailureDomainsSurviveRestart(t *testing.T) {
 					want             [3]string
 					inherits, change bool
 				}{
-					{Config{Zone: "a", Rack: "r", Host: "h"}, [3]string{"a", "r", "h"}, false, true},
-					{Config{}, [3]string{"a", "r", "h"}, true, false},
-					{Config{Zone: "b", Host: "g"}, [3]string{"b", "r", "g"}, true, true},
-					{Config{NoRack: true}, [3]string{"b", "", "g"}, true, true},
-					{Config{NoZone: true}, [3]string{"", "", "g"}, false, true},
-					{Config{}, [3]string{"", "", "g"}, false, false},
+					{flags: Config{Zone: "a", Rack: "r", Host: "h"}, want: [3]string{"a", "r", "h"}, inherits: false, change: true},
+					{flags: Config{}, want: [3]string{"a", "r", "h"}, inherits: true, change: false},
+					{flags: Config{Zone: "b", Host: "g"}, want: [3]string{"b", "r", "g"}, inherits: true, change: true},
+					{flags: Config{NoRack: true}, want: [3]string{"b", "", "g"}, inherits: true, change: true},
+					{flags: Config{NoZone: true}, want: [3]string{"", "", "g"}, inherits: false, change: true},
+					{flags: Config{}, want: [3]string{"", "", "g"}, inherits: false, change: false},
 				} {
 					c.stopNode(i)
 					cfg, f, log := &c.cfgs[i], step.flags, &syncBuffer{}

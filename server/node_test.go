@@ -74,11 +74,15 @@ func TestStartFailsBeforeJoining(t *testing.T) {
 		want     error
 		mentions string
 	}{
-		{func(cfg *Config) { cfg.DataDir = c.cfgs[0].DataDir }, ErrLocked, c.cfgs[0].DataDir},
-		{func(cfg *Config) { cfg.DataDir = os.DevNull }, ErrDataDir, os.DevNull},
-		{func(cfg *Config) { cfg.ListenAddr = used }, ErrConfig, used},
-		{func(cfg *Config) { cfg.Gossip.Listen = used }, ErrConfig, "--gossip-listen"},
-		{func(cfg *Config) { cfg.Providers = []rdma.Provider{tcp.Provider{ListenAddr: used}} }, ErrConfig, "tcp"},
+		{change: func(cfg *Config) { cfg.DataDir = c.cfgs[0].DataDir }, want: ErrLocked, mentions: c.cfgs[0].DataDir},
+		{change: func(cfg *Config) { cfg.DataDir = os.DevNull }, want: ErrDataDir, mentions: os.DevNull},
+		{change: func(cfg *Config) { cfg.ListenAddr = used }, want: ErrConfig, mentions: used},
+		{change: func(cfg *Config) { cfg.Gossip.Listen = used }, want: ErrConfig, mentions: "--gossip-listen"},
+		{
+			change:   func(cfg *Config) { cfg.Providers = []rdma.Provider{tcp.Provider{ListenAddr: used}} },
+			want:     ErrConfig,
+			mentions: "tcp",
+		},
 	} {
 		i := c.grow(used)
 		dir := c.cfgs[i].DataDir

@@ -304,11 +304,19 @@ func TestReadThroughSurvivesFaults(t *testing.T) {
 		lost  bool          // the node's chunks come from the origin
 		limit time.Duration // of virtual time
 	}{
-		"hung":            {func(c *hostsFixture) { c.hung.Store(true) }, true, 2 * time.Second},
-		"dead":            {func(c *hostsFixture) { c.stopNode(2) }, true, time.Second},
-		"wrong":           {(*hostsFixture).damageMemory, false, time.Second},
-		"late":            {func(c *hostsFixture) { c.lag.Store(int64(300 * time.Millisecond)) }, false, time.Minute},
-		"partitioned NIC": {func(c *hostsFixture) { c.fabric.Partition("node 1", "node 3") }, false, 3 * time.Second},
+		"hung":  {fault: func(c *hostsFixture) { c.hung.Store(true) }, lost: true, limit: 2 * time.Second},
+		"dead":  {fault: func(c *hostsFixture) { c.stopNode(2) }, lost: true, limit: time.Second},
+		"wrong": {fault: (*hostsFixture).damageMemory, lost: false, limit: time.Second},
+		"late": {
+			fault: func(c *hostsFixture) { c.lag.Store(int64(300 * time.Millisecond)) },
+			lost:  false,
+			limit: time.Minute,
+		},
+		"partitioned NIC": {
+			fault: func(c *hostsFixture) { c.fabric.Partition("node 1", "node 3") },
+			lost:  false,
+			limit: 3 * time.Second,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {

@@ -204,10 +204,10 @@ func TestDeletedStateIsWrittenAgain(t *testing.T) {
 		servers int
 		stopped bool
 	}{
-		"blobs while stopped":      {[]string{"blobs"}, 1, true},
-		"log while stopped":        {[]string{"log"}, 1, true},
-		"everything while running": {[]string{"log", "blobs"}, 3, false},
-		"directory":                {[]string{""}, 1, false},
+		"blobs while stopped":      {deleted: []string{"blobs"}, servers: 1, stopped: true},
+		"log while stopped":        {deleted: []string{"log"}, servers: 1, stopped: true},
+		"everything while running": {deleted: []string{"log", "blobs"}, servers: 3, stopped: false},
+		"directory":                {deleted: []string{""}, servers: 1, stopped: false},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {

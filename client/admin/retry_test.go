@@ -24,11 +24,19 @@ func TestNoLeaderDiagnosis(t *testing.T) {
 		hangs  bool
 		want   string // substring of the diagnosis; empty for a hung node
 	}{
-		"no leader":           {[]*kvdv1.ShardReplica{{Shard: 0}, {Shard: 1, LeaderNode: 1}}, false, "no known leader"},
-		"remote leader":       {[]*kvdv1.ShardReplica{{Shard: 0, LeaderNode: 7}}, false, "node 7"},
-		"local leader":        {[]*kvdv1.ShardReplica{{Shard: 0, LeaderNode: 1}}, false, "on the leader"},
-		"leader not reported": {nil, false, "waiting for the leader"},
-		"hung node":           {nil, true, ""},
+		"no leader": {
+			shards: []*kvdv1.ShardReplica{{Shard: 0}, {Shard: 1, LeaderNode: 1}},
+			hangs:  false,
+			want:   "no known leader",
+		},
+		"remote leader": {shards: []*kvdv1.ShardReplica{{Shard: 0, LeaderNode: 7}}, hangs: false, want: "node 7"},
+		"local leader": {
+			shards: []*kvdv1.ShardReplica{{Shard: 0, LeaderNode: 1}},
+			hangs:  false,
+			want:   "on the leader",
+		},
+		"leader not reported": {shards: nil, hangs: false, want: "waiting for the leader"},
+		"hung node":           {shards: nil, hangs: true, want: ""},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
 			n := &fakeNode{

@@ -71,32 +71,66 @@ func TestQuorumWithout(t *testing.T) {
 		node uint64
 		want string // empty if the node is safe to stop
 	}{
-		"one of three": {[]*kvdv1.MemberStatus{
-			voting(1, isActive), voting(2, isDraining), voting(3, isActive),
-		}, 2, ""},
-		"two of three": {[]*kvdv1.MemberStatus{
-			voting(1, isActive), voting(2, isDraining), voting(3, isDraining),
-		}, 3, "1 of its 3 voters"},
-		"both demoted to learners": {[]*kvdv1.MemberStatus{
-			voting(1, isActive), learner(voting(2, isDraining)), learner(voting(3, isDraining)),
-		}, 3, ""},
-		"another voter unreachable": {[]*kvdv1.MemberStatus{
-			voting(1, isActive), voting(2, isDraining), down(voting(3, isActive)),
-		}, 2, "it needs 2"},
-		"leaders only": {[]*kvdv1.MemberStatus{
-			voting(1, isActive), restarts(voting(2, isDraining)), voting(3, isActive),
-		}, 2, ""},
-		"leaders only, two of three": {[]*kvdv1.MemberStatus{
-			voting(1, isActive), restarts(voting(2, isDraining)), restarts(voting(3, isDraining)),
-		}, 3, "1 of its 3 voters"},
-		"leaders only, one of two": {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))},
-			2, "1 of its 2 voters"},
-		"no known voters": {[]*kvdv1.MemberStatus{learner(voting(1, isActive))}, 1, ""},
-		"only voter": {[]*kvdv1.MemberStatus{voting(1, isDraining), learner(voting(2, isActive))},
-			1, "0 of its 1 voters"},
-		"another voter decommissioning": {[]*kvdv1.MemberStatus{
-			voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING),
-		}, 2, "1 of its 3"},
+		"one of three": {
+			list: []*kvdv1.MemberStatus{
+				voting(1, isActive), voting(2, isDraining), voting(3, isActive),
+			},
+			node: 2,
+			want: "",
+		},
+		"two of three": {
+			list: []*kvdv1.MemberStatus{
+				voting(1, isActive), voting(2, isDraining), voting(3, isDraining),
+			},
+			node: 3,
+			want: "1 of its 3 voters",
+		},
+		"both demoted to learners": {
+			list: []*kvdv1.MemberStatus{
+				voting(1, isActive), learner(voting(2, isDraining)), learner(voting(3, isDraining)),
+			},
+			node: 3,
+			want: "",
+		},
+		"another voter unreachable": {
+			list: []*kvdv1.MemberStatus{
+				voting(1, isActive), voting(2, isDraining), down(voting(3, isActive)),
+			},
+			node: 2,
+			want: "it needs 2",
+		},
+		"leaders only": {
+			list: []*kvdv1.MemberStatus{
+				voting(1, isActive), restarts(voting(2, isDraining)), voting(3, isActive),
+			},
+			node: 2,
+			want: "",
+		},
+		"leaders only, two of three": {
+			list: []*kvdv1.MemberStatus{
+				voting(1, isActive), restarts(voting(2, isDraining)), restarts(voting(3, isDraining)),
+			},
+			node: 3,
+			want: "1 of its 3 voters",
+		},
+		"leaders only, one of two": {
+			list: []*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))},
+			node: 2,
+			want: "1 of its 2 voters",
+		},
+		"no known voters": {list: []*kvdv1.MemberStatus{learner(voting(1, isActive))}, node: 1, want: ""},
+		"only voter": {
+			list: []*kvdv1.MemberStatus{voting(1, isDraining), learner(voting(2, isActive))},
+			node: 1,
+			want: "0 of its 1 voters",
+		},
+		"another voter decommissioning": {
+			list: []*kvdv1.MemberStatus{
+				voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING),
+			},
+			node: 2,
+			want: "1 of its 3",
+		},
 	} {
 		want := quorumWithout(x.list, x.node)
 		if x.want == "" {

@@ -14,12 +14,12 @@ func TestDescribeDiscard(t *testing.T) {
 		before, after keyState
 		kept          string
 	}{
-		{ours, theirs, "origin"},
-		{absent, theirs, "origin"},
-		{ours, ours, "cluster"},
-		{ours, absent, "none"},
-		{ours, keyState{}, "unknown"},
-		{keyState{}, ours, "unknown"},
+		{before: ours, after: theirs, kept: "origin"},
+		{before: absent, after: theirs, kept: "origin"},
+		{before: ours, after: ours, kept: "cluster"},
+		{before: ours, after: absent, kept: "none"},
+		{before: ours, after: keyState{}, kept: "unknown"},
+		{before: keyState{}, after: ours, kept: "unknown"},
 	} {
 		require.Equal(t, test.kept, describeDiscard(test.before, test.after).kept, "%+v", test)
 	}

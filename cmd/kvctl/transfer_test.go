@@ -24,10 +24,10 @@ func TestTransferCodes(t *testing.T) {
 			code        int
 			want        string
 		}{
-			{"1", "99", exitNotFound, "node 99"},
-			{"0", "2", exitConflict, "injected failure"},
-			{"1", "2", exitConflict, "injected failure"},
-			{"9", "1", exitNotFound, "shard 9"},
+			{shard: "1", node: "99", code: exitNotFound, want: "node 99"},
+			{shard: "0", node: "2", code: exitConflict, want: "injected failure"},
+			{shard: "1", node: "2", code: exitConflict, want: "injected failure"},
+			{shard: "9", node: "1", code: exitNotFound, want: "shard 9"},
 		} {
 			_, _, err := n.run(t, nil, "transfer", x.shard, x.node)
 			require.ErrorContains(t, err, x.want)

@@ -93,17 +93,21 @@ func TestUnknownEnvironmentVariable(t *testing.T) {
 // Invalid settings produce usage errors that identify their source.
 func TestBadSettings(t *testing.T) {
 	for _, c := range []struct{ name, yaml, env, want string }{
-		{"unknown key", "bootstrap-expect: 1\nbootstrap_expects: 2\n", "", `kvd.yaml:2: unknown setting "bootstrap_expects"`},
-		{"near miss", "bootstrap_expect: 1\n", "", `"bootstrap-expect"`},
-		{"twice", "tick: 1s\n\ntick: 2s\n", "", "kvd.yaml:3: tick is already set on line 1"},
-		{"wrong type", "tick: 1s\nshards: many\n", "", `kvd.yaml:2: shards: "many"`},
-		{"size", "arena-size: lots\n", "", "kvd.yaml:1: arena-size"},
-		{"a map", "join:\n  a: b\n", "", "scalar"},
-		{"top-level list", "- a\n", "", "kvd.yaml:1"},
-		{"invalid YAML", "a: b: c\n", "", "kvd.yaml"},
-		{"two documents", "tick: 1s\n---\ntick: 2s\n", "", "more than one document"},
-		{"config in the file", "config: x\n", "", `unknown setting "config"`},
-		{"environment", "", "KVD_SHARDS=many", `KVD_SHARDS="many"`},
+		{
+			name: "unknown key",
+			yaml: "bootstrap-expect: 1\nbootstrap_expects: 2\n",
+			want: `kvd.yaml:2: unknown setting "bootstrap_expects"`,
+		},
+		{name: "near miss", yaml: "bootstrap_expect: 1\n", want: `"bootstrap-expect"`},
+		{name: "twice", yaml: "tick: 1s\n\ntick: 2s\n", want: "kvd.yaml:3: tick is already set on line 1"},
+		{name: "wrong type", yaml: "tick: 1s\nshards: many\n", want: `kvd.yaml:2: shards: "many"`},
+		{name: "size", yaml: "arena-size: lots\n", want: "kvd.yaml:1: arena-size"},
+		{name: "a map", yaml: "join:\n  a: b\n", want: "scalar"},
+		{name: "top-level list", yaml: "- a\n", want: "kvd.yaml:1"},
+		{name: "invalid YAML", yaml: "a: b: c\n", want: "kvd.yaml"},
+		{name: "two documents", yaml: "tick: 1s\n---\ntick: 2s\n", want: "more than one document"},
+		{name: "config in the file", yaml: "config: x\n", want: `unknown setting "config"`},
+		{name: "environment", env: "KVD_SHARDS=many", want: `KVD_SHARDS="many"`},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var env []string

@@ -229,33 +229,33 @@ func TestInvalidContent(t *testing.T) {
 		want  string
 		write func(x *Writer) error
 	}{
-		{"unknown namespace", "ID 7", func(x *Writer) error {
+		{name: "unknown namespace", want: "ID 7", write: func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(1, 1)), x.Items([]*kvdv1.BackupItem{item(7, "a")}), x.EndShard())
 		}},
-		{"keys out of order", "follows key", func(x *Writer) error {
+		{name: "keys out of order", want: "follows key", write: func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(1, 2)), x.Items([]*kvdv1.BackupItem{item(1, "b"), item(1, "a")}), x.EndShard())
 		}},
-		{"duplicate key across records", "follows key", func(x *Writer) error {
+		{name: "duplicate key across records", want: "follows key", write: func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(1, 2)), x.Items([]*kvdv1.BackupItem{item(1, "b")}),
 				x.Items([]*kvdv1.BackupItem{item(1, "b")}), x.EndShard())
 		}},
-		{"empty key", "0 bytes", func(x *Writer) error {
+		{name: "empty key", want: "0 bytes", write: func(x *Writer) error {
 			return errors.Join(x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 1}),
 				x.Items([]*kvdv1.BackupItem{item(1, "")}), x.EndShard())
 		}},
-		{"long key", "4097 bytes", func(x *Writer) error {
+		{name: "long key", want: "4097 bytes", write: func(x *Writer) error {
 			return errors.Join(x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 4098}),
 				x.Items([]*kvdv1.BackupItem{item(1, strings.Repeat("k", 4097))}), x.EndShard())
 		}},
-		{"repeated shard", "shard 2 is invalid or repeated", func(x *Writer) error {
+		{name: "repeated shard", want: "shard 2 is invalid or repeated", write: func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(2, 0)), x.EndShard(), x.BeginShard(shard(2, 0)), x.EndShard())
 		}},
-		{"unterminated shard", "unexpected record", func(x *Writer) error {
+		{name: "unterminated shard", want: "unexpected record", write: func(x *Writer) error {
 			err := errors.Join(x.BeginShard(shard(1, 0)))
 			x.open = nil
 			return err
 		}},
-		{"second cluster", "unexpected record", func(x *Writer) error { return x.Cluster(cluster) }},
+		{name: "second cluster", want: "unexpected record", write: func(x *Writer) error { return x.Cluster(cluster) }},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			var file bytes.Buffer

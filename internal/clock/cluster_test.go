@@ -24,14 +24,21 @@ func TestCluster(t *testing.T) {
 		now, latest, own time.Duration
 		undecided        bool
 	}{
-		"alone":               {h, nil, h, h, 0, false},
-		"nearly in agreement": {time.Second, []time.Duration{0, 0}, time.Second, time.Second, 0, false},
-		"ahead":               {h, []time.Duration{0, 0}, 0, 0, h, false},
-		"behind":              {-h, []time.Duration{0, 0, 0}, 0, 0, -h, false},
-		"a peer is wrong":     {0, []time.Duration{h, 0}, 0, 0, 0, false},
-		"one of four":         {0, []time.Duration{-h, 0, 0}, 0, 0, 0, false},
-		"ahead of one peer":   {h, []time.Duration{0}, 0, h, h, true},
-		"behind one peer":     {-h, []time.Duration{0}, -h, 0, -h, true},
+		"alone": {local: h, now: h, latest: h, own: 0, undecided: false},
+		"nearly in agreement": {
+			local:     time.Second,
+			peers:     []time.Duration{0, 0},
+			now:       time.Second,
+			latest:    time.Second,
+			own:       0,
+			undecided: false,
+		},
+		"ahead":             {local: h, peers: []time.Duration{0, 0}, now: 0, latest: 0, own: h, undecided: false},
+		"behind":            {local: -h, peers: []time.Duration{0, 0, 0}, now: 0, latest: 0, own: -h, undecided: false},
+		"a peer is wrong":   {local: 0, peers: []time.Duration{h, 0}, now: 0, latest: 0, own: 0, undecided: false},
+		"one of four":       {local: 0, peers: []time.Duration{-h, 0, 0}, now: 0, latest: 0, own: 0, undecided: false},
+		"ahead of one peer": {local: h, peers: []time.Duration{0}, now: 0, latest: h, own: h, undecided: true},
+		"behind one peer":   {local: -h, peers: []time.Duration{0}, now: -h, latest: 0, own: -h, undecided: true},
 	} {
 		testutil.Bubble(t, func(t *testing.T) {
 			local := &shifted{Clock: System}

@@ -12,13 +12,43 @@ func TestWindows(t *testing.T) {
 		size                           Size
 		requests, client, snapshotRate int
 	}{
-		"unknown":                    {Size{}, 32, 128 * mib, 32 * mib},
-		"small host":                 {Size{Cores: 2, Memory: 24 * gib}, 32, 128 * mib, 32 * mib},
-		"medium host":                {Size{Cores: 64, Memory: 256 * gib}, 128, 512 * mib, 512 * mib},
-		"large host":                 {Size{Cores: 192, Memory: 1024 * gib}, 384, 1536 * mib, gib},
-		"largest host":               {Size{Cores: 1920, Memory: 32768 * gib}, MaxRequests, 4 * gib, gib},
-		"small job on a large host":  {Size{Cores: 192, Memory: 16 * gib}, 384, 128 * mib, gib},
-		"tiny container on that one": {Size{Cores: 192, Memory: 256 * mib}, 384, 32 * mib, gib},
+		"unknown": {size: Size{}, requests: 32, client: 128 * mib, snapshotRate: 32 * mib},
+		"small host": {
+			size:         Size{Cores: 2, Memory: 24 * gib},
+			requests:     32,
+			client:       128 * mib,
+			snapshotRate: 32 * mib,
+		},
+		"medium host": {
+			size:         Size{Cores: 64, Memory: 256 * gib},
+			requests:     128,
+			client:       512 * mib,
+			snapshotRate: 512 * mib,
+		},
+		"large host": {
+			size:         Size{Cores: 192, Memory: 1024 * gib},
+			requests:     384,
+			client:       1536 * mib,
+			snapshotRate: gib,
+		},
+		"largest host": {
+			size:         Size{Cores: 1920, Memory: 32768 * gib},
+			requests:     MaxRequests,
+			client:       4 * gib,
+			snapshotRate: gib,
+		},
+		"small job on a large host": {
+			size:         Size{Cores: 192, Memory: 16 * gib},
+			requests:     384,
+			client:       128 * mib,
+			snapshotRate: gib,
+		},
+		"tiny container on that one": {
+			size:         Size{Cores: 192, Memory: 256 * mib},
+			requests:     384,
+			client:       32 * mib,
+			snapshotRate: gib,
+		},
 	} {
 		require.Equal(t, test.requests, test.size.Requests(), name)
 		require.Equal(t, test.client, test.size.ClientBytes(), name)

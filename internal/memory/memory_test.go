@@ -82,12 +82,12 @@ func TestWindowsFitTheBudget(t *testing.T) {
 
 func TestDefaultTotal(t *testing.T) {
 	for name, tc := range map[string]struct{ cgroup, host, n, want uint64 }{
-		"host":                     {0, 24 * gib, 1, 6 * gib},
-		"crowded host":             {0, 24 * gib, 8, 3 * gib},
-		"container":                {16 * gib, 24 * gib, 1, 16 * gib},
-		"shared container":         {4 * gib, 24 * gib, 4, gib},
-		"limit near the host size": {23 * gib, 24 * gib, 1, 6 * gib},
-		"unknown":                  {0, 0, 1, Min},
+		"host":                     {cgroup: 0, host: 24 * gib, n: 1, want: 6 * gib},
+		"crowded host":             {cgroup: 0, host: 24 * gib, n: 8, want: 3 * gib},
+		"container":                {cgroup: 16 * gib, host: 24 * gib, n: 1, want: 16 * gib},
+		"shared container":         {cgroup: 4 * gib, host: 24 * gib, n: 4, want: gib},
+		"limit near the host size": {cgroup: 23 * gib, host: 24 * gib, n: 1, want: 6 * gib},
+		"unknown":                  {cgroup: 0, host: 0, n: 1, want: Min},
 	} {
 		require.Equal(t, tc.want, defaultTotal(tc.cgroup, tc.host, tc.n), name)
 	}

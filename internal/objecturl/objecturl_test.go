@@ -75,10 +75,10 @@ func TestIntersect(t *testing.T) {
 		start, dir, want string
 		overlaps         bool
 	}{
-		{"s3://b/t/train/cats/", "s3://b/t/", "train/cats/", true},
-		{"s3://b/t/tr", "s3://b/t/train/", "", true},
-		{"s3://b/t/val/", "s3://b/t/train/", "", false},
-		{"s3://b/t/", "s3://b/t2/", "", false},
+		{start: "s3://b/t/train/cats/", dir: "s3://b/t/", want: "train/cats/", overlaps: true},
+		{start: "s3://b/t/tr", dir: "s3://b/t/train/", want: "", overlaps: true},
+		{start: "s3://b/t/val/", dir: "s3://b/t/train/", want: "", overlaps: false},
+		{start: "s3://b/t/", dir: "s3://b/t2/", want: "", overlaps: false},
 	} {
 		prefix, overlaps := Intersect(c.start, c.dir)
 		require.Equal(t, c.want, prefix, c)

@@ -142,12 +142,12 @@ func TestRanges(t *testing.T) {
 		from, to int
 		what     string
 	}{
-		{"32768\t60999\n", 10000, 32767, "Linux default"},
-		{"49152 65535", 10000, 49151, "IANA's"},
-		{"1024 40000", 40001, 65535, "low ephemeral range"},
-		{"", 10000, 32767, "empty"},
-		{"a b", 10000, 32767, "not numeric"},
-		{"5 4", 10000, 32767, "reversed bounds"},
+		{text: "32768\t60999\n", from: 10000, to: 32767, what: "Linux default"},
+		{text: "49152 65535", from: 10000, to: 49151, what: "IANA's"},
+		{text: "1024 40000", from: 40001, to: 65535, what: "low ephemeral range"},
+		{text: "", from: 10000, to: 32767, what: "empty"},
+		{text: "a b", from: 10000, to: 32767, what: "not numeric"},
+		{text: "5 4", from: 10000, to: 32767, what: "reversed bounds"},
 	} {
 		from, to := outside(parseRange([]byte(tc.text)))
 		require.Equal(t, tc.from, from, tc.what)

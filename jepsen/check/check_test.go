@@ -84,268 +84,460 @@ func TestVerdicts(t *testing.T) {
 		build func(s *script)
 		want  []string
 	}{
-		{"register: reads follow writes", func(s *script) {
-			s.op(1, 1, 2, none())
-			s.op(1, 3, 4, put(1, 10))
-			s.op(2, 5, 6, got(1, 10))
-			s.op(2, 7, 8, del(11))
-			s.op(1, 9, 10, none())
-			s.op(1, 11, 12, history.Op{Kind: history.Del, Outcome: history.Absent})
-		}, nil},
-		{"register: stale read", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, put(2, 11))
-			s.op(2, 5, 6, got(1, 10))
-		}, []string{KindLinearizable}},
-		{"register: concurrent reads may differ", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 9, put(2, 11))
-			s.op(2, 4, 8, got(1, 10))
-			s.op(3, 4, 8, got(2, 11))
-		}, nil},
-		{"register: new, then old", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 9, put(2, 11))
-			s.op(2, 4, 5, got(2, 11))
-			s.op(3, 6, 7, got(1, 10))
-		}, []string{KindLinearizable}},
-		{"register: lost write", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(2, 3, 4, none())
-		}, []string{KindLinearizable}},
-		{"register: indeterminate write may be lost", func(s *script) {
-			s.op(1, 1, 2, unknown(put(1, 0)))
-			s.op(2, 3, 4, none())
-		}, nil},
-		{"register: indeterminate write may apply late", func(s *script) {
-			s.op(1, 1, 2, unknown(put(1, 0)))
-			s.op(2, 3, 4, none())
-			s.op(2, 5, 6, got(1, 10))
-		}, nil},
-		{"register: observed indeterminate write cannot vanish", func(s *script) {
-			s.op(1, 1, 2, unknown(put(1, 0)))
-			s.op(2, 3, 4, got(1, 10))
-			s.op(2, 5, 6, none())
-		}, []string{KindLinearizable}},
-		{"register: indeterminate delete may apply late", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, unknown(del(0)))
-			s.op(2, 5, 6, got(1, 10))
-			s.op(2, 7, 8, none())
-		}, nil},
-		{"register: failed read is ignored", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(2, 3, 4, history.Op{Kind: history.Get, Outcome: history.Fail})
-		}, nil},
-		{"register: rejected write is visible", func(s *script) {
-			s.op(1, 1, 2, history.Op{Kind: history.Put, Value: 1, Outcome: history.Fail})
-			s.op(2, 3, 4, got(1, 10))
-		}, []string{KindAborted, KindLinearizable}},
-		{"register: swap", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 12})
-			s.op(2, 5, 6, history.Op{Kind: history.Swap, Value: 3, Expect: 10, Version: 12, Outcome: history.Conflict})
-			s.op(2, 7, 8, history.Op{Kind: history.Drop, Expect: 12, Version: 13})
-			s.op(2, 9, 10, history.Op{Kind: history.Swap, Value: 4, Expect: 12, Outcome: history.Conflict})
-			s.op(2, 11, 12, history.Op{Kind: history.Add, Value: 5, Version: 14})
-			s.op(2, 13, 14, history.Op{Kind: history.Add, Value: 6, Version: 14, Outcome: history.Conflict})
-		}, nil},
-		{"register: two swaps of one version", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 12})
-			s.op(2, 3, 4, history.Op{Kind: history.Swap, Value: 3, Expect: 10, Version: 13})
-		}, []string{KindLinearizable}},
-		{"register: conflict reports an overwritten version", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, put(2, 11))
-			s.op(2, 5, 6, history.Op{Kind: history.Swap, Value: 3, Expect: 9, Outcome: history.Conflict, Version: 10})
-		}, []string{KindLinearizable}},
-		{"register: spurious conflict", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 10, Outcome: history.Conflict})
-		}, []string{KindLinearizable}},
-		{"register: indeterminate swap is visible", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, unknown(history.Op{Kind: history.Swap, Value: 2, Expect: 10}))
-			s.op(2, 5, 6, got(2, 12))
-		}, nil},
-		{"register: indeterminate swap on an overwritten version", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, put(2, 11))
-			s.op(1, 5, 6, unknown(history.Op{Kind: history.Swap, Value: 3, Expect: 10}))
-			s.op(2, 7, 8, got(3, 12))
-		}, []string{KindLinearizable}},
-		{"register: indeterminate put between two versions", func(s *script) {
-			s.op(1, 1, 2, put(1, 4))
-			s.op(1, 3, 4, del(5))
-			s.op(1, 5, 6, unknown(put(2, 0)))
-			s.op(2, 7, 8, del(7))
-		}, nil},
-		{"register: no free index for an indeterminate put", func(s *script) {
-			s.op(1, 1, 2, put(1, 4))
-			s.op(1, 3, 4, del(5))
-			s.op(1, 5, 6, unknown(put(2, 0)))
-			s.op(2, 7, 8, del(6))
-		}, []string{KindLinearizable}},
-		{"register: versions decrease", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, put(2, 9))
-		}, []string{KindLinearizable}},
-		{"register: torn", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			op := got(1, 10)
-			op.Corruption = "value 1 of 64 bytes differs at byte 40"
-			s.op(2, 3, 4, op)
-		}, []string{KindTorn}},
-		{"register: value never written", func(s *script) {
-			s.op(2, 3, 4, got(7, 10))
-		}, []string{KindPhantom, KindLinearizable}},
-		{"register: another key's value", func(s *script) {
-			s.op(1, 1, 2, on("other", put(1, 10)))
-			s.op(2, 3, 4, got(1, 10))
-		}, []string{KindPhantom, KindLinearizable}},
-		{"register: read before it was written", func(s *script) {
-			s.op(2, 1, 2, got(1, 10))
-			s.op(1, 3, 4, put(1, 10))
-		}, []string{KindFuture, KindLinearizable}},
-		{"register: stale read in GetMany", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, put(2, 11))
-			s.op(2, 5, 6,
-				history.Op{Kind: history.Many, Keys: []string{"k", "l"}, Items: []history.Item{item("k", 1, 10), item("l", 0, 0)}})
-		}, []string{KindLinearizable}},
+		{
+			name: "register: reads follow writes",
+			build: func(s *script) {
+				s.op(1, 1, 2, none())
+				s.op(1, 3, 4, put(1, 10))
+				s.op(2, 5, 6, got(1, 10))
+				s.op(2, 7, 8, del(11))
+				s.op(1, 9, 10, none())
+				s.op(1, 11, 12, history.Op{Kind: history.Del, Outcome: history.Absent})
+			},
+			want: nil,
+		},
+		{
+			name: "register: stale read",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, put(2, 11))
+				s.op(2, 5, 6, got(1, 10))
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: concurrent reads may differ",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 9, put(2, 11))
+				s.op(2, 4, 8, got(1, 10))
+				s.op(3, 4, 8, got(2, 11))
+			},
+			want: nil,
+		},
+		{
+			name: "register: new, then old",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 9, put(2, 11))
+				s.op(2, 4, 5, got(2, 11))
+				s.op(3, 6, 7, got(1, 10))
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: lost write",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(2, 3, 4, none())
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: indeterminate write may be lost",
+			build: func(s *script) {
+				s.op(1, 1, 2, unknown(put(1, 0)))
+				s.op(2, 3, 4, none())
+			},
+			want: nil,
+		},
+		{
+			name: "register: indeterminate write may apply late",
+			build: func(s *script) {
+				s.op(1, 1, 2, unknown(put(1, 0)))
+				s.op(2, 3, 4, none())
+				s.op(2, 5, 6, got(1, 10))
+			},
+			want: nil,
+		},
+		{
+			name: "register: observed indeterminate write cannot vanish",
+			build: func(s *script) {
+				s.op(1, 1, 2, unknown(put(1, 0)))
+				s.op(2, 3, 4, got(1, 10))
+				s.op(2, 5, 6, none())
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: indeterminate delete may apply late",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, unknown(del(0)))
+				s.op(2, 5, 6, got(1, 10))
+				s.op(2, 7, 8, none())
+			},
+			want: nil,
+		},
+		{
+			name: "register: failed read is ignored",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(2, 3, 4, history.Op{Kind: history.Get, Outcome: history.Fail})
+			},
+			want: nil,
+		},
+		{
+			name: "register: rejected write is visible",
+			build: func(s *script) {
+				s.op(1, 1, 2, history.Op{Kind: history.Put, Value: 1, Outcome: history.Fail})
+				s.op(2, 3, 4, got(1, 10))
+			},
+			want: []string{KindAborted, KindLinearizable},
+		},
+		{
+			name: "register: swap",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 12})
+				s.op(2, 5, 6, history.Op{Kind: history.Swap, Value: 3, Expect: 10, Version: 12, Outcome: history.Conflict})
+				s.op(2, 7, 8, history.Op{Kind: history.Drop, Expect: 12, Version: 13})
+				s.op(2, 9, 10, history.Op{Kind: history.Swap, Value: 4, Expect: 12, Outcome: history.Conflict})
+				s.op(2, 11, 12, history.Op{Kind: history.Add, Value: 5, Version: 14})
+				s.op(2, 13, 14, history.Op{Kind: history.Add, Value: 6, Version: 14, Outcome: history.Conflict})
+			},
+			want: nil,
+		},
+		{
+			name: "register: two swaps of one version",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 12})
+				s.op(2, 3, 4, history.Op{Kind: history.Swap, Value: 3, Expect: 10, Version: 13})
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: conflict reports an overwritten version",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, put(2, 11))
+				s.op(2, 5, 6, history.Op{Kind: history.Swap, Value: 3, Expect: 9, Outcome: history.Conflict, Version: 10})
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: spurious conflict",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 10, Outcome: history.Conflict})
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: indeterminate swap is visible",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, unknown(history.Op{Kind: history.Swap, Value: 2, Expect: 10}))
+				s.op(2, 5, 6, got(2, 12))
+			},
+			want: nil,
+		},
+		{
+			name: "register: indeterminate swap on an overwritten version",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, put(2, 11))
+				s.op(1, 5, 6, unknown(history.Op{Kind: history.Swap, Value: 3, Expect: 10}))
+				s.op(2, 7, 8, got(3, 12))
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: indeterminate put between two versions",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 4))
+				s.op(1, 3, 4, del(5))
+				s.op(1, 5, 6, unknown(put(2, 0)))
+				s.op(2, 7, 8, del(7))
+			},
+			want: nil,
+		},
+		{
+			name: "register: no free index for an indeterminate put",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 4))
+				s.op(1, 3, 4, del(5))
+				s.op(1, 5, 6, unknown(put(2, 0)))
+				s.op(2, 7, 8, del(6))
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: versions decrease",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, put(2, 9))
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "register: torn",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				op := got(1, 10)
+				op.Corruption = "value 1 of 64 bytes differs at byte 40"
+				s.op(2, 3, 4, op)
+			},
+			want: []string{KindTorn},
+		},
+		{
+			name: "register: value never written",
+			build: func(s *script) {
+				s.op(2, 3, 4, got(7, 10))
+			},
+			want: []string{KindPhantom, KindLinearizable},
+		},
+		{
+			name: "register: another key's value",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("other", put(1, 10)))
+				s.op(2, 3, 4, got(1, 10))
+			},
+			want: []string{KindPhantom, KindLinearizable},
+		},
+		{
+			name: "register: read before it was written",
+			build: func(s *script) {
+				s.op(2, 1, 2, got(1, 10))
+				s.op(1, 3, 4, put(1, 10))
+			},
+			want: []string{KindFuture, KindLinearizable},
+		},
+		{
+			name: "register: stale read in GetMany",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, put(2, 11))
+				s.op(2, 5, 6,
+					history.Op{Kind: history.Many, Keys: []string{"k", "l"}, Items: []history.Item{item("k", 1, 10), item("l", 0, 0)}})
+			},
+			want: []string{KindLinearizable},
+		},
 
-		{"once: applied twice, under two versions", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(2, 3, 4, put(2, 11))
-			s.op(2, 5, 6, at("stale", got(1, 12)))
-		}, []string{KindDuplicate}},
-		{"once: duplicate overwrites a later write", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(2, 3, 4, put(2, 11))
-			s.op(2, 5, 6, got(1, 12))
-		}, []string{KindDuplicate, KindLinearizable}},
-		{"once: a retried swap conflicts with itself", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 11, Outcome: history.Conflict})
-			s.op(2, 5, 6, got(2, 11))
-		}, []string{KindAborted, KindLinearizable}},
-		{"once: two values share a version", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(2, 3, 4, put(2, 10))
-		}, []string{KindSanity, KindLinearizable}},
+		{
+			name: "once: applied twice, under two versions",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(2, 3, 4, put(2, 11))
+				s.op(2, 5, 6, at("stale", got(1, 12)))
+			},
+			want: []string{KindDuplicate},
+		},
+		{
+			name: "once: duplicate overwrites a later write",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(2, 3, 4, put(2, 11))
+				s.op(2, 5, 6, got(1, 12))
+			},
+			want: []string{KindDuplicate, KindLinearizable},
+		},
+		{
+			name: "once: a retried swap conflicts with itself",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(1, 3, 4, history.Op{Kind: history.Swap, Value: 2, Expect: 10, Version: 11, Outcome: history.Conflict})
+				s.op(2, 5, 6, got(2, 11))
+			},
+			want: []string{KindAborted, KindLinearizable},
+		},
+		{
+			name: "once: two values share a version",
+			build: func(s *script) {
+				s.op(1, 1, 2, put(1, 10))
+				s.op(2, 3, 4, put(2, 10))
+			},
+			want: []string{KindSanity, KindLinearizable},
+		},
 
-		{"stale: an old value", func(s *script) {
-			s.op(2, 1, 2, put(1, 10))
-			s.op(2, 3, 4, put(2, 11))
-			s.op(2, 5, 6, at("stale", got(1, 10)))
-			s.op(1, 5, 6, at("stale", none()))
-		}, nil},
-		{"stale: not committed", func(s *script) {
-			s.op(2, 1, 2, history.Op{Kind: history.Put, Value: 1, Outcome: history.Fail})
-			s.op(1, 3, 4, at("stale", got(1, 10)))
-		}, []string{KindAborted}},
-		{"stale: not committed, and another key has its index", func(s *script) {
-			s.op(2, 1, 2, unknown(put(1, 0)))
-			s.op(1, 3, 4, at("stale", got(1, 10)))
-			s.op(2, 5, 6, on("l", put(2, 10)))
-		}, []string{KindSanity}},
-		{"stale: not committed, and another key's delete has its index", func(s *script) {
-			s.op(2, 1, 2, on("l", put(2, 9)))
-			s.op(2, 3, 4, unknown(put(1, 0)))
-			s.op(1, 5, 6, at("stale", got(1, 10)))
-			s.op(2, 7, 8, on("l", del(10)))
-		}, []string{KindSanity}},
-		{"stale: the same index of another shard", func(s *script) {
-			s.op(2, 1, 2, put(1, 10))
-			other := on("l", put(2, 10))
-			other.Shard = 2
-			s.op(2, 1, 2, other)
-		}, nil},
-		{"stale: uncommitted value skipped by the log", func(s *script) {
-			s.op(2, 1, 2, put(1, 5))
-			s.op(2, 3, 4, unknown(put(2, 0)))
-			s.op(1, 3, 4, at("stale", got(2, 10)))
-			s.op(2, 5, 6, on("l", put(3, 11)))
-			s.op(2, 7, 8, got(1, 5))
-		}, []string{KindLinearizable}},
-		{"stale: committed but not yet published by the leader", func(s *script) {
-			s.op(2, 1, 2, put(1, 5))
-			s.op(2, 3, 4, unknown(put(2, 0)))
-			s.op(1, 3, 4, at("stale", got(2, 10)))
-			s.op(1, 5, 6, on("l", at("stale", got(3, 11)))) // also served by a follower
-			s.op(3, 5, 10, on("l", put(3, 11)))
-			s.op(2, 7, 8, got(1, 5))
-			s.op(2, 11, 12, got(2, 10))
-		}, nil},
+		{
+			name: "stale: an old value",
+			build: func(s *script) {
+				s.op(2, 1, 2, put(1, 10))
+				s.op(2, 3, 4, put(2, 11))
+				s.op(2, 5, 6, at("stale", got(1, 10)))
+				s.op(1, 5, 6, at("stale", none()))
+			},
+			want: nil,
+		},
+		{
+			name: "stale: not committed",
+			build: func(s *script) {
+				s.op(2, 1, 2, history.Op{Kind: history.Put, Value: 1, Outcome: history.Fail})
+				s.op(1, 3, 4, at("stale", got(1, 10)))
+			},
+			want: []string{KindAborted},
+		},
+		{
+			name: "stale: not committed, and another key has its index",
+			build: func(s *script) {
+				s.op(2, 1, 2, unknown(put(1, 0)))
+				s.op(1, 3, 4, at("stale", got(1, 10)))
+				s.op(2, 5, 6, on("l", put(2, 10)))
+			},
+			want: []string{KindSanity},
+		},
+		{
+			name: "stale: not committed, and another key's delete has its index",
+			build: func(s *script) {
+				s.op(2, 1, 2, on("l", put(2, 9)))
+				s.op(2, 3, 4, unknown(put(1, 0)))
+				s.op(1, 5, 6, at("stale", got(1, 10)))
+				s.op(2, 7, 8, on("l", del(10)))
+			},
+			want: []string{KindSanity},
+		},
+		{
+			name: "stale: the same index of another shard",
+			build: func(s *script) {
+				s.op(2, 1, 2, put(1, 10))
+				other := on("l", put(2, 10))
+				other.Shard = 2
+				s.op(2, 1, 2, other)
+			},
+			want: nil,
+		},
+		{
+			name: "stale: uncommitted value skipped by the log",
+			build: func(s *script) {
+				s.op(2, 1, 2, put(1, 5))
+				s.op(2, 3, 4, unknown(put(2, 0)))
+				s.op(1, 3, 4, at("stale", got(2, 10)))
+				s.op(2, 5, 6, on("l", put(3, 11)))
+				s.op(2, 7, 8, got(1, 5))
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "stale: committed but not yet published by the leader",
+			build: func(s *script) {
+				s.op(2, 1, 2, put(1, 5))
+				s.op(2, 3, 4, unknown(put(2, 0)))
+				s.op(1, 3, 4, at("stale", got(2, 10)))
+				s.op(1, 5, 6, on("l", at("stale", got(3, 11)))) // also served by a follower
+				s.op(3, 5, 10, on("l", put(3, 11)))
+				s.op(2, 7, 8, got(1, 5))
+				s.op(2, 11, 12, got(2, 10))
+			},
+			want: nil,
+		},
 
-		{"lock: sequential holders", func(s *script) {
-			s.op(1, 1, 2, on("lock/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
-			s.op(2, 2, 3, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 10, Outcome: history.Conflict}))
-			s.op(1, 5, 7, on("lock/a", history.Op{Kind: history.Drop, Expect: 10, Version: 11}))
-			s.op(2, 6, 8, on("lock/a", history.Op{Kind: history.Add, Value: 3, Version: 12}))
-		}, nil},
-		{"lock: two holders", func(s *script) {
-			s.op(1, 1, 2, on("lock/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
-			s.op(2, 3, 4, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 11}))
-			s.op(1, 5, 6, on("lock/a", history.Op{Kind: history.Drop, Expect: 10, Version: 11, Outcome: history.Conflict}))
-		}, []string{KindLock, KindLinearizable}},
-		{"lock: acquired by an indeterminate write", func(s *script) {
-			s.op(1, 1, 2, on("lock/a", unknown(history.Op{Kind: history.Add, Value: 1})))
-			s.op(2, 3, 4, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 10, Outcome: history.Conflict}))
-			s.op(1, 5, 6, on("lock/a", got(1, 10)))
-			s.op(1, 7, 8, on("lock/a", history.Op{Kind: history.Drop, Expect: 10, Version: 11}))
-			s.op(2, 9, 10, on("lock/a", history.Op{Kind: history.Add, Value: 3, Version: 12}))
-		}, nil},
+		{
+			name: "lock: sequential holders",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("lock/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
+				s.op(2, 2, 3, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 10, Outcome: history.Conflict}))
+				s.op(1, 5, 7, on("lock/a", history.Op{Kind: history.Drop, Expect: 10, Version: 11}))
+				s.op(2, 6, 8, on("lock/a", history.Op{Kind: history.Add, Value: 3, Version: 12}))
+			},
+			want: nil,
+		},
+		{
+			name: "lock: two holders",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("lock/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
+				s.op(2, 3, 4, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 11}))
+				s.op(1, 5, 6, on("lock/a", history.Op{Kind: history.Drop, Expect: 10, Version: 11, Outcome: history.Conflict}))
+			},
+			want: []string{KindLock, KindLinearizable},
+		},
+		{
+			name: "lock: acquired by an indeterminate write",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("lock/a", unknown(history.Op{Kind: history.Add, Value: 1})))
+				s.op(2, 3, 4, on("lock/a", history.Op{Kind: history.Add, Value: 2, Version: 10, Outcome: history.Conflict}))
+				s.op(1, 5, 6, on("lock/a", got(1, 10)))
+				s.op(1, 7, 8, on("lock/a", history.Op{Kind: history.Drop, Expect: 10, Version: 11}))
+				s.op(2, 9, 10, on("lock/a", history.Op{Kind: history.Add, Value: 3, Version: 12}))
+			},
+			want: nil,
+		},
 
-		{"set: complete", func(s *script) {
-			s.op(1, 1, 2, on("d/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
-			s.op(1, 1, 2, on("d/b", history.Op{Kind: history.Add, Value: 2, Version: 11}))
-			s.op(2, 3, 4, list(item("d/a", 1, 10), item("d/b", 2, 11)))
-		}, nil},
-		{"set: an acknowledged element is lost", func(s *script) {
-			s.op(1, 1, 2, on("d/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
-			s.op(1, 1, 2, on("d/b", history.Op{Kind: history.Add, Value: 2, Version: 11}))
-			s.op(2, 3, 4, list(item("d/b", 2, 11)))
-		}, []string{KindLinearizable}},
+		{
+			name: "set: complete",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("d/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
+				s.op(1, 1, 2, on("d/b", history.Op{Kind: history.Add, Value: 2, Version: 11}))
+				s.op(2, 3, 4, list(item("d/a", 1, 10), item("d/b", 2, 11)))
+			},
+			want: nil,
+		},
+		{
+			name: "set: an acknowledged element is lost",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("d/a", history.Op{Kind: history.Add, Value: 1, Version: 10}))
+				s.op(1, 1, 2, on("d/b", history.Op{Kind: history.Add, Value: 2, Version: 11}))
+				s.op(2, 3, 4, list(item("d/b", 2, 11)))
+			},
+			want: []string{KindLinearizable},
+		},
 
-		{"list: phantom", func(s *script) {
-			s.op(1, 1, 2, on("d/a", put(1, 10)))
-			s.op(1, 3, 4, on("d/a", del(11)))
-			s.op(2, 5, 6, list(item("d/a", 1, 10)))
-		}, []string{KindLinearizable}},
-		{"list: key never written", func(s *script) {
-			s.op(2, 5, 6, list(item("d/x", 9, 10)))
-		}, []string{KindPhantom, KindLinearizable}},
-		{"list: duplicate key", func(s *script) {
-			s.op(1, 1, 2, on("d/a", put(1, 10)))
-			s.op(2, 5, 6, list(item("d/a", 1, 10), item("d/a", 1, 10)))
-		}, []string{KindList}},
-		{"list: key outside the prefix", func(s *script) {
-			s.op(1, 1, 2, on("e/a", put(1, 10)))
-			s.op(2, 5, 6, list(item("e/a", 1, 10)))
-		}, []string{KindList}},
-		{"list: subrange", func(s *script) {
-			for i, name := range []string{"d/a", "d/b", "d/c", "d/d"} {
-				s.op(1, 1, 2, on(name, put(uint64(i+1), uint64(i+10))))
-			}
-			op := list(item("d/b", 2, 11), item("d/c", 3, 12))
-			op.After, op.Limit = "d/a", 2
-			s.op(2, 3, 4, op)
-		}, nil},
-		{"list: gap in a subrange", func(s *script) {
-			for i, name := range []string{"d/a", "d/b", "d/c", "d/d"} {
-				s.op(1, 1, 2, on(name, put(uint64(i+1), uint64(i+10))))
-			}
-			op := list(item("d/b", 2, 11), item("d/d", 4, 13))
-			op.After, op.Limit = "d/a", 2
-			s.op(2, 3, 4, op)
-		}, []string{KindLinearizable}},
-		{"list: keys changed while it ran", func(s *script) {
-			s.op(1, 1, 9, on("d/a", put(1, 10)))
-			s.op(3, 1, 9, on("d/b", put(2, 11)))
-			s.op(2, 3, 4, list(item("d/b", 2, 11)))
-		}, nil},
+		{
+			name: "list: phantom",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("d/a", put(1, 10)))
+				s.op(1, 3, 4, on("d/a", del(11)))
+				s.op(2, 5, 6, list(item("d/a", 1, 10)))
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "list: key never written",
+			build: func(s *script) {
+				s.op(2, 5, 6, list(item("d/x", 9, 10)))
+			},
+			want: []string{KindPhantom, KindLinearizable},
+		},
+		{
+			name: "list: duplicate key",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("d/a", put(1, 10)))
+				s.op(2, 5, 6, list(item("d/a", 1, 10), item("d/a", 1, 10)))
+			},
+			want: []string{KindList},
+		},
+		{
+			name: "list: key outside the prefix",
+			build: func(s *script) {
+				s.op(1, 1, 2, on("e/a", put(1, 10)))
+				s.op(2, 5, 6, list(item("e/a", 1, 10)))
+			},
+			want: []string{KindList},
+		},
+		{
+			name: "list: subrange",
+			build: func(s *script) {
+				for i, name := range []string{"d/a", "d/b", "d/c", "d/d"} {
+					s.op(1, 1, 2, on(name, put(uint64(i+1), uint64(i+10))))
+				}
+				op := list(item("d/b", 2, 11), item("d/c", 3, 12))
+				op.After, op.Limit = "d/a", 2
+				s.op(2, 3, 4, op)
+			},
+			want: nil,
+		},
+		{
+			name: "list: gap in a subrange",
+			build: func(s *script) {
+				for i, name := range []string{"d/a", "d/b", "d/c", "d/d"} {
+					s.op(1, 1, 2, on(name, put(uint64(i+1), uint64(i+10))))
+				}
+				op := list(item("d/b", 2, 11), item("d/d", 4, 13))
+				op.After, op.Limit = "d/a", 2
+				s.op(2, 3, 4, op)
+			},
+			want: []string{KindLinearizable},
+		},
+		{
+			name: "list: keys changed while it ran",
+			build: func(s *script) {
+				s.op(1, 1, 9, on("d/a", put(1, 10)))
+				s.op(3, 1, 9, on("d/b", put(2, 11)))
+				s.op(2, 3, 4, list(item("d/b", 2, 11)))
+			},
+			want: nil,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newScript()
@@ -443,13 +635,13 @@ func TestGetManyResultOrder(t *testing.T) {
 		items []history.Item
 		want  bool
 	}{
-		"in order":        {[]string{"k", "l"}, []history.Item{k, l}, false},
-		"swapped":         {[]string{"k", "l"}, []history.Item{l, k}, true},
-		"duplicate":       {[]string{"k", "l"}, []history.Item{k, k}, true},
-		"one too many":    {[]string{"k"}, []history.Item{k, l}, true},
-		"one too few":     {[]string{"k", "l"}, []history.Item{k}, true},
-		"empty":           {[]string{"k", "l"}, nil, true},
-		"unrequested key": {[]string{"m"}, []history.Item{k}, true},
+		"in order":        {keys: []string{"k", "l"}, items: []history.Item{k, l}, want: false},
+		"swapped":         {keys: []string{"k", "l"}, items: []history.Item{l, k}, want: true},
+		"duplicate":       {keys: []string{"k", "l"}, items: []history.Item{k, k}, want: true},
+		"one too many":    {keys: []string{"k"}, items: []history.Item{k, l}, want: true},
+		"one too few":     {keys: []string{"k", "l"}, items: []history.Item{k}, want: true},
+		"empty":           {keys: []string{"k", "l"}, items: nil, want: true},
+		"unrequested key": {keys: []string{"m"}, items: []history.Item{k}, want: true},
 	} {
 		s := newScript()
 		s.op(1, 1, 2, put(1, 10))

@@ -106,7 +106,7 @@ var mutations = []struct {
 	kind   string
 	mutate func(rng *rand.Rand, s *script) bool
 }{
-	{"overwritten value", KindLinearizable, func(rng *rand.Rand, s *script) bool {
+	{name: "overwritten value", kind: KindLinearizable, mutate: func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			old, _ := replaced(s, get)
 			if old != nil {
@@ -115,7 +115,7 @@ var mutations = []struct {
 			return old != nil
 		})
 	}},
-	{"an acknowledged write is lost", KindLinearizable, func(rng *rand.Rand, s *script) bool {
+	{name: "an acknowledged write is lost", kind: KindLinearizable, mutate: func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
 				if store.Kind.Stores() && store.Outcome == history.OK && store.Key == get.Key &&
@@ -127,13 +127,13 @@ var mutations = []struct {
 			return false
 		})
 	}},
-	{"value never written", KindPhantom, func(rng *rand.Rand, s *script) bool {
+	{name: "value never written", kind: KindPhantom, mutate: func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			get.Got = 1 << 40
 			return true
 		})
 	}},
-	{"another key's value", KindPhantom, func(rng *rand.Rand, s *script) bool {
+	{name: "another key's value", kind: KindPhantom, mutate: func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
 				if store.Kind.Stores() && store.Outcome == history.OK && store.Key != get.Key && store.Return < get.Call {
@@ -144,7 +144,7 @@ var mutations = []struct {
 			return false
 		})
 	}},
-	{"a value before it was written", KindFuture, func(rng *rand.Rand, s *script) bool {
+	{name: "a value before it was written", kind: KindFuture, mutate: func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
 				if store.Kind.Stores() && store.Outcome == history.OK && store.Key == get.Key && store.Call > get.Return {
@@ -155,13 +155,13 @@ var mutations = []struct {
 			return false
 		})
 	}},
-	{"a torn value", KindTorn, func(rng *rand.Rand, s *script) bool {
+	{name: "a torn value", kind: KindTorn, mutate: func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			get.Corruption = "word 3 is another value's"
 			return true
 		})
 	}},
-	{"rejected write", KindAborted, func(rng *rand.Rand, s *script) bool {
+	{name: "rejected write", kind: KindAborted, mutate: func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
 				if store.Kind.Stores() && store.Value == get.Got {
@@ -172,7 +172,7 @@ var mutations = []struct {
 			return false
 		})
 	}},
-	{"one write, two versions", KindDuplicate, func(rng *rand.Rand, s *script) bool {
+	{name: "one write, two versions", kind: KindDuplicate, mutate: func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
 				if store.Outcome == history.OK && store.Kind.Stores() && store.Value == get.Got {

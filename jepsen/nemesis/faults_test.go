@@ -216,10 +216,10 @@ func TestStopRequiresReads(t *testing.T) {
 		reads  []map[string]uint64
 		seen   bool
 	}{
-		"one-sided reads succeed": {2, []map[string]uint64{shm}, true},
-		"one-sided reads fail":    {2, []map[string]uint64{shm, none}, false},
-		"tcp only":                {2, []map[string]uint64{tcp, none}, true},
-		"another node leads":      {3, []map[string]uint64{shm}, true},
+		"one-sided reads succeed": {leader: 2, reads: []map[string]uint64{shm}, seen: true},
+		"one-sided reads fail":    {leader: 2, reads: []map[string]uint64{shm, none}, seen: false},
+		"tcp only":                {leader: 2, reads: []map[string]uint64{tcp, none}, seen: true},
+		"another node leads":      {leader: 3, reads: []map[string]uint64{shm}, seen: true},
 	} {
 		r := &Runner{Env: e, Ctl: &fakeControl{leader: c.leader, reads: c.reads}}
 		f := history.Fault{}
@@ -294,8 +294,12 @@ func TestTransferIsSeen(t *testing.T) {
 			s    *fakeLeadership
 			seen bool
 		}{
-			"works": {&fakeLeadership{}, true}, "refused": {&fakeLeadership{refuse: errors.New("drained")},
-				false}, "nothing changes": {&fakeLeadership{idle: true}, false},
+			"works": {s: &fakeLeadership{}, seen: true},
+			"refused": {
+				s:    &fakeLeadership{refuse: errors.New("drained")},
+				seen: false,
+			},
+			"nothing changes": {s: &fakeLeadership{idle: true}, seen: false},
 		} {
 			c.s.leaders = [5]uint64{0, 1, 2, 3, 1}
 			f := runFault(t.Context(), t, &Runner{Env: e, Ctl: c.s}, Event{Kind: Transfer, For: 100 * time.Millisecond})
@@ -368,8 +372,10 @@ func TestCutIsSeen(t *testing.T) {
 				net  *fakeNetwork
 				seen bool
 			}{
-				"works": {&fakeNetwork{}, true}, "ineffective": {&fakeNetwork{ineffective: true}, false},
-				"quiet": {&fakeNetwork{quiet: true}, false}, "fails": {&fakeNetwork{fail: errors.New("nft")}, false},
+				"works":       {net: &fakeNetwork{}, seen: true},
+				"ineffective": {net: &fakeNetwork{ineffective: true}, seen: false},
+				"quiet":       {net: &fakeNetwork{quiet: true}, seen: false},
+				"fails":       {net: &fakeNetwork{fail: errors.New("nft")}, seen: false},
 			} {
 				w := c.net
 				f := runFault(t.Context(), t, &Runner{Env: e, net: w, Ctl: &fakeControl{leader: 3}}, Event{Kind: kind})

@@ -40,12 +40,12 @@ func TestQuiet(t *testing.T) {
 			took time.Duration
 			want bool
 		}{
-			{0, false},
-			{disruptPeriod - 1, false},
-			{disruptPeriod + 1, true},
-			{disruptPeriod + quietPeriod - 1, true},
-			{disruptPeriod + quietPeriod, false},
-			{moveTimeout, false},
+			{took: 0, want: false},
+			{took: disruptPeriod - 1, want: false},
+			{took: disruptPeriod + 1, want: true},
+			{took: disruptPeriod + quietPeriod - 1, want: true},
+			{took: disruptPeriod + quietPeriod, want: false},
+			{took: moveTimeout, want: false},
 		} {
 			require.Equal(t, c.want, quietAfter(c.took), "%v", c.took)
 		}

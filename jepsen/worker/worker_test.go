@@ -44,18 +44,22 @@ func TestClassify(t *testing.T) {
 		err         error
 		write, read history.Outcome
 	}{
-		{nil, history.OK, history.OK},
-		{fmt.Errorf("x: %w", client.ErrNotFound), history.Absent, history.Absent},
-		{&client.ConflictError{Current: 4}, history.Conflict, history.Fail},
-		{client.ErrUnavailable, history.Fail, history.Fail},
-		{client.ErrExhausted, history.Fail, history.Fail},
-		{client.ErrReadOnly, history.Fail, history.Fail},
-		{client.ErrOutcomeUnknown, history.Unknown, history.Fail},
-		{fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, client.ErrUnavailable), history.Unknown, history.Fail},
-		{context.DeadlineExceeded, history.Unknown, history.Fail},
-		{client.ErrClosed, history.Unknown, history.Fail},
-		{client.ErrCorrupt, history.Unknown, history.Fail},
-		{errors.New("anything else"), history.Unknown, history.Fail},
+		{err: nil, write: history.OK, read: history.OK},
+		{err: fmt.Errorf("x: %w", client.ErrNotFound), write: history.Absent, read: history.Absent},
+		{err: &client.ConflictError{Current: 4}, write: history.Conflict, read: history.Fail},
+		{err: client.ErrUnavailable, write: history.Fail, read: history.Fail},
+		{err: client.ErrExhausted, write: history.Fail, read: history.Fail},
+		{err: client.ErrReadOnly, write: history.Fail, read: history.Fail},
+		{err: client.ErrOutcomeUnknown, write: history.Unknown, read: history.Fail},
+		{
+			err:   fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, client.ErrUnavailable),
+			write: history.Unknown,
+			read:  history.Fail,
+		},
+		{err: context.DeadlineExceeded, write: history.Unknown, read: history.Fail},
+		{err: client.ErrClosed, write: history.Unknown, read: history.Fail},
+		{err: client.ErrCorrupt, write: history.Unknown, read: history.Fail},
+		{err: errors.New("anything else"), write: history.Unknown, read: history.Fail},
 	} {
 		require.Equal(t, c.write, Classify(history.Put, c.err), "%v", c.err)
 		require.Equal(t, c.read, Classify(history.Get, c.err), "%v", c.err)

@@ -70,7 +70,11 @@ func BenchmarkRead(b *testing.B) {
 	for _, size := range []struct {
 		name  string
 		bytes int
-	}{{"64B", 64}, {"1KiB", 1 << 10}, {"64KiB", 64 << 10}} {
+	}{
+		{name: "64B", bytes: 64},
+		{name: "1KiB", bytes: 1 << 10},
+		{name: "64KiB", bytes: 64 << 10},
+	} {
 		for _, goroutines := range []int{1, 2} {
 			b.Run(size.name+"/goroutines="+itoa(goroutines), func(b *testing.B) {
 				s := newPair(b, &Provider{})

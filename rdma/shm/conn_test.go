@@ -213,7 +213,13 @@ func TestBounds(t *testing.T) {
 	c := s.connect()
 	size := s.memory.Size()
 	for _, r := range []struct{ offset, n uint64 }{
-		{size, 8}, {size - 7, 8}, {1 << 63, 8}, {^uint64(0), 8}, {^uint64(0) - 7, 8}, {0, size + 8}, {size - 64, 128},
+		{offset: size, n: 8},
+		{offset: size - 7, n: 8},
+		{offset: 1 << 63, n: 8},
+		{offset: ^uint64(0), n: 8},
+		{offset: ^uint64(0) - 7, n: 8},
+		{offset: 0, n: size + 8},
+		{offset: size - 64, n: 128},
 	} {
 		b := benchBatch(
 			rdma.Read{Region: pairRegion, Offset: 0, Dst: make([]byte, 8)},

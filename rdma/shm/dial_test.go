@@ -143,62 +143,148 @@ func TestHostileHandshake(t *testing.T) {
 		want  error
 		text  string
 	}{
-		{"hangs up", func(server) error { return nil }, rdma.ErrConnLost, "hung up"},
-		{"noise", func(f server) error { return f.send([]byte("HTTP/1.1 400 Bad Request")) },
-			rdma.ErrHandshake, "not a kvd shm peer"},
-		{"too long", func(f server) error { return f.send(make([]byte, maxMessage+1)) }, rdma.ErrHandshake,
-			"more than 512 bytes"},
-		{"truncated", func(f server) error { return f.send(f.welcome()[:9], f.livenessPage(goodSeals), f.connPage(nil)) },
-			rdma.ErrHandshake, "truncated"},
-		{"no descriptors", func(f server) error { return f.send(f.welcome()) }, rdma.ErrHandshake, "0 file descriptors"},
-		{"one descriptor", func(f server) error { return f.send(f.welcome(), f.livenessPage(goodSeals)) },
-			rdma.ErrHandshake, "1 file descriptors"},
-		{"many descriptors", func(f server) error {
-			d := f.livenessPage(goodSeals)
-			return f.send(f.welcome(), d, d, d, d, d, d)
-		}, rdma.ErrHandshake, "more than"},
-		{"another version", func(f server) error {
-			w := f.welcome()
-			w[1]++
-			return f.send(w, f.livenessPage(goodSeals), f.connPage(nil))
-		}, rdma.ErrHandshake, "version 2, want 1"},
-		{"wrong proof", func(f server) error {
-			return f.send(welcome{tid: fakeTID}.encode(), f.livenessPage(goodSeals), f.connPage(nil))
-		}, rdma.ErrHandshake, "failed authentication"},
-		{"not sealed", func(f server) error { return f.send(f.welcome(), f.livenessPage(unix.F_SEAL_GROW), f.connPage(nil)) },
-			rdma.ErrHandshake, "seals"},
-		{"not a memfd", func(f server) error {
-			r, err := os.Open(os.DevNull)
-			if err != nil {
-				return err
-			}
-			defer func() { _ = r.Close() }()
-			return f.send(f.welcome(), f.livenessPage(goodSeals), int(r.Fd()))
-		}, rdma.ErrHandshake, "not a memfd"},
-		{"wrong size", func(f server) error {
-			return f.send(f.welcome(), f.livenessPage(goodSeals), f.file(3*os.Getpagesize(), goodSeals, nil))
-		}, rdma.ErrHandshake, "bytes, want"},
-		{"empty file", func(f server) error { return f.send(f.welcome(), f.file(0, goodSeals, nil), f.connPage(nil)) },
-			rdma.ErrHandshake, "0 bytes"},
-		{"another boot", func(f server) error {
-			return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offBoot, 99) }))
-		}, rdma.ErrHandshake, "boot id"},
-		{"another node", func(f server) error {
-			return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offNode, 99) }))
-		}, rdma.ErrHandshake, "node id"},
-		{"liveness page of another process", func(f server) error {
-			return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offProcess, 99) }))
-		}, rdma.ErrHandshake, "process"},
-		{"pages swapped", func(f server) error { return f.send(f.welcome(), f.connPage(nil), f.livenessPage(goodSeals)) },
-			rdma.ErrHandshake, "magic"},
-		{"zero thread ID", func(f server) error {
-			return f.send(welcome{proof: f.a.proof}.encode(), f.livenessPage(goodSeals), f.connPage(nil))
-		}, rdma.ErrHandshake, "thread id"},
-		{"refusal", func(f server) error { return f.send(refusal{code: refuseUID, text: "user 5 may not"}.encode()) },
-			rdma.ErrRevoked, "user 5 may not"},
-		{"refusal with invalid length", func(f server) error { return f.send([]byte{msgRefuse, 1, 0, 255, 255}) },
-			rdma.ErrHandshake, "refusal"},
-		{"empty message", func(f server) error { return f.send(nil) }, rdma.ErrConnLost, "hung up"},
+		{name: "hangs up", serve: func(server) error { return nil }, want: rdma.ErrConnLost, text: "hung up"},
+		{
+			name:  "noise",
+			serve: func(f server) error { return f.send([]byte("HTTP/1.1 400 Bad Request")) },
+			want:  rdma.ErrHandshake,
+			text:  "not a kvd shm peer",
+		},
+		{
+			name:  "too long",
+			serve: func(f server) error { return f.send(make([]byte, maxMessage+1)) },
+			want:  rdma.ErrHandshake,
+			text:  "more than 512 bytes",
+		},
+		{
+			name:  "truncated",
+			serve: func(f server) error { return f.send(f.welcome()[:9], f.livenessPage(goodSeals), f.connPage(nil)) },
+			want:  rdma.ErrHandshake,
+			text:  "truncated",
+		},
+		{
+			name:  "no descriptors",
+			serve: func(f server) error { return f.send(f.welcome()) },
+			want:  rdma.ErrHandshake,
+			text:  "0 file descriptors",
+		},
+		{
+			name:  "one descriptor",
+			serve: func(f server) error { return f.send(f.welcome(), f.livenessPage(goodSeals)) },
+			want:  rdma.ErrHandshake,
+			text:  "1 file descriptors",
+		},
+		{
+			name: "many descriptors",
+			serve: func(f server) error {
+				d := f.livenessPage(goodSeals)
+				return f.send(f.welcome(), d, d, d, d, d, d)
+			},
+			want: rdma.ErrHandshake,
+			text: "more than",
+		},
+		{
+			name: "another version",
+			serve: func(f server) error {
+				w := f.welcome()
+				w[1]++
+				return f.send(w, f.livenessPage(goodSeals), f.connPage(nil))
+			},
+			want: rdma.ErrHandshake,
+			text: "version 2, want 1",
+		},
+		{
+			name: "wrong proof",
+			serve: func(f server) error {
+				return f.send(welcome{tid: fakeTID}.encode(), f.livenessPage(goodSeals), f.connPage(nil))
+			},
+			want: rdma.ErrHandshake,
+			text: "failed authentication",
+		},
+		{
+			name:  "not sealed",
+			serve: func(f server) error { return f.send(f.welcome(), f.livenessPage(unix.F_SEAL_GROW), f.connPage(nil)) },
+			want:  rdma.ErrHandshake,
+			text:  "seals",
+		},
+		{
+			name: "not a memfd",
+			serve: func(f server) error {
+				r, err := os.Open(os.DevNull)
+				if err != nil {
+					return err
+				}
+				defer func() { _ = r.Close() }()
+				return f.send(f.welcome(), f.livenessPage(goodSeals), int(r.Fd()))
+			},
+			want: rdma.ErrHandshake,
+			text: "not a memfd",
+		},
+		{
+			name: "wrong size",
+			serve: func(f server) error {
+				return f.send(f.welcome(), f.livenessPage(goodSeals), f.file(3*os.Getpagesize(), goodSeals, nil))
+			},
+			want: rdma.ErrHandshake,
+			text: "bytes, want",
+		},
+		{
+			name:  "empty file",
+			serve: func(f server) error { return f.send(f.welcome(), f.file(0, goodSeals, nil), f.connPage(nil)) },
+			want:  rdma.ErrHandshake,
+			text:  "0 bytes",
+		},
+		{
+			name: "another boot",
+			serve: func(f server) error {
+				return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offBoot, 99) }))
+			},
+			want: rdma.ErrHandshake,
+			text: "boot id",
+		},
+		{
+			name: "another node",
+			serve: func(f server) error {
+				return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offNode, 99) }))
+			},
+			want: rdma.ErrHandshake,
+			text: "node id",
+		},
+		{
+			name: "liveness page of another process",
+			serve: func(f server) error {
+				return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offProcess, 99) }))
+			},
+			want: rdma.ErrHandshake,
+			text: "process",
+		},
+		{
+			name:  "pages swapped",
+			serve: func(f server) error { return f.send(f.welcome(), f.connPage(nil), f.livenessPage(goodSeals)) },
+			want:  rdma.ErrHandshake,
+			text:  "magic",
+		},
+		{
+			name: "zero thread ID",
+			serve: func(f server) error {
+				return f.send(welcome{proof: f.a.proof}.encode(), f.livenessPage(goodSeals), f.connPage(nil))
+			},
+			want: rdma.ErrHandshake,
+			text: "thread id",
+		},
+		{
+			name:  "refusal",
+			serve: func(f server) error { return f.send(refusal{code: refuseUID, text: "user 5 may not"}.encode()) },
+			want:  rdma.ErrRevoked,
+			text:  "user 5 may not",
+		},
+		{
+			name:  "refusal with invalid length",
+			serve: func(f server) error { return f.send([]byte{msgRefuse, 1, 0, 255, 255}) },
+			want:  rdma.ErrHandshake,
+			text:  "refusal",
+		},
+		{name: "empty message", serve: func(f server) error { return f.send(nil) }, want: rdma.ErrConnLost, text: "hung up"},
 	}
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
@@ -239,26 +325,59 @@ func TestHostileMessages(t *testing.T) {
 		serve func(*fakeServer) error
 		text  string
 	}{
-		{"unknown type", func(f *fakeServer) error { return f.send([]byte{200, 1, 2}) }, "unknown type 200"},
-		{"second welcome", func(f *fakeServer) error { return f.send(f.welcome()) }, "unknown type"},
-		{"truncated region response", func(f *fakeServer) error { return f.send(good[:5], f.file(size, goodSeals, nil)) },
-			"truncated"},
-		{"region without memory", func(f *fakeServer) error { return f.send(good) }, "0 file descriptors"},
-		{"unknown with memory", func(f *fakeServer) error {
-			return f.send(regionReply{id: id}.encode(), f.file(size, goodSeals, nil))
-		}, "1 file descriptors"},
-		{"unsolicited region", func(f *fakeServer) error {
-			return f.send(regionReply{id: id + 1, known: true, size: size}.encode(), f.file(size, goodSeals, nil))
-		}, "unsolicited"},
-		{"region not sealed", func(f *fakeServer) error { return f.send(good, f.file(size, 0, nil)) }, "seals"},
-		{"region smaller than declared", func(f *fakeServer) error { return f.send(good, f.file(size/2, goodSeals, nil)) },
-			"bytes, want"},
-		{"region of another size", func(f *fakeServer) error {
-			return f.send(regionReply{id: id, known: true, size: size * 2}.encode(), f.file(size*2, goodSeals, nil))
-		}, "bytes at the server"},
-		{"drop of an unmapped region", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()) },
-			"which this client has not mapped"},
-		{"truncated drop", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()[:4]) }, "truncated"},
+		{
+			name:  "unknown type",
+			serve: func(f *fakeServer) error { return f.send([]byte{200, 1, 2}) },
+			text:  "unknown type 200",
+		},
+		{name: "second welcome", serve: func(f *fakeServer) error { return f.send(f.welcome()) }, text: "unknown type"},
+		{
+			name:  "truncated region response",
+			serve: func(f *fakeServer) error { return f.send(good[:5], f.file(size, goodSeals, nil)) },
+			text:  "truncated",
+		},
+		{name: "region without memory", serve: func(f *fakeServer) error { return f.send(good) }, text: "0 file descriptors"},
+		{
+			name: "unknown with memory",
+			serve: func(f *fakeServer) error {
+				return f.send(regionReply{id: id}.encode(), f.file(size, goodSeals, nil))
+			},
+			text: "1 file descriptors",
+		},
+		{
+			name: "unsolicited region",
+			serve: func(f *fakeServer) error {
+				return f.send(regionReply{id: id + 1, known: true, size: size}.encode(), f.file(size, goodSeals, nil))
+			},
+			text: "unsolicited",
+		},
+		{
+			name:  "region not sealed",
+			serve: func(f *fakeServer) error { return f.send(good, f.file(size, 0, nil)) },
+			text:  "seals",
+		},
+		{
+			name:  "region smaller than declared",
+			serve: func(f *fakeServer) error { return f.send(good, f.file(size/2, goodSeals, nil)) },
+			text:  "bytes, want",
+		},
+		{
+			name: "region of another size",
+			serve: func(f *fakeServer) error {
+				return f.send(regionReply{id: id, known: true, size: size * 2}.encode(), f.file(size*2, goodSeals, nil))
+			},
+			text: "bytes at the server",
+		},
+		{
+			name:  "drop of an unmapped region",
+			serve: func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()) },
+			text:  "which this client has not mapped",
+		},
+		{
+			name:  "truncated drop",
+			serve: func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()[:4]) },
+			text:  "truncated",
+		},
 	}
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {

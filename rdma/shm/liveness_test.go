@@ -268,8 +268,14 @@ func newMemoryGroup(t *testing.T, limitBytes int) *memoryGroup {
 	limit := strconv.Itoa(limitBytes)
 	name := "kvd-shm-test-" + strconv.Itoa(os.Getpid())
 	for _, v := range []struct{ root, limit, swap, noSwap, events string }{
-		{"/sys/fs/cgroup", "memory.max", "memory.swap.max", "0", "memory.events"},
-		{"/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.memsw.limit_in_bytes", limit, "memory.oom_control"},
+		{root: "/sys/fs/cgroup", limit: "memory.max", swap: "memory.swap.max", noSwap: "0", events: "memory.events"},
+		{
+			root:   "/sys/fs/cgroup/memory",
+			limit:  "memory.limit_in_bytes",
+			swap:   "memory.memsw.limit_in_bytes",
+			noSwap: limit,
+			events: "memory.oom_control",
+		},
 	} {
 		dir := filepath.Join(v.root, name)
 		if os.Mkdir(dir, 0o755) != nil {

@@ -15,48 +15,59 @@ var messages = []struct {
 	sample    []byte
 	roundTrip func([]byte) ([]byte, error)
 }{
-	{"offer", offer{host: "boot/mnt:[1]/pid:[2]"}.encode(), func(b []byte) ([]byte, error) {
+	{name: "offer", sample: offer{host: "boot/mnt:[1]/pid:[2]"}.encode(), roundTrip: func(b []byte) ([]byte, error) {
 		m, err := decodeOffer(b)
 		return m.encode(), err
 	}},
-	{"answer", answer{
-		node:   1,
-		boot:   2,
-		token:  token{3},
-		proof:  [proofSize]byte{4},
-		path:   "/run/kvd/s",
-		host:   "h",
-		expiry: 5,
-	}.encode(),
-		func(b []byte) ([]byte, error) {
+	{
+		name: "answer",
+		sample: answer{
+			node:   1,
+			boot:   2,
+			token:  token{3},
+			proof:  [proofSize]byte{4},
+			path:   "/run/kvd/s",
+			host:   "h",
+			expiry: 5,
+		}.encode(),
+		roundTrip: func(b []byte) ([]byte, error) {
 			m, err := decodeAnswer(b)
 			return m.encode(), err
-		}},
-	{"attr", attr{id: 1, size: 2, boot: 3}.encode(), func(b []byte) ([]byte, error) {
+		},
+	},
+	{name: "attr", sample: attr{id: 1, size: 2, boot: 3}.encode(), roundTrip: func(b []byte) ([]byte, error) {
 		m, err := decodeAttr(b)
 		return m.encode(), err
 	}},
-	{"hello", hello{token: token{1, 2}}.encode(), func(b []byte) ([]byte, error) {
+	{name: "hello", sample: hello{token: token{1, 2}}.encode(), roundTrip: func(b []byte) ([]byte, error) {
 		m, err := decodeHello(b)
 		return m.encode(), err
 	}},
-	{"welcome", welcome{proof: [proofSize]byte{1}, tid: 7}.encode(), func(b []byte) ([]byte, error) {
-		m, err := decodeWelcome(b)
-		return m.encode(), err
-	}},
-	{"refusal", refusal{code: refuseToken, text: "no"}.encode(), func(b []byte) ([]byte, error) {
+	{
+		name:   "welcome",
+		sample: welcome{proof: [proofSize]byte{1}, tid: 7}.encode(),
+		roundTrip: func(b []byte) ([]byte, error) {
+			m, err := decodeWelcome(b)
+			return m.encode(), err
+		},
+	},
+	{name: "refusal", sample: refusal{code: refuseToken, text: "no"}.encode(), roundTrip: func(b []byte) ([]byte, error) {
 		m, err := decodeRefusal(b)
 		return m.encode(), err
 	}},
-	{"get region", encodeGetRegion(9), func(b []byte) ([]byte, error) {
+	{name: "get region", sample: encodeGetRegion(9), roundTrip: func(b []byte) ([]byte, error) {
 		id, err := decodeGetRegion(b)
 		return encodeGetRegion(id), err
 	}},
-	{"region", regionReply{id: 1, known: true, size: 4096}.encode(), func(b []byte) ([]byte, error) {
-		m, err := decodeRegionReply(b)
-		return m.encode(), err
-	}},
-	{"drop", drop{id: 1, count: 2}.encode(), func(b []byte) ([]byte, error) {
+	{
+		name:   "region",
+		sample: regionReply{id: 1, known: true, size: 4096}.encode(),
+		roundTrip: func(b []byte) ([]byte, error) {
+			m, err := decodeRegionReply(b)
+			return m.encode(), err
+		},
+	},
+	{name: "drop", sample: drop{id: 1, count: 2}.encode(), roundTrip: func(b []byte) ([]byte, error) {
 		m, err := decodeDrop(b)
 		return m.encode(), err
 	}},

@@ -370,8 +370,12 @@ func TestQueryMemory(t *testing.T) {
 		id             uint32
 		offset, length uint64
 	}{
-		{1, size - 56, 64}, {1, size + 8, 0}, {1, 1<<64 - 8, 64}, {1, 8, 1<<64 - 8},
-		{1, 4, 8}, {2, 0, 8},
+		{id: 1, offset: size - 56, length: 64},
+		{id: 1, offset: size + 8, length: 0},
+		{id: 1, offset: 1<<64 - 8, length: 64},
+		{id: 1, offset: 8, length: 1<<64 - 8},
+		{id: 1, offset: 4, length: 8},
+		{id: 2, offset: 0, length: 8},
 	} {
 		require.Nil(t, s.mem(bad.id, bad.offset, bad.length), "%+v", bad)
 	}

@@ -36,11 +36,11 @@ func TestValidate(t *testing.T) {
 func TestAdvertised(t *testing.T) {
 	at := func(ip string) net.Addr { return &net.TCPAddr{IP: net.ParseIP(ip), Port: 7000} }
 	for _, c := range []struct{ want, listening, expect string }{
-		{"", "127.0.0.1", "127.0.0.1:7000"},
-		{"kvd-1.example", "0.0.0.0", "kvd-1.example:7000"},
-		{"kvd-1.example:0", "0.0.0.0", "kvd-1.example:7000"},
-		{"kvd-1.example:9", "0.0.0.0", "kvd-1.example:9"},
-		{"::1", "::", "[::1]:7000"},
+		{want: "", listening: "127.0.0.1", expect: "127.0.0.1:7000"},
+		{want: "kvd-1.example", listening: "0.0.0.0", expect: "kvd-1.example:7000"},
+		{want: "kvd-1.example:0", listening: "0.0.0.0", expect: "kvd-1.example:7000"},
+		{want: "kvd-1.example:9", listening: "0.0.0.0", expect: "kvd-1.example:9"},
+		{want: "::1", listening: "::", expect: "[::1]:7000"},
 	} {
 		got, err := advertised(c.want, at(c.listening))
 		require.NoError(t, err)

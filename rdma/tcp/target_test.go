@@ -16,14 +16,14 @@ func TestLoopbackOnly(t *testing.T) {
 		addrs     []string
 		want      bool
 	}{
-		{"127.0.0.1:7000", []string{"127.0.0.1:7000"}, true},
-		{"[::1]:7000", []string{"[::1]:7000"}, true},
-		{"0.0.0.0:7000", []string{"127.0.0.1:7000"}, false},
-		{"[::]:7000", []string{"[::1]:7000"}, false},
-		{"10.0.0.1:7000", []string{"10.0.0.1:7000"}, false},
-		{"127.0.0.1:7000", []string{"10.0.0.1:7000"}, false}, // a forwarded port
-		{"127.0.0.1:7000", []string{"127.0.0.1:7000", "10.0.0.1:7000"}, false},
-		{"127.0.0.1:7000", []string{"kvd-1.example:7000"}, false},
+		{listening: "127.0.0.1:7000", addrs: []string{"127.0.0.1:7000"}, want: true},
+		{listening: "[::1]:7000", addrs: []string{"[::1]:7000"}, want: true},
+		{listening: "0.0.0.0:7000", addrs: []string{"127.0.0.1:7000"}, want: false},
+		{listening: "[::]:7000", addrs: []string{"[::1]:7000"}, want: false},
+		{listening: "10.0.0.1:7000", addrs: []string{"10.0.0.1:7000"}, want: false},
+		{listening: "127.0.0.1:7000", addrs: []string{"10.0.0.1:7000"}, want: false}, // a forwarded port
+		{listening: "127.0.0.1:7000", addrs: []string{"127.0.0.1:7000", "10.0.0.1:7000"}, want: false},
+		{listening: "127.0.0.1:7000", addrs: []string{"kvd-1.example:7000"}, want: false},
 	} {
 		require.Equal(t, c.want, loopbackOnly(c.listening, c.addrs), "%+v", c)
 	}
@@ -45,9 +45,9 @@ func TestConfidential(t *testing.T) {
 		p    Provider
 		want bool
 	}{
-		{Provider{}, true},
-		{Provider{AdvertiseAddr: "192.0.2.1"}, false},
-		{Provider{AdvertiseAddr: "192.0.2.1", ServerTLS: server}, true},
+		{p: Provider{}, want: true},
+		{p: Provider{AdvertiseAddr: "192.0.2.1"}, want: false},
+		{p: Provider{AdvertiseAddr: "192.0.2.1", ServerTLS: server}, want: true},
 	} {
 		r := newUnconnected(t, c.p, 4096)
 		require.Equal(t, c.want, r.target.Confidential(), "%+v", c.p.AdvertiseAddr)

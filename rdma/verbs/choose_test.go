@@ -27,21 +27,21 @@ func TestGIDRank(t *testing.T) {
 		link ibv.LinkLayer
 		want int
 	}{
-		{"RoCE v2 IPv4", entry(1, v2, "::ffff:10.0.0.1"), ibv.LinkEthernet, 1},
-		{"RoCE v2 global IPv6", entry(1, v2, "2001:db8::1"), ibv.LinkEthernet, 1},
-		{"RoCE v2 private IPv6", entry(1, v2, "fd00::1"), ibv.LinkEthernet, 1},
-		{"RoCE v2 link-local IPv6", entry(1, v2, "fe80::1"), ibv.LinkEthernet, 2},
-		{"RoCE v2 link-local IPv4", entry(1, v2, "::ffff:169.254.3.4"), ibv.LinkEthernet, 2},
-		{"RoCE v1 IPv4", entry(1, v1, "::ffff:10.0.0.1"), ibv.LinkEthernet, 3},
-		{"RoCE v1 link-local", entry(1, v1, "fe80::1"), ibv.LinkEthernet, 4},
-		{"type unknown", entry(1, unknown, "::ffff:10.0.0.1"), ibv.LinkEthernet, 5},
-		{"loopback", entry(1, v2, "::ffff:127.0.0.1"), ibv.LinkEthernet, 6},
-		{"loopback IPv6", entry(1, v2, "::1"), ibv.LinkEthernet, 6},
-		{"zero", entry(1, v2, "::"), ibv.LinkEthernet, 0},
-		{"zero IPv4", entry(1, v2, "::ffff:0.0.0.0"), ibv.LinkEthernet, 0},
-		{"multicast", entry(1, v2, "ff02::1"), ibv.LinkEthernet, 0},
-		{"InfiniBand", entry(0, ib, "fe80::2:c903:0:1"), ibv.LinkInfiniBand, 1},
-		{"InfiniBand zero", entry(0, ib, "::"), ibv.LinkInfiniBand, 0},
+		{name: "RoCE v2 IPv4", e: entry(1, v2, "::ffff:10.0.0.1"), link: ibv.LinkEthernet, want: 1},
+		{name: "RoCE v2 global IPv6", e: entry(1, v2, "2001:db8::1"), link: ibv.LinkEthernet, want: 1},
+		{name: "RoCE v2 private IPv6", e: entry(1, v2, "fd00::1"), link: ibv.LinkEthernet, want: 1},
+		{name: "RoCE v2 link-local IPv6", e: entry(1, v2, "fe80::1"), link: ibv.LinkEthernet, want: 2},
+		{name: "RoCE v2 link-local IPv4", e: entry(1, v2, "::ffff:169.254.3.4"), link: ibv.LinkEthernet, want: 2},
+		{name: "RoCE v1 IPv4", e: entry(1, v1, "::ffff:10.0.0.1"), link: ibv.LinkEthernet, want: 3},
+		{name: "RoCE v1 link-local", e: entry(1, v1, "fe80::1"), link: ibv.LinkEthernet, want: 4},
+		{name: "type unknown", e: entry(1, unknown, "::ffff:10.0.0.1"), link: ibv.LinkEthernet, want: 5},
+		{name: "loopback", e: entry(1, v2, "::ffff:127.0.0.1"), link: ibv.LinkEthernet, want: 6},
+		{name: "loopback IPv6", e: entry(1, v2, "::1"), link: ibv.LinkEthernet, want: 6},
+		{name: "zero", e: entry(1, v2, "::"), link: ibv.LinkEthernet, want: 0},
+		{name: "zero IPv4", e: entry(1, v2, "::ffff:0.0.0.0"), link: ibv.LinkEthernet, want: 0},
+		{name: "multicast", e: entry(1, v2, "ff02::1"), link: ibv.LinkEthernet, want: 0},
+		{name: "InfiniBand", e: entry(0, ib, "fe80::2:c903:0:1"), link: ibv.LinkInfiniBand, want: 1},
+		{name: "InfiniBand zero", e: entry(0, ib, "::"), link: ibv.LinkInfiniBand, want: 0},
 	} {
 		got, why := gidRank(c.e, c.link)
 		require.Equal(t, c.want, got, c.name)
@@ -274,13 +274,13 @@ func TestPKeyIndex(t *testing.T) {
 		index int
 		ok    bool
 	}{
-		{0, 0, true},
-		{0xffff, 0, true},
-		{0x7fff, 0, true},
-		{0x8005, 2, true},
-		{0x0005, 2, true},
-		{0x8006, -1, false},
-		{0x8000, -1, false},
+		{want: 0, index: 0, ok: true},
+		{want: 0xffff, index: 0, ok: true},
+		{want: 0x7fff, index: 0, ok: true},
+		{want: 0x8005, index: 2, ok: true},
+		{want: 0x0005, index: 2, ok: true},
+		{want: 0x8006, index: -1, ok: false},
+		{want: 0x8000, index: -1, ok: false},
 	} {
 		i, ok := pkeyIndex(table, c.want)
 		require.Equal(t, c.ok, ok, "%#x", c.want)

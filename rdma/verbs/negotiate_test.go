@@ -13,7 +13,12 @@ func TestNegotiateLesser(t *testing.T) {
 	require.Equal(t, ibv.MTU512, lesserMTU(ibv.MTU4096, ibv.MTU1024, 512))
 	require.Equal(t, ibv.MTU1024, lesserMTU(ibv.MTU4096, ibv.MTU1024, 4096))
 	for _, c := range []struct{ initiator, target, limit, want int }{
-		{16, 128, 0, 16}, {128, 16, 0, 16}, {128, 128, 8, 8}, {0, 16, 0, 1}, {1000, 1000, 0, 255}, {4, 4, 16, 4},
+		{initiator: 16, target: 128, limit: 0, want: 16},
+		{initiator: 128, target: 16, limit: 0, want: 16},
+		{initiator: 128, target: 128, limit: 8, want: 8},
+		{initiator: 0, target: 16, limit: 0, want: 1},
+		{initiator: 1000, target: 1000, limit: 0, want: 255},
+		{initiator: 4, target: 4, limit: 16, want: 4},
 	} {
 		require.Equal(t, c.want, readDepth(c.initiator, c.target, c.limit), "%+v", c)
 	}

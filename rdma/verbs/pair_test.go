@@ -74,15 +74,15 @@ func TestPairPortsAddressingSchemes(t *testing.T) {
 		// subnetPerRail means that the addresses identify the rails even if the PCI order does not.
 		subnetPerRail bool
 	}{
-		{"10.rail.0.host/24", roce("10.%[3]d.0.%[2]d/24"), true},
-		{"10.rail.0.host/8", roce("10.%[3]d.0.%[2]d/8"), false},
-		{"10.rail.host.0/31", roce("10.%[3]d.%[2]d.0/31"), false},
-		{"10.0.host.rail/16", roce("10.0.%[2]d.%[3]d/16"), false},
-		{"10.0.host.rail/24", roce("10.0.%[2]d.%[3]d/24"), false},
-		{"10.pod.rail.host/24", roce("10.%[1]d.%[3]d.%[2]d/24"), false},
-		{"IPv6 prefix per rail", roce("fd00:%[3]d::%[2]d/64"), true},
-		{"InfiniBand", infiniBand("fe80::%[2]x:%[3]x/64"), false},
-		{"InfiniBand subnet per rail", infiniBand("fec0:0:0:%[1]d::%[2]x:%[3]x/64"), true},
+		{name: "10.rail.0.host/24", address: roce("10.%[3]d.0.%[2]d/24"), subnetPerRail: true},
+		{name: "10.rail.0.host/8", address: roce("10.%[3]d.0.%[2]d/8"), subnetPerRail: false},
+		{name: "10.rail.host.0/31", address: roce("10.%[3]d.%[2]d.0/31"), subnetPerRail: false},
+		{name: "10.0.host.rail/16", address: roce("10.0.%[2]d.%[3]d/16"), subnetPerRail: false},
+		{name: "10.0.host.rail/24", address: roce("10.0.%[2]d.%[3]d/24"), subnetPerRail: false},
+		{name: "10.pod.rail.host/24", address: roce("10.%[1]d.%[3]d.%[2]d/24"), subnetPerRail: false},
+		{name: "IPv6 prefix per rail", address: roce("fd00:%[3]d::%[2]d/64"), subnetPerRail: true},
+		{name: "InfiniBand", address: infiniBand("fe80::%[2]x:%[3]x/64"), subnetPerRail: false},
+		{name: "InfiniBand subnet per rail", address: infiniBand("fec0:0:0:%[1]d::%[2]x:%[3]x/64"), subnetPerRail: true},
 	}
 	const rails = 8
 	variants := map[string]func(client, node []portInfo) (c, n []portInfo){
@@ -161,14 +161,26 @@ func TestPairPorts(t *testing.T) {
 		want         []string
 		spares       int
 	}{
-		{"node only on the storage network", []portInfo{a, storage, b}, []portInfo{storage}, []string{"storage"}, 2},
-		{"node with fewer ports", []portInfo{a, b}, []portInfo{x}, []string{"a-x"}, 1},
-		{"degraded link", []portInfo{a, b}, []portInfo{slowX, y}, []string{"b-y"}, 3},
-		{"nothing in common but the link type", []portInfo{a, b}, []portInfo{storage}, nil, 2},
-		{"other link type", []portInfo{infiniBand}, []portInfo{a}, nil, 0},
-		{"other connection method", []portInfo{iwarp}, []portInfo{a}, nil, 0},
-		{"rdma_cm needs no GID", []portInfo{iwarp}, []portInfo{iwarp}, []string{"iwarp"}, 0},
-		{"no ports", nil, nil, nil, 0},
+		{
+			name:   "node only on the storage network",
+			client: []portInfo{a, storage, b},
+			node:   []portInfo{storage},
+			want:   []string{"storage"},
+			spares: 2,
+		},
+		{name: "node with fewer ports", client: []portInfo{a, b}, node: []portInfo{x}, want: []string{"a-x"}, spares: 1},
+		{name: "degraded link", client: []portInfo{a, b}, node: []portInfo{slowX, y}, want: []string{"b-y"}, spares: 3},
+		{name: "nothing in common but the link type", client: []portInfo{a, b}, node: []portInfo{storage}, spares: 2},
+		{name: "other link type", client: []portInfo{infiniBand}, node: []portInfo{a}, spares: 0},
+		{name: "other connection method", client: []portInfo{iwarp}, node: []portInfo{a}, spares: 0},
+		{
+			name:   "rdma_cm needs no GID",
+			client: []portInfo{iwarp},
+			node:   []portInfo{iwarp},
+			want:   []string{"iwarp"},
+			spares: 0,
+		},
+		{name: "no ports", spares: 0},
 	} {
 		require.Equal(t, c.want, regularPairs(c.client, c.node, inOrder), c.name)
 		require.Len(t, pairPorts(c.client, c.node, inOrder), len(c.want)+c.spares, c.name)
@@ -183,12 +195,22 @@ func TestGIDPairs(t *testing.T) {
 		client, node []wireGID
 		want         []gidPair
 	}{
-		{"the node's preference wins", []wireGID{local, a}, []wireGID{far, local}, []gidPair{{a, far}, {local, local}}},
-		{"same subnet first", []wireGID{a}, []wireGID{far, b}, []gidPair{{a, b}, {a, far}}},
-		{"no family in common", []wireGID{a}, []wireGID{v2("2001:db8::1/64")}, nil},
-		{"no version in common", []wireGID{a}, []wireGID{v1("10.0.0.2/24")}, nil},
-		{"link-local does not pair with global", []wireGID{local}, []wireGID{v2("2001:db8::1/64")}, nil},
-		{"bounded", []wireGID{a, a, a}, []wireGID{b, b}, slices.Repeat([]gidPair{{a, b}}, maxGIDChoices)},
+		{
+			name:   "the node's preference wins",
+			client: []wireGID{local, a},
+			node:   []wireGID{far, local},
+			want:   []gidPair{{a, far}, {local, local}},
+		},
+		{name: "same subnet first", client: []wireGID{a}, node: []wireGID{far, b}, want: []gidPair{{a, b}, {a, far}}},
+		{name: "no family in common", client: []wireGID{a}, node: []wireGID{v2("2001:db8::1/64")}},
+		{name: "no version in common", client: []wireGID{a}, node: []wireGID{v1("10.0.0.2/24")}},
+		{name: "link-local does not pair with global", client: []wireGID{local}, node: []wireGID{v2("2001:db8::1/64")}},
+		{
+			name:   "bounded",
+			client: []wireGID{a, a, a},
+			node:   []wireGID{b, b},
+			want:   slices.Repeat([]gidPair{{a, b}}, maxGIDChoices),
+		},
 	} {
 		require.Equal(t, c.want, gidPairs(c.client, c.node), c.name)
 	}
@@ -206,15 +228,45 @@ func TestNextPair(t *testing.T) {
 		available []int
 		want      int
 	}{
-		{"best first", []pathState{{}, {}, {}, {}}, []int{0, 1, 2, 3}, 0},
-		{"failed last", []pathState{unreachable, {}, {}, {}}, []int{0, 1, 2, 3}, 1},
-		{"no spares while the regular pairs work", []pathState{{}, {}, {}, {}}, []int{2, 3}, -1},
-		{"no spares because the node is busy", []pathState{busy, busy, {}, {}}, []int{0, 1, 2, 3}, 0},
-		{"another partner for a stranded port", []pathState{unreachable, {}, {}, {}}, []int{2, 3}, 2},
-		{"the regular partner gets another chance first", []pathState{unreachable, {}, {}, {}}, []int{0, 2, 3}, 0},
-		{"unless another is known to work", []pathState{unreachable, {}, {worked: true}, {}}, []int{0, 2, 3}, 2},
-		{"only for that port", []pathState{unreachable, {}, {}, {}}, []int{3}, -1},
-		{"any spare as a last resort", []pathState{unreachable, unreachable, {}, {}}, []int{3}, 3},
+		{name: "best first", states: []pathState{{}, {}, {}, {}}, available: []int{0, 1, 2, 3}, want: 0},
+		{name: "failed last", states: []pathState{unreachable, {}, {}, {}}, available: []int{0, 1, 2, 3}, want: 1},
+		{
+			name:      "no spares while the regular pairs work",
+			states:    []pathState{{}, {}, {}, {}},
+			available: []int{2, 3},
+			want:      -1,
+		},
+		{
+			name:      "no spares because the node is busy",
+			states:    []pathState{busy, busy, {}, {}},
+			available: []int{0, 1, 2, 3},
+			want:      0,
+		},
+		{
+			name:      "another partner for a stranded port",
+			states:    []pathState{unreachable, {}, {}, {}},
+			available: []int{2, 3},
+			want:      2,
+		},
+		{
+			name:      "the regular partner gets another chance first",
+			states:    []pathState{unreachable, {}, {}, {}},
+			available: []int{0, 2, 3},
+			want:      0,
+		},
+		{
+			name:      "unless another is known to work",
+			states:    []pathState{unreachable, {}, {worked: true}, {}},
+			available: []int{0, 2, 3},
+			want:      2,
+		},
+		{name: "only for that port", states: []pathState{unreachable, {}, {}, {}}, available: []int{3}, want: -1},
+		{
+			name:      "any spare as a last resort",
+			states:    []pathState{unreachable, unreachable, {}, {}},
+			available: []int{3},
+			want:      3,
+		},
 	} {
 		require.Equal(t, c.want, nextPair(pairs, c.states, func(i int) bool { return slices.Contains(c.available, i) }),
 			c.name)

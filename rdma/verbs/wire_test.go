@@ -105,28 +105,54 @@ func TestWireInvalidMessages(t *testing.T) {
 		err  error
 		want string
 	}{
-		{"version", second(decodeOffer(version(someOffer().encode(), offerMagic))), "protocol version 3, want 2"},
-		{"version of an answer",
-			second(decodeAnswer(version(someAnswer().encode(), answerMagic))), "protocol version 3, want 2"},
-		{"version of an attr", second(decodeAttr(version(someAttr().encode(), attrMagic))), "protocol version 3, want 2"},
-		{"queue pair number", second(decodeRailOffer(offerWith(func(s *railOffer) {
-			s.qpn = 1 << 24
-		}))), "must each fit in 24 bits"},
-		{"packet number", second(decodeRailOffer(offerWith(func(s *railOffer) {
-			s.psn = 1 << 24
-		}))), "must each fit in 24 bits"},
-		{"MTU", second(decodeRailOffer(offerWith(func(s *railOffer) { s.mtu = 6 }))), "path MTU code 6"},
-		{"depth", second(decodeRailOffer(offerWith(func(s *railOffer) { s.depth = 0 }))), "READ depth 0"},
-		{"extra too long", second(decodeRailOffer(offerWith(func(s *railOffer) {
-			s.extra = make([]byte, maxExtra+1)
-		}))), "65 bytes, want at most 64"},
-		{"slot", second(decodeRailOffer(offerWith(func(s *railOffer) { s.slot = maxRails }))), "slot 8"},
-		{"too many ports",
-			second(decodeAnswer(answer{ports: make([]portInfo, maxPorts+1)}.encode())), "65 ports, want at most 64"},
-		{"too many GIDs", second(decodeAnswer(manyGIDs.encode())), "5 GIDs, want at most 4"},
-		{"address that wraps", second(decodeAttr(attr{addr: ^uint64(0), length: 2}.encode())), "overflows"},
-		{"trailing bytes", second(decodeAttr(append(someAttr().encode(), 0))), "1 trailing bytes"},
-		{"another provider", second(decodeOffer([]byte("kvdshm-o and more"))), "bad magic"},
+		{
+			name: "version",
+			err:  second(decodeOffer(version(someOffer().encode(), offerMagic))),
+			want: "protocol version 3, want 2",
+		},
+		{
+			name: "version of an answer",
+			err:  second(decodeAnswer(version(someAnswer().encode(), answerMagic))),
+			want: "protocol version 3, want 2",
+		},
+		{
+			name: "version of an attr",
+			err:  second(decodeAttr(version(someAttr().encode(), attrMagic))),
+			want: "protocol version 3, want 2",
+		},
+		{
+			name: "queue pair number",
+			err: second(decodeRailOffer(offerWith(func(s *railOffer) {
+				s.qpn = 1 << 24
+			}))),
+			want: "must each fit in 24 bits",
+		},
+		{
+			name: "packet number",
+			err: second(decodeRailOffer(offerWith(func(s *railOffer) {
+				s.psn = 1 << 24
+			}))),
+			want: "must each fit in 24 bits",
+		},
+		{name: "MTU", err: second(decodeRailOffer(offerWith(func(s *railOffer) { s.mtu = 6 }))), want: "path MTU code 6"},
+		{name: "depth", err: second(decodeRailOffer(offerWith(func(s *railOffer) { s.depth = 0 }))), want: "READ depth 0"},
+		{
+			name: "extra too long",
+			err: second(decodeRailOffer(offerWith(func(s *railOffer) {
+				s.extra = make([]byte, maxExtra+1)
+			}))),
+			want: "65 bytes, want at most 64",
+		},
+		{name: "slot", err: second(decodeRailOffer(offerWith(func(s *railOffer) { s.slot = maxRails }))), want: "slot 8"},
+		{
+			name: "too many ports",
+			err:  second(decodeAnswer(answer{ports: make([]portInfo, maxPorts+1)}.encode())),
+			want: "65 ports, want at most 64",
+		},
+		{name: "too many GIDs", err: second(decodeAnswer(manyGIDs.encode())), want: "5 GIDs, want at most 4"},
+		{name: "address that wraps", err: second(decodeAttr(attr{addr: ^uint64(0), length: 2}.encode())), want: "overflows"},
+		{name: "trailing bytes", err: second(decodeAttr(append(someAttr().encode(), 0))), want: "1 trailing bytes"},
+		{name: "another provider", err: second(decodeOffer([]byte("kvdshm-o and more"))), want: "bad magic"},
 	} {
 		require.ErrorIs(t, c.err, rdma.ErrHandshake, c.name)
 		require.ErrorContains(t, c.err, c.want, c.name)

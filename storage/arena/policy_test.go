@@ -94,7 +94,10 @@ func (w *dataset) epochs(n int) (ratio float64) {
 
 // forSizes runs f with small samples and with ImageNet-sized ones. Both span many size classes.
 func forSizes(t *testing.T, f func(t *testing.T, r *fixture, limit, size int)) {
-	for _, tc := range []struct{ limit, size int }{{8 << 20, 4 << 10}, {128 << 20, 110 << 10}} {
+	for _, tc := range []struct{ limit, size int }{
+		{limit: 8 << 20, size: 4 << 10},
+		{limit: 128 << 20, size: 110 << 10},
+	} {
 		t.Run(fmt.Sprintf("%dKiB", tc.size>>10), func(t *testing.T) {
 			if tc.limit > 8<<20 {
 				testutil.Slow(t)

@@ -205,12 +205,12 @@ func TestFormat(t *testing.T) {
 		is       error
 		contains string
 	}{
-		{"kvd-engine 99\n", ErrFormat, "format 99"},
-		{"kvd-engine", ErrCorrupt, "data/FORMAT"},
-		{"kvd-engine 7\nkvd-engine 3\n", ErrCorrupt, "data/FORMAT"},
-		{"", ErrCorrupt, "data/FORMAT"},
-		{"kvd-engine 3\n", ErrFormat, "format 3"},
-		{"kvd-engine 4\n", nil, ""},
+		{text: "kvd-engine 99\n", is: ErrFormat, contains: "format 99"},
+		{text: "kvd-engine", is: ErrCorrupt, contains: "data/FORMAT"},
+		{text: "kvd-engine 7\nkvd-engine 3\n", is: ErrCorrupt, contains: "data/FORMAT"},
+		{text: "", is: ErrCorrupt, contains: "data/FORMAT"},
+		{text: "kvd-engine 3\n", is: ErrFormat, contains: "format 3"},
+		{text: "kvd-engine 4\n", is: nil, contains: ""},
 	} {
 		write(c.text)
 		e, err := Open(testConfig(mem))

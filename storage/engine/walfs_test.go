@@ -34,7 +34,11 @@ func TestSegmentsAreNotPreparedOnAFullDisk(t *testing.T) {
 	for _, c := range []struct {
 		free uint64
 		want bool
-	}{{minFreeSegments * 64 << 10, true}, {minFreeSegments*64<<10 - 1, false}, {0, false}} {
+	}{
+		{free: minFreeSegments * 64 << 10, want: true},
+		{free: minFreeSegments*64<<10 - 1, want: false},
+		{free: 0, want: false},
+	} {
 		d := &smallDisk{FS: memfs.New(), free: c.free}
 		e := open(t, testConfig(d)) // segments of 64 KiB
 		require.Equal(t, c.want, d.prepared.Load() > 0, "%d bytes are free", c.free)

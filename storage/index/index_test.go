@@ -182,9 +182,9 @@ func TestSkippedNames(t *testing.T) {
 		count int64
 		first Entry
 	}{
-		{v, 2, early},
-		{v.After(objects[101].Key), 1, late},
-		{v.After(objects[101].Key).Before(late.Name()), 0, Entry{}},
+		{view: v, count: 2, first: early},
+		{view: v.After(objects[101].Key), count: 1, first: late},
+		{view: v.After(objects[101].Key).Before(late.Name()), count: 0, first: Entry{}},
 	} {
 		array, err := test.view.Array(t.Context())
 		require.NoError(t, err)

@@ -37,11 +37,11 @@ func readPart(headFrom, sumsFrom, blockFrom []byte, valueLen, off int) bool {
 func TestBlockRange(t *testing.T) {
 	const size = 2*BlockSize + 5
 	for _, c := range []struct{ off, n, start, end int }{
-		{0, 1, 0, BlockSize},
-		{0, BlockSize, 0, BlockSize},
-		{BlockSize - 1, 2, 0, 2 * BlockSize},
-		{BlockSize, 1, BlockSize, 2 * BlockSize},
-		{size - 1, 1, 2 * BlockSize, size},
+		{off: 0, n: 1, start: 0, end: BlockSize},
+		{off: 0, n: BlockSize, start: 0, end: BlockSize},
+		{off: BlockSize - 1, n: 2, start: 0, end: 2 * BlockSize},
+		{off: BlockSize, n: 1, start: BlockSize, end: 2 * BlockSize},
+		{off: size - 1, n: 1, start: 2 * BlockSize, end: size},
 	} {
 		start, end := BlockRange(size, c.off, c.n)
 		require.Equal(t, [2]int{c.start, c.end}, [2]int{start, end}, "%+v", c)

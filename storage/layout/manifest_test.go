@@ -43,8 +43,12 @@ func TestLargestValues(t *testing.T) {
 		lastID     ValueID
 		uploadSize int64
 	}{
-		{Manifest{ID: ValueID{2}, Size: MaxWriteBackSize, ChunkSize: ChunkSize}, ValueID{2}, MaxWriteBackSize},
-		{Compose(ValueID{3}, parts), parts[MaxParts-1].ID, MaxPartSize},
+		{
+			manifest:   Manifest{ID: ValueID{2}, Size: MaxWriteBackSize, ChunkSize: ChunkSize},
+			lastID:     ValueID{2},
+			uploadSize: MaxWriteBackSize,
+		},
+		{manifest: Compose(ValueID{3}, parts), lastID: parts[MaxParts-1].ID, uploadSize: MaxPartSize},
 	} {
 		m, err := DecodeManifest(c.manifest.Encode())
 		require.NoError(t, err)

@@ -15,15 +15,15 @@ func TestDirKeepsModes(t *testing.T) {
 		name                   string
 		replaced, source, want fs.FileMode // zero if there is no such file
 	}{
-		{"private", 0o600, 0, 0o600},
-		{"shared", 0o666, 0, 0o666},
-		{"read-only", 0o400, 0, 0o400},
-		{"set-user-ID", 0o755 | fs.ModeSetuid, 0, 0o755},
-		{"copy", 0, 0o750, 0o750},
-		{"temporary over private", 0o600, 0o644, 0o600},
-		{"temporary over shared", 0o664, 0o644, 0o664},
-		{"private over public", 0o644, 0o600, 0o600},
-		{"script over file", 0o644, 0o755, 0o755},
+		{name: "private", replaced: 0o600, source: 0, want: 0o600},
+		{name: "shared", replaced: 0o666, source: 0, want: 0o666},
+		{name: "read-only", replaced: 0o400, source: 0, want: 0o400},
+		{name: "set-user-ID", replaced: 0o755 | fs.ModeSetuid, source: 0, want: 0o755},
+		{name: "copy", replaced: 0, source: 0o750, want: 0o750},
+		{name: "temporary over private", replaced: 0o600, source: 0o644, want: 0o600},
+		{name: "temporary over shared", replaced: 0o664, source: 0o644, want: 0o664},
+		{name: "private over public", replaced: 0o644, source: 0o600, want: 0o600},
+		{name: "script over file", replaced: 0o644, source: 0o755, want: 0o755},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			o, dir := tree(t, "mounted")

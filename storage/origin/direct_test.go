@@ -55,9 +55,14 @@ func TestDirectTimeoutCountsFromProgress(t *testing.T) {
 		took time.Duration
 		want error
 	}{
-		{"slow", slowSink{pause: 4 * time.Second}, 40 * time.Second, nil},
-		{"hung", slowSink{pause: time.Hour}, timeout, ErrUncertain},
-		{"takes the bytes and fails", slowSink{err: Answered(ErrUnavailable)}, timeout, context.DeadlineExceeded},
+		{name: "slow", sink: slowSink{pause: 4 * time.Second}, took: 40 * time.Second},
+		{name: "hung", sink: slowSink{pause: time.Hour}, took: timeout, want: ErrUncertain},
+		{
+			name: "takes the bytes and fails",
+			sink: slowSink{err: Answered(ErrUnavailable)},
+			took: timeout,
+			want: context.DeadlineExceeded,
+		},
 	} {
 		testutil.Bubble(t, func(t *testing.T) {
 			var changed []string

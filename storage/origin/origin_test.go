@@ -190,16 +190,16 @@ func TestFileErrors(t *testing.T) {
 		errno        unix.Errno
 		file, origin error // the class if one file, or the origin's directory, has the error
 	}{
-		{unix.ENOENT, ErrNotFound, ErrUnavailable},
-		{unix.ENOTDIR, ErrNotFound, ErrUnavailable},
-		{unix.EACCES, ErrDenied, ErrUnavailable},
-		{unix.EPERM, ErrDenied, ErrUnavailable},
-		{unix.EIO, ErrUnavailable, ErrUnavailable},
-		{unix.ESTALE, ErrUnavailable, ErrUnavailable},
-		{unix.ENOTCONN, ErrUnavailable, ErrUnavailable},
-		{unix.ETIMEDOUT, ErrUnavailable, ErrUnavailable},
-		{unix.EMFILE, ErrUnavailable, ErrUnavailable},
-		{unix.ENOMEM, ErrUnavailable, ErrUnavailable},
+		{errno: unix.ENOENT, file: ErrNotFound, origin: ErrUnavailable},
+		{errno: unix.ENOTDIR, file: ErrNotFound, origin: ErrUnavailable},
+		{errno: unix.EACCES, file: ErrDenied, origin: ErrUnavailable},
+		{errno: unix.EPERM, file: ErrDenied, origin: ErrUnavailable},
+		{errno: unix.EIO, file: ErrUnavailable, origin: ErrUnavailable},
+		{errno: unix.ESTALE, file: ErrUnavailable, origin: ErrUnavailable},
+		{errno: unix.ENOTCONN, file: ErrUnavailable, origin: ErrUnavailable},
+		{errno: unix.ETIMEDOUT, file: ErrUnavailable, origin: ErrUnavailable},
+		{errno: unix.EMFILE, file: ErrUnavailable, origin: ErrUnavailable},
+		{errno: unix.ENOMEM, file: ErrUnavailable, origin: ErrUnavailable},
 	} {
 		err := classifyFileError(&fs.PathError{Err: test.errno})
 		require.ErrorIs(t, classifier.Classify(err), test.file, test.errno)

@@ -12,12 +12,12 @@ func TestSucceeds(t *testing.T) {
 		next *SessionOpened
 		want bool
 	}{
-		"same":                 {&SessionOpened{HashSeed: 1, Generation: 2, ClusterCreatedUnixMs: 100}, false},
-		"created later":        {&SessionOpened{HashSeed: 1, Generation: 2, ClusterCreatedUnixMs: 101}, true},
-		"later, clock behind":  {&SessionOpened{HashSeed: 1, Generation: 3, ClusterCreatedUnixMs: 99}, true},
-		"earlier, clock ahead": {&SessionOpened{HashSeed: 1, Generation: 1, ClusterCreatedUnixMs: 101}, false},
-		"unrelated":            {&SessionOpened{HashSeed: 9, Generation: 3, ClusterCreatedUnixMs: 101}, false},
-		"unknown":              {nil, false},
+		"same":                 {next: &SessionOpened{HashSeed: 1, Generation: 2, ClusterCreatedUnixMs: 100}, want: false},
+		"created later":        {next: &SessionOpened{HashSeed: 1, Generation: 2, ClusterCreatedUnixMs: 101}, want: true},
+		"later, clock behind":  {next: &SessionOpened{HashSeed: 1, Generation: 3, ClusterCreatedUnixMs: 99}, want: true},
+		"earlier, clock ahead": {next: &SessionOpened{HashSeed: 1, Generation: 1, ClusterCreatedUnixMs: 101}, want: false},
+		"unrelated":            {next: &SessionOpened{HashSeed: 9, Generation: 3, ClusterCreatedUnixMs: 101}, want: false},
+		"unknown":              {next: nil, want: false},
 	} {
 		require.Equal(t, test.want, test.next.Ancestry().Succeeds(previous.Ancestry()), name)
 	}

@@ -19,69 +19,166 @@ func TestFromRPC(t *testing.T) {
 		ambiguous bool
 		text      string
 	}{
-		{status.Error(
-			codes.Unavailable,
-			`connection error: desc = "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused"`,
-		), ErrUnavailable, false, "node at X cannot be reached: dial tcp 127.0.0.1:1: connect: connection refused"},
-		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: http2: frame too large"`),
-			ErrIncompatible, false, "does not speak gRPC"},
-		{status.Error(
-			codes.Unavailable,
-			`connection error: desc = "error reading server preface: http2: failed reading the frame payload: unexpected EOF, note that the frame header looked like an HTTP/1.1 header"`,
-		), ErrIncompatible, false, "does not speak gRPC"},
-		{status.Error(
-			codes.Unavailable,
-			`connection error: desc = "initial http2 frame from server is not a settings frame: *http2.PingFrame"`,
-		), ErrIncompatible, false, "does not speak gRPC"},
-		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: EOF"`),
-			ErrUnavailable, false, "closed the connection"},
-		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: unexpected EOF"`),
-			ErrUnavailable, false, "closed the connection"},
-		{status.Error(
-			codes.Unavailable,
-			`connection error: desc = "error reading server preface: read tcp 127.0.0.1:1->127.0.0.1:2: read: connection reset by peer"`,
-		), ErrUnavailable, false, "closed the connection"},
-		{status.Error(
-			codes.Unavailable,
-			`connection error: desc = "transport: failed to write client preface: write tcp 127.0.0.1:1->127.0.0.1:2: write: broken pipe"`,
-		), ErrUnavailable, false, "closed the connection"},
-		{status.Error(codes.Unavailable, `connection error: desc = "write tcp 127.0.0.1:1->127.0.0.1:2: write: broken pipe"`),
-			ErrUnavailable, true, "closed the connection"},
-		{status.Error(
-			codes.Unavailable, `connection error: desc = "write tcp 127.0.0.1:1->127.0.0.1:2: write: connection reset by peer"`,
-		), ErrUnavailable, true, "closed the connection"},
-		{status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: read: i/o timeout"`),
-			ErrUnavailable, false, "did not respond"},
-		{status.Error(
-			codes.Unavailable,
-			`connection error: desc = "error reading server preface: read tcp 127.0.0.1:1->127.0.0.1:2: use of closed network connection"`,
-		), ErrUnavailable, false, "did not respond"},
-		{status.Error(
-			codes.Unavailable,
-			`connection error: desc = "transport: authentication handshake failed: tls: failed to verify certificate: x509: certificate signed by unknown authority"`,
-		), ErrUnavailable, false, "unknown authority"},
-		{status.Error(
-			codes.Unavailable,
-			`connection error: desc = "error reading server preface: remote error: tls: certificate required"`,
-		), ErrDenied, false, "certificate required"},
-		{status.Error(codes.Unavailable, "authentication handshake failed: remote error: tls: no application protocol"),
-			ErrIncompatible, false, "check the port"},
-		{status.Error(
-			codes.Unavailable, "authentication handshake failed: tls: first record does not look like a TLS handshake",
-		), ErrUnavailable, false, "--credentials"},
+		{
+			err: status.Error(
+				codes.Unavailable,
+				`connection error: desc = "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused"`,
+			),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "node at X cannot be reached: dial tcp 127.0.0.1:1: connect: connection refused",
+		},
+		{
+			err:       status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: http2: frame too large"`),
+			class:     ErrIncompatible,
+			ambiguous: false,
+			text:      "does not speak gRPC",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable,
+				`connection error: desc = "error reading server preface: http2: failed reading the frame payload: unexpected EOF, note that the frame header looked like an HTTP/1.1 header"`,
+			),
+			class:     ErrIncompatible,
+			ambiguous: false,
+			text:      "does not speak gRPC",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable,
+				`connection error: desc = "initial http2 frame from server is not a settings frame: *http2.PingFrame"`,
+			),
+			class:     ErrIncompatible,
+			ambiguous: false,
+			text:      "does not speak gRPC",
+		},
+		{
+			err:       status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: EOF"`),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "closed the connection",
+		},
+		{
+			err:       status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: unexpected EOF"`),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "closed the connection",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable,
+				`connection error: desc = "error reading server preface: read tcp 127.0.0.1:1->127.0.0.1:2: read: connection reset by peer"`,
+			),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "closed the connection",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable,
+				`connection error: desc = "transport: failed to write client preface: write tcp 127.0.0.1:1->127.0.0.1:2: write: broken pipe"`,
+			),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "closed the connection",
+		},
+		{
+			err:       status.Error(codes.Unavailable, `connection error: desc = "write tcp 127.0.0.1:1->127.0.0.1:2: write: broken pipe"`),
+			class:     ErrUnavailable,
+			ambiguous: true,
+			text:      "closed the connection",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable, `connection error: desc = "write tcp 127.0.0.1:1->127.0.0.1:2: write: connection reset by peer"`,
+			),
+			class:     ErrUnavailable,
+			ambiguous: true,
+			text:      "closed the connection",
+		},
+		{
+			err:       status.Error(codes.Unavailable, `connection error: desc = "error reading server preface: read: i/o timeout"`),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "did not respond",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable,
+				`connection error: desc = "error reading server preface: read tcp 127.0.0.1:1->127.0.0.1:2: use of closed network connection"`,
+			),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "did not respond",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable,
+				`connection error: desc = "transport: authentication handshake failed: tls: failed to verify certificate: x509: certificate signed by unknown authority"`,
+			),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "unknown authority",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable,
+				`connection error: desc = "error reading server preface: remote error: tls: certificate required"`,
+			),
+			class:     ErrDenied,
+			ambiguous: false,
+			text:      "certificate required",
+		},
+		{
+			err: status.Error(codes.Unavailable,
+				"authentication handshake failed: remote error: tls: no application protocol"),
+			class:     ErrIncompatible,
+			ambiguous: false,
+			text:      "check the port",
+		},
+		{
+			err: status.Error(
+				codes.Unavailable, "authentication handshake failed: tls: first record does not look like a TLS handshake",
+			),
+			class:     ErrUnavailable,
+			ambiguous: false,
+			text:      "--credentials",
+		},
 		// A TLS alert on an established connection may arrive after a request was applied.
-		{status.Error(codes.Unavailable, "error reading from server: remote error: tls: bad record MAC"),
-			ErrUnavailable, true, "bad record MAC"},
-		{status.Error(codes.Unauthenticated, "missing token"), ErrDenied, false, "missing token"},
-		{status.Error(codes.Unimplemented, "unknown service kvd.v1.Access"), ErrIncompatible, false, "not a kvd node"},
-		{status.Error(codes.Unknown, "unexpected HTTP status code received from server: 404"),
-			ErrIncompatible, true, "not a kvd node"},
-		{status.Error(codes.DeadlineExceeded, "x"), ErrUnavailable, true, "did not respond"},
-		{status.Error(codes.PermissionDenied, "no"), ErrDenied, false, "no"},
-		{status.Error(codes.DataLoss, "bad checksum"), ErrCorrupt, true, "bad checksum"},
-		{failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_CORRUPT}), ErrCorrupt, false, ""},
-		{failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: 999}), ErrUnavailable, false, ""},
-		{errors.New("plain"), ErrUnavailable, true, "plain"},
+		{
+			err:       status.Error(codes.Unavailable, "error reading from server: remote error: tls: bad record MAC"),
+			class:     ErrUnavailable,
+			ambiguous: true,
+			text:      "bad record MAC",
+		},
+		{
+			err:       status.Error(codes.Unauthenticated, "missing token"),
+			class:     ErrDenied,
+			ambiguous: false,
+			text:      "missing token",
+		},
+		{
+			err:       status.Error(codes.Unimplemented, "unknown service kvd.v1.Access"),
+			class:     ErrIncompatible,
+			ambiguous: false,
+			text:      "not a kvd node",
+		},
+		{
+			err:       status.Error(codes.Unknown, "unexpected HTTP status code received from server: 404"),
+			class:     ErrIncompatible,
+			ambiguous: true,
+			text:      "not a kvd node",
+		},
+		{err: status.Error(codes.DeadlineExceeded, "x"), class: ErrUnavailable, ambiguous: true, text: "did not respond"},
+		{err: status.Error(codes.PermissionDenied, "no"), class: ErrDenied, ambiguous: false, text: "no"},
+		{err: status.Error(codes.DataLoss, "bad checksum"), class: ErrCorrupt, ambiguous: true, text: "bad checksum"},
+		{
+			err:       failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_CORRUPT}),
+			class:     ErrCorrupt,
+			ambiguous: false,
+		},
+		{err: failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: 999}), class: ErrUnavailable, ambiguous: false},
+		{err: errors.New("plain"), class: ErrUnavailable, ambiguous: true, text: "plain"},
 	} {
 		err := FromRPC("X", c.err)
 		require.ErrorIs(t, err, c.class)

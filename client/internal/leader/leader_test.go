@@ -59,16 +59,24 @@ func TestRun(t *testing.T) {
 		steps string
 		want  error
 	}{
-		"node down":       {[]error{conn.ErrUnavailable, conn.ErrUnavailable}, "reroute, 1ms, reroute, 2ms", nil},
-		"election":        {[]error{moved, moved, moved, moved}, "to 2, to 2, reroute, 1ms, to 2", nil},
-		"overload":        {[]error{busy, busy}, "21ms, 22ms", nil},
-		"handover":        {[]error{full, moved}, "6s, to 2", nil},
-		"no handover":     {[]error{full, full, full}, "6s, 6s", conn.ErrReadOnly},
-		"only replica":    {[]error{conn.ErrReadOnly}, "", conn.ErrReadOnly},
-		"out of room":     {[]error{conn.ErrExhausted}, "", conn.ErrExhausted},
-		"outcome unknown": {[]error{conn.ErrOutcomeUnknown}, "", conn.ErrOutcomeUnknown},
-		"denied":          {[]error{conn.ErrDenied}, "", conn.ErrDenied},
-		"deadline":        {[]error{starting, starting}, "reroute, 40s, reroute, 40s", conn.ErrUnavailable},
+		"node down": {
+			errs:  []error{conn.ErrUnavailable, conn.ErrUnavailable},
+			steps: "reroute, 1ms, reroute, 2ms",
+			want:  nil,
+		},
+		"election":        {errs: []error{moved, moved, moved, moved}, steps: "to 2, to 2, reroute, 1ms, to 2", want: nil},
+		"overload":        {errs: []error{busy, busy}, steps: "21ms, 22ms", want: nil},
+		"handover":        {errs: []error{full, moved}, steps: "6s, to 2", want: nil},
+		"no handover":     {errs: []error{full, full, full}, steps: "6s, 6s", want: conn.ErrReadOnly},
+		"only replica":    {errs: []error{conn.ErrReadOnly}, steps: "", want: conn.ErrReadOnly},
+		"out of room":     {errs: []error{conn.ErrExhausted}, steps: "", want: conn.ErrExhausted},
+		"outcome unknown": {errs: []error{conn.ErrOutcomeUnknown}, steps: "", want: conn.ErrOutcomeUnknown},
+		"denied":          {errs: []error{conn.ErrDenied}, steps: "", want: conn.ErrDenied},
+		"deadline": {
+			errs:  []error{starting, starting},
+			steps: "reroute, 40s, reroute, 40s",
+			want:  conn.ErrUnavailable,
+		},
 	} {
 		testutil.Bubble(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

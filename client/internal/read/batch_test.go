@@ -248,9 +248,14 @@ func TestSpans(t *testing.T) {
 		slots []uint32
 		spans int
 	}{
-		{[]uint32{5}, 1}, {[]uint32{5, 5, 5}, 1}, {[]uint32{0, 1, 2, 3}, 1}, {[]uint32{9, 3, 7}, 1},
-		{[]uint32{0, mergeGap}, 1}, {[]uint32{0, mergeGap + 1}, 2}, {[]uint32{4000, 0, 2000}, 3},
-		{[]uint32{0, 63, 64, 130, 191}, 2},
+		{slots: []uint32{5}, spans: 1},
+		{slots: []uint32{5, 5, 5}, spans: 1},
+		{slots: []uint32{0, 1, 2, 3}, spans: 1},
+		{slots: []uint32{9, 3, 7}, spans: 1},
+		{slots: []uint32{0, mergeGap}, spans: 1},
+		{slots: []uint32{0, mergeGap + 1}, spans: 2},
+		{slots: []uint32{4000, 0, 2000}, spans: 3},
+		{slots: []uint32{0, 63, 64, 130, 191}, spans: 2},
 	} {
 		var f recordSet
 		for _, slot := range c.slots {

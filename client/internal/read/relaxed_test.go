@@ -186,8 +186,11 @@ func TestStaleOverGRPC(t *testing.T) {
 		twoSided bool
 		edit     func(*config)
 	}{
-		"configured": {false, func(c *config) { c.Transport, c.CallTimeout = session.TransportGRPC, 300*time.Millisecond }},
-		"two-sided":  {true, func(c *config) { c.CallTimeout = 300 * time.Millisecond }},
+		"configured": {
+			twoSided: false,
+			edit:     func(c *config) { c.Transport, c.CallTimeout = session.TransportGRPC, 300*time.Millisecond },
+		},
+		"two-sided": {twoSided: true, edit: func(c *config) { c.CallTimeout = 300 * time.Millisecond }},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
 			f := start(t, clienttest.Options{TwoSided: c.twoSided}, netOptions{}, c.edit)

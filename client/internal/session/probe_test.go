@@ -58,7 +58,11 @@ func TestProbeTransports(t *testing.T) {
 			transport    string
 			confidential bool
 			reads        int
-		}{{"shm", true, 100}, {"tcp", false, 100}, {"grpc", false, 10}} {
+		}{
+			{transport: "shm", confidential: true, reads: 100},
+			{transport: "tcp", confidential: false, reads: 100},
+			{transport: "grpc", confidential: false, reads: 10},
+		} {
 			result := e.Results[j]
 			require.Equal(t, want.transport, result.Transport)
 			require.True(t, result.Usable, result.Detail)

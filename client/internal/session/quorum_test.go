@@ -11,16 +11,16 @@ func TestQuorum(t *testing.T) {
 		in, out, have []uint64
 		want          bool
 	}{
-		{[]uint64{1}, nil, []uint64{1}, true},
-		{[]uint64{1, 2, 3}, nil, []uint64{1}, false},
-		{[]uint64{1, 2, 3}, nil, []uint64{1, 3}, true},
-		{[]uint64{1, 2, 3, 4}, nil, []uint64{1, 3}, false},
-		{[]uint64{1, 2, 3, 4}, nil, []uint64{1, 3, 4}, true},
-		{[]uint64{1, 2, 3, 4, 5}, nil, []uint64{1, 5, 4}, true},
-		{[]uint64{1, 2, 3}, []uint64{3, 4, 5}, []uint64{1, 2}, false},
-		{[]uint64{1, 2, 3}, []uint64{3, 4, 5}, []uint64{4, 5}, false},
-		{[]uint64{1, 2, 3}, []uint64{3, 4, 5}, []uint64{1, 3, 4}, true},
-		{[]uint64{1, 2, 3}, nil, []uint64{8, 9}, false},
+		{in: []uint64{1}, have: []uint64{1}, want: true},
+		{in: []uint64{1, 2, 3}, have: []uint64{1}, want: false},
+		{in: []uint64{1, 2, 3}, have: []uint64{1, 3}, want: true},
+		{in: []uint64{1, 2, 3, 4}, have: []uint64{1, 3}, want: false},
+		{in: []uint64{1, 2, 3, 4}, have: []uint64{1, 3, 4}, want: true},
+		{in: []uint64{1, 2, 3, 4, 5}, have: []uint64{1, 5, 4}, want: true},
+		{in: []uint64{1, 2, 3}, out: []uint64{3, 4, 5}, have: []uint64{1, 2}, want: false},
+		{in: []uint64{1, 2, 3}, out: []uint64{3, 4, 5}, have: []uint64{4, 5}, want: false},
+		{in: []uint64{1, 2, 3}, out: []uint64{3, 4, 5}, have: []uint64{1, 3, 4}, want: true},
+		{in: []uint64{1, 2, 3}, have: []uint64{8, 9}, want: false},
 	} {
 		ids, q, ok := makeQuorum(c.in, c.out)
 		require.True(t, ok)

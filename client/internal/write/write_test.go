@@ -230,10 +230,30 @@ func TestFullLeader(t *testing.T) {
 		took               time.Duration
 		err                error
 	}{
-		{"replaced", 1000, 2500 * time.Millisecond, time.Minute, 3 * time.Second, nil},
-		{"not replaced", 1000, never, time.Minute, 10 * time.Second, conn.ErrReadOnly},
-		{"short deadline", 1000, never, 1500 * time.Millisecond, 1500 * time.Millisecond, conn.ErrReadOnly},
-		{"only replica", 0, never, time.Minute, 0, conn.ErrReadOnly},
+		{
+			name:         "replaced",
+			retryAfterMs: 1000,
+			handover:     2500 * time.Millisecond,
+			deadline:     time.Minute,
+			took:         3 * time.Second,
+		},
+		{
+			name:         "not replaced",
+			retryAfterMs: 1000,
+			handover:     never,
+			deadline:     time.Minute,
+			took:         10 * time.Second,
+			err:          conn.ErrReadOnly,
+		},
+		{
+			name:         "short deadline",
+			retryAfterMs: 1000,
+			handover:     never,
+			deadline:     1500 * time.Millisecond,
+			took:         1500 * time.Millisecond,
+			err:          conn.ErrReadOnly,
+		},
+		{name: "only replica", retryAfterMs: 0, handover: never, deadline: time.Minute, took: 0, err: conn.ErrReadOnly},
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
 			f := start(t, clienttest.Options{}, nil)

@@ -63,34 +63,99 @@ func TestDiagnose(t *testing.T) {
 		level         doctor.Level
 		area, message string
 	}{
-		"loss":          {counted("packet_seq_err", 9), doctor.Problem, "node 1 via mlx5_0:1", "retransmitted"},
-		"congestion":    {counted("np_ecn_marked_roce_packets", 9), doctor.Problem, "node 1 via mlx5_0:1", "congested"},
-		"bad cable":     {counted("symbol_error", 1), doctor.Problem, "node 1 via mlx5_0:1", "corrupted"},
-		"other traffic": {counted("port_rcv_data", 1<<28), doctor.Notice, "node 1 via mlx5_0:1", "other traffic"},
-		"slow node": {func(r *Report) {
-			slow(r, 3, 4, 5)
-		}, doctor.Problem, "node 2 via mlx5_0:1, mlx5_1:1", "the node or its link"},
-		"slow rail": {func(r *Report) { slow(r, 2, 5) }, doctor.Problem, "nodes 1, 2 via mlx5_1:1", "this rail"},
-		"slow sum":  {func(r *Report) { slow(r, 0, 3) }, doctor.Notice, "nodes 1, 2", "limits their sum"},
-		"all slow": {func(r *Report) {
-			slow(r, 0, 1, 2, 3, 4, 5)
-		}, doctor.Problem, "nodes 1, 2 via mlx5_0:1, mlx5_1:1", "host setting"},
-		"narrow slot": {func(r *Report) {
-			slow(r, 1, 4)
-			r.Ports[0].PCIeBitsPerSecond /= 2
-		}, doctor.Problem, "nodes 1, 2 via mlx5_0:1", "PCIe"},
-		"memlock": {func(r *Report) {
-			slow(r, 1)
-			r.Results[1].BufferError = "out of memory"
-		}, doctor.Problem, "node 1 via mlx5_0:1", "register"},
-		"dead rail": {func(r *Report) {
-			r.Results[2].Error = "timeout"
-		}, doctor.Problem, "node 1 via mlx5_1:1", "another rail reaches"},
-		"fallback": {func(r *Report) {
-			r.Results[0].Transport = transportTCP
-			r.Results[0].Rails = nil
-		}, doctor.Problem, "node 1", "over TCP although"},
-		"no data": {func(r *Report) { r.Results[0].DataBytes = 0 }, doctor.Notice, "node 1", "not measured"},
+		"loss": {
+			change:  counted("packet_seq_err", 9),
+			level:   doctor.Problem,
+			area:    "node 1 via mlx5_0:1",
+			message: "retransmitted",
+		},
+		"congestion": {
+			change:  counted("np_ecn_marked_roce_packets", 9),
+			level:   doctor.Problem,
+			area:    "node 1 via mlx5_0:1",
+			message: "congested",
+		},
+		"bad cable": {
+			change:  counted("symbol_error", 1),
+			level:   doctor.Problem,
+			area:    "node 1 via mlx5_0:1",
+			message: "corrupted",
+		},
+		"other traffic": {
+			change:  counted("port_rcv_data", 1<<28),
+			level:   doctor.Notice,
+			area:    "node 1 via mlx5_0:1",
+			message: "other traffic",
+		},
+		"slow node": {
+			change: func(r *Report) {
+				slow(r, 3, 4, 5)
+			},
+			level:   doctor.Problem,
+			area:    "node 2 via mlx5_0:1, mlx5_1:1",
+			message: "the node or its link",
+		},
+		"slow rail": {
+			change:  func(r *Report) { slow(r, 2, 5) },
+			level:   doctor.Problem,
+			area:    "nodes 1, 2 via mlx5_1:1",
+			message: "this rail",
+		},
+		"slow sum": {
+			change:  func(r *Report) { slow(r, 0, 3) },
+			level:   doctor.Notice,
+			area:    "nodes 1, 2",
+			message: "limits their sum",
+		},
+		"all slow": {
+			change: func(r *Report) {
+				slow(r, 0, 1, 2, 3, 4, 5)
+			},
+			level:   doctor.Problem,
+			area:    "nodes 1, 2 via mlx5_0:1, mlx5_1:1",
+			message: "host setting",
+		},
+		"narrow slot": {
+			change: func(r *Report) {
+				slow(r, 1, 4)
+				r.Ports[0].PCIeBitsPerSecond /= 2
+			},
+			level:   doctor.Problem,
+			area:    "nodes 1, 2 via mlx5_0:1",
+			message: "PCIe",
+		},
+		"memlock": {
+			change: func(r *Report) {
+				slow(r, 1)
+				r.Results[1].BufferError = "out of memory"
+			},
+			level:   doctor.Problem,
+			area:    "node 1 via mlx5_0:1",
+			message: "register",
+		},
+		"dead rail": {
+			change: func(r *Report) {
+				r.Results[2].Error = "timeout"
+			},
+			level:   doctor.Problem,
+			area:    "node 1 via mlx5_1:1",
+			message: "another rail reaches",
+		},
+		"fallback": {
+			change: func(r *Report) {
+				r.Results[0].Transport = transportTCP
+				r.Results[0].Rails = nil
+			},
+			level:   doctor.Problem,
+			area:    "node 1",
+			message: "over TCP although",
+		},
+		"no data": {
+			change:  func(r *Report) { r.Results[0].DataBytes = 0 },
+			level:   doctor.Notice,
+			area:    "node 1",
+			message: "not measured",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := healthyReport()

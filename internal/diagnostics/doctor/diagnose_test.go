@@ -87,28 +87,38 @@ func TestDiagnoseHost(t *testing.T) {
 		req    Requirements
 		want   []want
 	}{
-		"no device": {base: bare, want: []want{{Notice, "devices", "no RDMA device", "rdma link add"}}},
+		"no device": {base: bare, want: []want{
+			{level: Notice, area: "devices", message: "no RDMA device", advice: "rdma link add"},
+		}},
 		"no device, required": {
 			base: bare,
 			req:  Requirements{RequireRDMA: true},
-			want: []want{{Problem, "devices", "no RDMA device", "rdma link add"}},
+			want: []want{
+				{level: Problem, area: "devices", message: "no RDMA device", advice: "rdma link add"},
+			},
 		},
 		"no device in a container": {
 			base: bare, change: func(h *Host, _ *verbs.Report) { h.Container = "kubernetes" },
-			want: []want{{Notice, "devices", "no RDMA device", "device plugin"}},
+			want: []want{
+				{level: Notice, area: "devices", message: "no RDMA device", advice: "device plugin"},
+			},
 		},
 		"adapter without driver": {
 			base: bare, change: func(h *Host, _ *verbs.Report) {
 				h.Adapters = []Adapter{{Address: "0000:81:00.0", Vendor: "15b3"}}
 			},
-			want: []want{{Notice, "devices", "PCI 0000:81:00.0", "modprobe mlx5_ib ib_uverbs"}},
+			want: []want{
+				{level: Notice, area: "devices", message: "PCI 0000:81:00.0", advice: "modprobe mlx5_ib ib_uverbs"},
+			},
 		},
 		"healthy": {base: roce},
 		"arena larger than the host": {
 			base: roce, change: func(h *Host, _ *verbs.Report) {
 				h.MemoryBytes = 64 << 30
 			}, req: Requirements{ArenaBytes: 1 << 40},
-			want: []want{{Problem, "memory", "does not fit in this host's 64 GiB", "--memory"}},
+			want: []want{
+				{level: Problem, area: "memory", message: "does not fit in this host's 64 GiB", advice: "--memory"},
+			},
 		},
 		"no headers at build": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
@@ -118,36 +128,63 @@ func TestDiagnoseHost(t *testing.T) {
 					{Name: "libibverbs.so.1", Problem: v.Build}, {Name: "librdmacm.so.1", Problem: v.Build},
 				}
 			},
-			want: []want{{Problem, "libraries", "mlx5_0, but this program cannot use it: built without cgo", "libibverbs-dev"}},
+			want: []want{
+				{
+					level:   Problem,
+					area:    "libraries",
+					message: "mlx5_0, but this program cannot use it: built without cgo",
+					advice:  "libibverbs-dev",
+				},
+			},
 		},
 		"no headers, and no device": {
 			base: bare, change: func(_ *Host, v *verbs.Report) {
 				v.Build = "built without cgo"
 				v.Libraries = []verbs.Library{{Name: "libibverbs.so.1", Problem: v.Build}}
 			},
-			want: []want{{Notice, "devices", "no RDMA device", ""}},
+			want: []want{
+				{level: Notice, area: "devices", message: "no RDMA device"},
+			},
 		},
 		"no library": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(_ *Host, v *verbs.Report) {
 				v.Libraries = []verbs.Library{{Name: "libibverbs.so.1", Problem: "no such file"}, libraries[1]}
 			},
-			want: []want{{Problem, "libraries", "libibverbs.so.1 was not found: no such file", "install rdma-core"}},
+			want: []want{
+				{
+					level:   Problem,
+					area:    "libraries",
+					message: "libibverbs.so.1 was not found: no such file",
+					advice:  "install rdma-core",
+				},
+			},
 		},
 		"no module": {
 			base:   func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(h *Host, _ *verbs.Report) { h.DeviceFiles, h.Modules = nil, []Module{{"ib_uverbs", false}} },
-			want:   []want{{Problem, "devices", "ib_uverbs is not loaded", "modprobe ib_uverbs"}},
+			want: []want{
+				{level: Problem, area: "devices", message: "ib_uverbs is not loaded", advice: "modprobe ib_uverbs"},
+			},
 		},
 		"no device file": {
 			base:   func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(h *Host, _ *verbs.Report) { h.DeviceFiles = nil },
-			want:   []want{{Problem, "devices", "no /dev/infiniband/uverbs*", "udev"}},
+			want: []want{
+				{level: Problem, area: "devices", message: "no /dev/infiniband/uverbs*", advice: "udev"},
+			},
 		},
 		"no device file in a container": {
 			base:   func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(h *Host, _ *verbs.Report) { h.DeviceFiles, h.Container = nil, "docker" },
-			want:   []want{{Problem, "devices", "this container has no /dev/infiniband/uverbs*", "--device=/dev/infiniband"}},
+			want: []want{
+				{
+					level:   Problem,
+					area:    "devices",
+					message: "this container has no /dev/infiniband/uverbs*",
+					advice:  "--device=/dev/infiniband",
+				},
+			},
 		},
 		"device file owned by root": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
@@ -155,7 +192,12 @@ func TestDiagnoseHost(t *testing.T) {
 				h.DeviceFiles[0].Mode, h.DeviceFiles[0].Problem = "crw-------", "permission denied"
 			},
 			want: []want{
-				{Problem, "devices", "uverbs0 (crw-------) cannot be opened by user 1000: permission denied", "udev rule"},
+				{
+					level:   Problem,
+					area:    "devices",
+					message: "uverbs0 (crw-------) cannot be opened by user 1000: permission denied",
+					advice:  "udev rule",
+				},
 			},
 		},
 		"port down": {
@@ -163,12 +205,16 @@ func TestDiagnoseHost(t *testing.T) {
 			change: func(_ *Host, v *verbs.Report) {
 				v.Verdict = "not used: no device can be used: mlx5_0: port 1 is down (polling)"
 			},
-			want: []want{{Problem, "devices", "mlx5_0: port 1 is down", "verdict"}},
+			want: []want{
+				{level: Problem, area: "devices", message: "mlx5_0: port 1 is down", advice: "verdict"},
+			},
 		},
 		"unknown device name": {
 			base:   roce,
 			change: func(_ *Host, v *verbs.Report) { v.Problems = []string{`device "mlx9" does not exist`} },
-			want:   []want{{Problem, "devices", "mlx9", "correct"}},
+			want: []want{
+				{level: Problem, area: "devices", message: "mlx9", advice: "correct"},
+			},
 		},
 		"one of two devices unused": {
 			base: roce,
@@ -177,7 +223,14 @@ func TestDiagnoseHost(t *testing.T) {
 					Name: "mlx5_1", Verdict: "no port can be used", Ports: []verbs.Port{{Number: 1, Verdict: "it is down"}},
 				})
 			},
-			want: []want{{Notice, "device mlx5_1", "no port can be used; port 1: it is down", "no action needed"}},
+			want: []want{
+				{
+					level:   Notice,
+					area:    "device mlx5_1",
+					message: "no port can be used; port 1: it is down",
+					advice:  "no action needed",
+				},
+			},
 		},
 		"iWARP without rdma_cm": {
 			base: roce,
@@ -185,22 +238,35 @@ func TestDiagnoseHost(t *testing.T) {
 				v.Devices = append(v.Devices,
 					verbs.Device{Name: "siw0", Transport: "iwarp", Verdict: "iWARP connects by rdma_cm only"})
 			},
-			want: []want{{Notice, "device siw0", "needs /dev/infiniband/rdma_cm", "modprobe rdma_ucm"}},
+			want: []want{
+				{level: Notice, area: "device siw0", message: "needs /dev/infiniband/rdma_cm", advice: "modprobe rdma_ucm"},
+			},
 		},
 		"remote NUMA node": {
 			base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].NUMANode = 1 },
-			want: []want{{Notice, "device mlx5_0", "NUMA node 1", "--cpunodebind=1"}},
+			want: []want{
+				{level: Notice, area: "device mlx5_0", message: "NUMA node 1", advice: "--cpunodebind=1"},
+			},
 		},
 		"NUMA unknown": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].NUMANode = -1 }},
 		"low READ depth": {base: roce, change: func(_ *Host, v *verbs.Report) {
 			v.Devices[0].Limits.ReadsServed = 1
-		}, want: []want{{Notice, "device mlx5_0", "1 READs at a time", ""}}},
+		}, want: []want{
+			{level: Notice, area: "device mlx5_0", message: "1 READs at a time"},
+		}},
 		"no jumbo frames": {
 			base: roce,
 			change: func(h *Host, v *verbs.Report) {
 				h.Interfaces[0].MTU, v.Devices[0].Ports[0].MTU = 1500, 1024
 			},
-			want: []want{{Notice, "device mlx5_0 port 1", "path MTU is 1024, because the MTU of eth0 is 1500", "mtu 9000"}},
+			want: []want{
+				{
+					level:   Notice,
+					area:    "device mlx5_0 port 1",
+					message: "path MTU is 1024, because the MTU of eth0 is 1500",
+					advice:  "mtu 9000",
+				},
+			},
 		},
 		"MTU ignored for iWARP": {base: roce, change: func(h *Host, v *verbs.Report) {
 			h.Interfaces[0].MTU = 1500
@@ -212,17 +278,28 @@ func TestDiagnoseHost(t *testing.T) {
 				g := &v.Devices[0].Ports[0].GIDs[0]
 				g.Rank, g.Verdict = 2, "RoCE v2, link-local"
 			},
-			want: []want{{Notice, "device mlx5_0 port 1", "RoCE v2, link-local", "give the interface eth0 an IP address"}},
+			want: []want{
+				{
+					level:   Notice,
+					area:    "device mlx5_0 port 1",
+					message: "RoCE v2, link-local",
+					advice:  "give the interface eth0 an IP address",
+				},
+			},
 		},
 		"memlock of a client": {
 			base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 8 << 20 },
-			want: []want{{Notice, "memory", "8.0 MiB", "ulimit -l"}},
+			want: []want{
+				{level: Notice, area: "memory", message: "8.0 MiB", advice: "ulimit -l"},
+			},
 		},
 		"memlock of a node": {
 			base: roce, change: func(_ *Host, v *verbs.Report) {
 				v.Memlock.Soft = 1 << 30
 			}, req: Requirements{ArenaBytes: 16 << 30},
-			want: []want{{Problem, "memory", "is 1.0 GiB, but 16 GiB are needed", "LimitMEMLOCK"}},
+			want: []want{
+				{level: Problem, area: "memory", message: "is 1.0 GiB, but 16 GiB are needed", advice: "LimitMEMLOCK"},
+			},
 		},
 		"memlock suffices": {base: roce, change: func(_ *Host, v *verbs.Report) {
 			v.Memlock.Soft = 16 << 30
@@ -233,7 +310,9 @@ func TestDiagnoseHost(t *testing.T) {
 				v.Memlock.Soft = 16 << 30
 				v.Devices = append(v.Devices, v.Devices[0])
 			},
-			want: []want{{Problem, "memory", "32 GiB are needed (arena size 16 GiB, device count 2)", ""}},
+			want: []want{
+				{level: Problem, area: "memory", message: "32 GiB are needed (arena size 16 GiB, device count 2)"},
+			},
 		},
 		"CAP_IPC_LOCK": {
 			base:   roce,
@@ -244,26 +323,34 @@ func TestDiagnoseHost(t *testing.T) {
 			base:   roce,
 			req:    Requirements{ArenaBytes: 16 << 30},
 			change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true; iwarp(v) },
-			want:   []want{{Problem, "memory", "16 GiB are needed", ""}},
+			want: []want{
+				{level: Problem, area: "memory", message: "16 GiB are needed"},
+			},
 		},
 		"memlock without a device": {
 			base:   bare,
 			req:    Requirements{ArenaBytes: 16 << 30},
 			change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 8 << 20 },
-			want:   []want{{Notice, "devices", "no RDMA device", ""}},
+			want: []want{
+				{level: Notice, area: "devices", message: "no RDMA device"},
+			},
 		},
 		"no huge pages": {
 			base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) {
 				h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}, {Bytes: 512 << 20, Total: 1, Free: 1}}
 			},
-			want: []want{{Notice, "memory", "none is free", "nr_hugepages"}},
+			want: []want{
+				{level: Notice, area: "memory", message: "none is free", advice: "nr_hugepages"},
+			},
 		},
 		"huge pages": {base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) {
 			h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8, Free: 1}}
 		}},
 		"cgroup limits": {base: roce, change: func(h *Host, _ *verbs.Report) {
 			h.CgroupRDMA = []string{"mlx5_0 hca_handle=2 hca_object=max"}
-		}, want: []want{{Notice, "devices", "hca_handle=2", "rdma.max"}}},
+		}, want: []want{
+			{level: Notice, area: "devices", message: "hca_handle=2", advice: "rdma.max"},
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h, v := c.base()
@@ -313,47 +400,64 @@ func TestDiagnoseCluster(t *testing.T) {
 		"no cluster": {change: func(c *Cluster, _ *Node) {
 			c.Error = "connection refused"
 			c.Nodes = nil
-		}, want: []want{{Problem, "cluster", "connection refused", "--endpoints"}}},
+		}, want: []want{
+			{level: Problem, area: "cluster", message: "connection refused", advice: "--endpoints"},
+		}},
 		"node unreachable": {change: func(_ *Cluster, n *Node) {
 			*n = Node{ID: 2, Address: n.Address, Error: "timeout"}
-		}, want: []want{{Problem, "node 2", "timeout", "10.0.0.2:7400"}}},
+		}, want: []want{
+			{level: Problem, area: "node 2", message: "timeout", advice: "10.0.0.2:7400"},
+		}},
 		"no device here": {
 			base: bare,
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "unsupported", Detail: "no RDMA device"}
 			},
-			want: []want{{Notice, "devices", "no RDMA device", ""}},
+			want: []want{
+				{level: Notice, area: "devices", message: "no RDMA device"},
+			},
 		},
 		"no device here, required": {
 			base: bare, req: Requirements{RequireRDMA: true},
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "unsupported", Detail: "no RDMA device"}
 			},
-			want: []want{{Problem, "devices", "no RDMA device", ""}, {Problem, "node 2", "verbs failed", "RDMA devices"}},
+			want: []want{
+				{level: Problem, area: "devices", message: "no RDMA device"},
+				{level: Problem, area: "node 2", message: "verbs failed", advice: "RDMA devices"},
+			},
 		},
 		"verbs do not connect": {
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "timeout", Detail: "RTR: ETIMEDOUT"}
 			},
-			want: []want{{Problem, "node 2", "verbs failed: RTR: ETIMEDOUT", "ping"}},
+			want: []want{
+				{level: Problem, area: "node 2", message: "verbs failed: RTR: ETIMEDOUT", advice: "ping"},
+			},
 		},
 		"shm of another user": {
 			change: func(_ *Cluster, n *Node) {
 				n.SameHost, n.Paths[0] = true, Path{Transport: "shm", Reason: "revoked", Detail: "user 1000 is not admitted"}
 			},
-			want: []want{{Problem, "node 2", "user 1000 is not admitted", "--shm-uids"}},
+			want: []want{
+				{level: Problem, area: "node 2", message: "user 1000 is not admitted", advice: "--shm-uids"},
+			},
 		},
 		"fallback unavailable": {
 			change: func(_ *Cluster, n *Node) {
 				n.Paths[2] = Path{Transport: "tcp", Reason: "timeout", Detail: "dial timeout"}
 			},
-			want: []want{{Notice, "node 2", "fallback for verbs: dial timeout", "firewall"}},
+			want: []want{
+				{level: Notice, area: "node 2", message: "fallback for verbs: dial timeout", advice: "firewall"},
+			},
 		},
 		"plain text, TLS required": {
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "plaintext", Detail: "READs are plain text"}
 			},
-			want: []want{{Problem, "node 2", "plain text", "TLS"}},
+			want: []want{
+				{level: Problem, area: "node 2", message: "plain text", advice: "TLS"},
+			},
 		},
 		"served only gRPC": {
 			change: func(_ *Cluster, n *Node) {
@@ -362,7 +466,9 @@ func TestDiagnoseCluster(t *testing.T) {
 					n.Paths[i] = Path{Transport: n.Paths[i].Transport, Reason: "not_served"}
 				}
 			},
-			want: []want{{Notice, "node 2", "gRPC", "--transports"}},
+			want: []want{
+				{level: Notice, area: "node 2", message: "gRPC", advice: "--transports"},
+			},
 		},
 		"two-sided namespace": {
 			change: func(_ *Cluster, n *Node) {
@@ -377,16 +483,22 @@ func TestDiagnoseCluster(t *testing.T) {
 			change: func(_ *Cluster, n *Node) {
 				n.Transport, n.Paths[1] = "tcp", Path{Transport: "verbs", Reason: "not_served"}
 			},
-			want: []want{{Problem, "node 2", "tcp", "--transports"}},
+			want: []want{
+				{level: Problem, area: "node 2", message: "tcp", advice: "--transports"},
+			},
 		},
 		"slower than the fallback": {
 			change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 90_000 },
-			want:   []want{{Notice, "node 2", "verbs is 90µs, but tcp is faster at 40µs", "--transport tcp"}},
+			want: []want{
+				{level: Notice, area: "node 2", message: "verbs is 90µs, but tcp is faster at 40µs", advice: "--transport tcp"},
+			},
 		},
 		"slightly slower than the fallback": {change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 50_000 }},
 		"token in the clear": {change: func(c *Cluster, _ *Node) {
 			c.Token = true
-		}, want: []want{{Problem, "cluster", "token", "TLS"}}},
+		}, want: []want{
+			{level: Problem, area: "cluster", message: "token", advice: "TLS"},
+		}},
 		"token under TLS": {change: func(c *Cluster, _ *Node) { c.Token, c.TLS = true, true }},
 		"token in the clear, this host": {change: func(c *Cluster, n *Node) {
 			c.Token = true

@@ -105,12 +105,12 @@ func TestContainer(t *testing.T) {
 		env   string
 		want  string
 	}{
-		{nil, "", ""},
-		{nil, "KUBERNETES_SERVICE_HOST", "kubernetes"},
-		{map[string]string{"proc/self/cgroup": "0::/kubepods/pod1"}, "", "kubernetes"},
-		{map[string]string{"run/.containerenv": ""}, "", "podman"},
-		{map[string]string{".dockerenv": ""}, "", "docker"},
-		{nil, "container", "x"},
+		{files: nil, env: "", want: ""},
+		{files: nil, env: "KUBERNETES_SERVICE_HOST", want: "kubernetes"},
+		{files: map[string]string{"proc/self/cgroup": "0::/kubepods/pod1"}, env: "", want: "kubernetes"},
+		{files: map[string]string{"run/.containerenv": ""}, env: "", want: "podman"},
+		{files: map[string]string{".dockerenv": ""}, env: "", want: "docker"},
+		{files: nil, env: "container", want: "x"},
 	} {
 		s := fakeHostView(files(c.files))
 		s.env = env(c.env)

@@ -62,14 +62,18 @@ func TestNoQuorumRemedy(t *testing.T) {
 		change func(s *fixture, id uint64)
 		remedy string
 	}{
-		{"stopped", (*fixture).kill, "start nodes 2, 3, or see kvd recover"},
-		{"starting", func(*fixture, uint64) {}, "wait for nodes 2, 3"},
-		{"damaged", func(s *fixture, id uint64) { s.node(id).Status.Damage = "bad checksum" }, gone},
-		{"emptied", func(s *fixture, id uint64) { s.node(id).Status.NodeId = 0 }, gone},
-		{"replaced", func(s *fixture, id uint64) {
-			s.kill(id)
-			s.member(id).Node.ReplacedBy = id + 2
-		}, gone},
+		{name: "stopped", change: (*fixture).kill, remedy: "start nodes 2, 3, or see kvd recover"},
+		{name: "starting", change: func(*fixture, uint64) {}, remedy: "wait for nodes 2, 3"},
+		{name: "damaged", change: func(s *fixture, id uint64) { s.node(id).Status.Damage = "bad checksum" }, remedy: gone},
+		{name: "emptied", change: func(s *fixture, id uint64) { s.node(id).Status.NodeId = 0 }, remedy: gone},
+		{
+			name: "replaced",
+			change: func(s *fixture, id uint64) {
+				s.kill(id)
+				s.member(id).Node.ReplacedBy = id + 2
+			},
+			remedy: gone,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := leaderless()

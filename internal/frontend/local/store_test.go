@@ -19,19 +19,19 @@ func TestOnlyTheEndpointSelectsACache(t *testing.T) {
 		setting, before, after string
 		same                   bool
 	}{
-		{"s3://b", "AWS_ACCESS_KEY_ID", "A", "B", true},
-		{"s3://b", "HOME", "/a", "/b", true},
-		{"s3://b", "HTTPS_PROXY", "", "http://proxy", true},
-		{"s3://b", "AWS_REGION", "", "us-west-2", true},
-		{"s3://b", "AWS_REGION", "", "cn-north-1", false},
-		{"s3://b", "AWS_ENDPOINT_URL", "http://a", "http://b", false},
-		{"s3://b", "?", "anonymous=false", "anonymous=true", true},
-		{"s3://b", "?", "endpoint=http://a", "endpoint=http://a/", true},
-		{"gs://b", "STORAGE_EMULATOR_HOST", "", "a", false},
-		{"az://c", "AZURE_STORAGE_ACCOUNT_NAME", "one", "two", false},
-		{"az://c?account_name=one", "AZURE_STORAGE_KEY", "AAAA", "BBBB", true},
-		{"hf://o/m", "HF_TOKEN", "a", "b", true},
-		{"hf://o/m", "HF_ENDPOINT", "", "https://mirror", false},
+		{url: "s3://b", setting: "AWS_ACCESS_KEY_ID", before: "A", after: "B", same: true},
+		{url: "s3://b", setting: "HOME", before: "/a", after: "/b", same: true},
+		{url: "s3://b", setting: "HTTPS_PROXY", after: "http://proxy", same: true},
+		{url: "s3://b", setting: "AWS_REGION", after: "us-west-2", same: true},
+		{url: "s3://b", setting: "AWS_REGION", after: "cn-north-1", same: false},
+		{url: "s3://b", setting: "AWS_ENDPOINT_URL", before: "http://a", after: "http://b", same: false},
+		{url: "s3://b", setting: "?", before: "anonymous=false", after: "anonymous=true", same: true},
+		{url: "s3://b", setting: "?", before: "endpoint=http://a", after: "endpoint=http://a/", same: true},
+		{url: "gs://b", setting: "STORAGE_EMULATOR_HOST", after: "a", same: false},
+		{url: "az://c", setting: "AZURE_STORAGE_ACCOUNT_NAME", before: "one", after: "two", same: false},
+		{url: "az://c?account_name=one", setting: "AZURE_STORAGE_KEY", before: "AAAA", after: "BBBB", same: true},
+		{url: "hf://o/m", setting: "HF_TOKEN", before: "a", after: "b", same: true},
+		{url: "hf://o/m", setting: "HF_ENDPOINT", after: "https://mirror", same: false},
 	} {
 		t.Run(tt.setting, func(t *testing.T) {
 			useAWSConfig(t, "")

@@ -187,8 +187,11 @@ func checkCorruptRestore(t *testing.T, c *cluster, file string) {
 		name, words string
 		content     []byte
 	}{
-		{"flipped", "corrupt", flipped}, {"cut", "truncated", whole[:len(whole)-1]}, {"newer", "newer", newer},
-		{"other", "not a kvd backup", []byte("hello")}, {"nothing", "not a kvd backup", nil},
+		{name: "flipped", words: "corrupt", content: flipped},
+		{name: "cut", words: "truncated", content: whole[:len(whole)-1]},
+		{name: "newer", words: "newer", content: newer},
+		{name: "other", words: "not a kvd backup", content: []byte("hello")},
+		{name: "nothing", words: "not a kvd backup", content: nil},
 	} {
 		bad := filepath.Join(tempDir(t), tc.name)
 		require.NoError(t, os.WriteFile(bad, tc.content, 0o600))

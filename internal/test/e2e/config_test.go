@@ -24,22 +24,36 @@ func TestInvalidConfigFile(t *testing.T) {
 		line       int
 		words      string
 	}{
-		{"unknown key", "bootstrap-expect: 1\nlissen: 127.0.0.1:1\n", 2, `unknown setting "lissen"`},
-		{"misspelled key", "bootstrap_expect: 1\n", 1, `did you mean "bootstrap-expect"?`},
-		{"duplicate", "bootstrap-expect: 1\n\nshards: 2\nbootstrap-expect: 2\n", 4, "line 1"},
-		{"wrong type", "bootstrap-expect: one\n", 1, "bootstrap-expect"},
-		{"wrong size", "# sizes\narena-size: huge\n", 2, "arena-size"},
-		{"wrong duration", "tick: 5\n", 1, "tick"},
-		{"wrong bool", "bootstrap: perhaps\n", 1, "bootstrap"},
-		{"nested", "net:\n  cert: x\n", 1, "net"},
-		{"invalid value in a section", "bootstrap-expect: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n",
-			4, `rdma-retry: "often"`},
-		{"unknown key in a section", "bootstrap-expect: 1\ntcp:\n  lissen: x\n", 3, `unknown setting "tcp-lissen"`},
-		{"nested value", "bootstrap-expect: 1\nlisten:\n  host: x\n", 3, "scalar"},
-		{"a list", "- bootstrap-expect: 1\n", 1, "mapping"},
-		{"invalid YAML", "bootstrap-expect: [1\n", 0, ""},
-		{"two documents", "bootstrap-expect: 1\n---\nbootstrap-expect: 2\n", 0, "more than one document"},
-		{"config in config", "config: other.yaml\n", 1, "unknown setting"},
+		{name: "unknown key", yaml: "bootstrap-expect: 1\nlissen: 127.0.0.1:1\n", line: 2, words: `unknown setting "lissen"`},
+		{name: "misspelled key", yaml: "bootstrap_expect: 1\n", line: 1, words: `did you mean "bootstrap-expect"?`},
+		{name: "duplicate", yaml: "bootstrap-expect: 1\n\nshards: 2\nbootstrap-expect: 2\n", line: 4, words: "line 1"},
+		{name: "wrong type", yaml: "bootstrap-expect: one\n", line: 1, words: "bootstrap-expect"},
+		{name: "wrong size", yaml: "# sizes\narena-size: huge\n", line: 2, words: "arena-size"},
+		{name: "wrong duration", yaml: "tick: 5\n", line: 1, words: "tick"},
+		{name: "wrong bool", yaml: "bootstrap: perhaps\n", line: 1, words: "bootstrap"},
+		{name: "nested", yaml: "net:\n  cert: x\n", line: 1, words: "net"},
+		{
+			name:  "invalid value in a section",
+			yaml:  "bootstrap-expect: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n",
+			line:  4,
+			words: `rdma-retry: "often"`,
+		},
+		{
+			name:  "unknown key in a section",
+			yaml:  "bootstrap-expect: 1\ntcp:\n  lissen: x\n",
+			line:  3,
+			words: `unknown setting "tcp-lissen"`,
+		},
+		{name: "nested value", yaml: "bootstrap-expect: 1\nlisten:\n  host: x\n", line: 3, words: "scalar"},
+		{name: "a list", yaml: "- bootstrap-expect: 1\n", line: 1, words: "mapping"},
+		{name: "invalid YAML", yaml: "bootstrap-expect: [1\n", line: 0},
+		{
+			name:  "two documents",
+			yaml:  "bootstrap-expect: 1\n---\nbootstrap-expect: 2\n",
+			line:  0,
+			words: "more than one document",
+		},
+		{name: "config in config", yaml: "config: other.yaml\n", line: 1, words: "unknown setting"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			file := filepath.Join(tempDir(t), "kvd.yaml")
@@ -109,11 +123,19 @@ func TestInvalidStartFlags(t *testing.T) {
 		name, flag string
 		value      func(c *cluster) string
 	}{
-		{"READs over TCP", "--tcp-listen", func(c *cluster) string { return c.Node(1).TCP }},
-		{"metrics", "--http-listen", func(c *cluster) string { return c.Node(1).Address }},
-		{"malformed metrics address", "--http-listen", func(*cluster) string { return "foo" }},
-		{"shared memory", "--shm-dir", func(c *cluster) string { return filepath.Join(c.Node(1).LogFile, "shm") }},
-		{"shared memory path too long", "--shm-dir", func(*cluster) string { return "/" + strings.Repeat("x", 120) }},
+		{name: "READs over TCP", flag: "--tcp-listen", value: func(c *cluster) string { return c.Node(1).TCP }},
+		{name: "metrics", flag: "--http-listen", value: func(c *cluster) string { return c.Node(1).Address }},
+		{name: "malformed metrics address", flag: "--http-listen", value: func(*cluster) string { return "foo" }},
+		{
+			name:  "shared memory",
+			flag:  "--shm-dir",
+			value: func(c *cluster) string { return filepath.Join(c.Node(1).LogFile, "shm") },
+		},
+		{
+			name:  "shared memory path too long",
+			flag:  "--shm-dir",
+			value: func(*cluster) string { return "/" + strings.Repeat("x", 120) },
+		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			data := filepath.Join(tempDir(t), "data")

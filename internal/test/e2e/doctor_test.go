@@ -159,11 +159,18 @@ func TestDoctorSecured(t *testing.T) {
 		what string
 		do   string
 	}{
-		"no token": {[]string{"--ca", s.creds.CAFile()}, "token", "--token-file"},
-		"no permission": {[]string{"--ca", s.creds.CAFile(), "--token-file", reads, "-n", "elsewhere"},
-			"elsewhere", "--token-file"},
-		"no TLS":   {nil, "TLS", "--ca"},
-		"wrong CA": {[]string{"--ca", newCredentials(t).CAFile(), "--token-file", reads}, "unknown authority", "--ca"},
+		"no token": {args: []string{"--ca", s.creds.CAFile()}, what: "token", do: "--token-file"},
+		"no permission": {
+			args: []string{"--ca", s.creds.CAFile(), "--token-file", reads, "-n", "elsewhere"},
+			what: "elsewhere",
+			do:   "--token-file",
+		},
+		"no TLS": {args: nil, what: "TLS", do: "--ca"},
+		"wrong CA": {
+			args: []string{"--ca", newCredentials(t).CAFile(), "--token-file", reads},
+			what: "unknown authority",
+			do:   "--ca",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := doctorReport(t, s.anonymous(t, append(tc.args, doctor...)...))

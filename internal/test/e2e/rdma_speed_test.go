@@ -153,7 +153,12 @@ func TestRDMASpeedRead(t *testing.T) {
 	for _, size := range []struct {
 		n, reads int
 		name     string
-	}{{64, 1000, "64 B"}, {1 << 10, 1000, "1 KiB"}, {16 << 10, 300, "16 KiB"}, {1 << 20, 20, "1 MiB"}} {
+	}{
+		{n: 64, reads: 1000, name: "64 B"},
+		{n: 1 << 10, reads: 1000, name: "1 KiB"},
+		{n: 16 << 10, reads: 300, name: "16 KiB"},
+		{n: 1 << 20, reads: 20, name: "1 MiB"},
+	} {
 		var direct, copied, base float64
 		for range 2 {
 			direct = minNonzero(direct, read(size.reads, sink.Bytes()[:size.n]))

@@ -207,14 +207,14 @@ func (f *s3Fixture) testFaults(t *testing.T) {
 		responses int64 // how many responses to damage
 		want      error
 	}{
-		"expired":           {s3Error(400, "ExpiredToken"), all, client.ErrOriginUnavailable},
-		"denied":            {s3Error(403, "AccessDenied"), all, client.ErrOriginDenied},
-		"redirected":        {s3Error(301, "PermanentRedirect"), all, client.ErrOrigin},
-		"briefly throttled": {s3Error(503, "SlowDown"), 3, nil},
-		"throttled":         {s3Error(503, "SlowDown"), all, client.ErrOriginUnavailable},
-		"truncated once":    {halfBody(false), 1, nil},
-		"truncated":         {halfBody(false), all, client.ErrOriginUnavailable},
-		"stalled once":      {halfBody(true), 1, nil},
+		"expired":           {fault: s3Error(400, "ExpiredToken"), responses: all, want: client.ErrOriginUnavailable},
+		"denied":            {fault: s3Error(403, "AccessDenied"), responses: all, want: client.ErrOriginDenied},
+		"redirected":        {fault: s3Error(301, "PermanentRedirect"), responses: all, want: client.ErrOrigin},
+		"briefly throttled": {fault: s3Error(503, "SlowDown"), responses: 3, want: nil},
+		"throttled":         {fault: s3Error(503, "SlowDown"), responses: all, want: client.ErrOriginUnavailable},
+		"truncated once":    {fault: halfBody(false), responses: 1, want: nil},
+		"truncated":         {fault: halfBody(false), responses: all, want: client.ErrOriginUnavailable},
+		"stalled once":      {fault: halfBody(true), responses: 1, want: nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, data := f.open(t, "images"), f.upload(t, name, 100<<10)

@@ -341,19 +341,39 @@ func TestNewerDirectory(t *testing.T) {
 		newer func(t *testing.T, dir string)
 		words []string
 	}{
-		{"cluster.json", func(t *testing.T, dir string) {
-			file := filepath.Join(dir, "cluster.json")
-			require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "node": {"id": 1}}`), 0o600))
-		}, []string{"cluster.json has format 99"}},
-		{"replicas.json", func(t *testing.T, dir string) {
-			file := filepath.Join(dir, "replicas.json")
-			require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "replicas": [1, 2]}`), 0o600))
-		}, []string{"replicas.json has format 99"}},
-		{"stores", func(t *testing.T, dir string) {
-			require.NoError(t, os.WriteFile(filepath.Join(dir, "FORMAT"), []byte("kvd-engine 99\n"), 0o600))
-		}, []string{"format 99", "run the newer kvd"}},
-		{"Pebble log store", newerPebble("log"), []string{"was written with Pebble's format", "run the newer kvd"}},
-		{"Pebble state store", newerPebble("state"), []string{"was written with Pebble's format", "run the newer kvd"}},
+		{
+			name: "cluster.json",
+			newer: func(t *testing.T, dir string) {
+				file := filepath.Join(dir, "cluster.json")
+				require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "node": {"id": 1}}`), 0o600))
+			},
+			words: []string{"cluster.json has format 99"},
+		},
+		{
+			name: "replicas.json",
+			newer: func(t *testing.T, dir string) {
+				file := filepath.Join(dir, "replicas.json")
+				require.NoError(t, os.WriteFile(file, []byte(`{"format": 99, "replicas": [1, 2]}`), 0o600))
+			},
+			words: []string{"replicas.json has format 99"},
+		},
+		{
+			name: "stores",
+			newer: func(t *testing.T, dir string) {
+				require.NoError(t, os.WriteFile(filepath.Join(dir, "FORMAT"), []byte("kvd-engine 99\n"), 0o600))
+			},
+			words: []string{"format 99", "run the newer kvd"},
+		},
+		{
+			name:  "Pebble log store",
+			newer: newerPebble("log"),
+			words: []string{"was written with Pebble's format", "run the newer kvd"},
+		},
+		{
+			name:  "Pebble state store",
+			newer: newerPebble("state"),
+			words: []string{"was written with Pebble's format", "run the newer kvd"},
+		},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			dir := copyOf(t, n.DataDir)

@@ -56,3 +56,61 @@ func TestTestsIgnoreTheEnvironment(t *testing.T) {
 		assert.True(t, isolated || !reads, "the tests of %s must import internal/test/testenv", dir)
 	}
 }
+
+// maxPositionalFields allows for tables of an input and a result.
+const maxPositionalFields = 2
+
+// positionalRows returns the rows that have too many unnamed fields, if node is a table: a slice or
+// map literal of an anonymous struct type.
+func positionalRows(node ast.Node) (rows []ast.Expr) {
+	table, ok := node.(*ast.CompositeLit)
+	if !ok {
+		return nil
+	}
+	var rowType ast.Expr
+	switch tableType := table.Type.(type) {
+	case *ast.ArrayType:
+		rowType = tableType.Elt
+	case *ast.MapType:
+		rowType = tableType.Value
+	}
+	if _, ok := rowType.(*ast.StructType); !ok {
+		return nil
+	}
+	for _, element := range table.Elts {
+		if pair, ok := element.(*ast.KeyValueExpr); ok {
+			element = pair.Value
+		}
+		row, ok := element.(*ast.CompositeLit)
+		if ok && len(row.Elts) > maxPositionalFields && !isField(row.Elts[0]) {
+			rows = append(rows, row)
+		}
+	}
+	return rows
+}
+
+func TestTablesNameTheirFields(t *testing.T) {
+	positions := token.NewFileSet()
+	for _, files := range parseTests(t, positions) {
+		for _, file := range files {
+			for node := range ast.Preorder(file) {
+				if rows := positionalRows(node); len(rows) > 0 {
+					t.Errorf("%s: name the fields of this table's rows", positions.Position(rows[0].Pos()))
+				}
+			}
+		}
+	}
+}
+
+func TestPositionalRows(t *testing.T) {
+	for source, want := range map[string]int{
+		`[]struct{ a, b, c int }{{1, 2, 3}, {a: 1, b: 2, c: 3}}`: 1,
+		`map[string]struct{ a, b, c int }{"x": {1, 2, 3}}`:       1,
+		`[]struct{ a, b int }{{1, 2}}`:                           0,
+		`[][]int{{1, 2, 3}}`:                                     0,
+	} {
+		table, err := parser.ParseExpr(source)
+		require.NoError(t, err)
+		assert.Len(t, positionalRows(table), want, source)
+	}
+}

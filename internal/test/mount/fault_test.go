@@ -24,19 +24,31 @@ func TestOpenerDecides(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount()
 	for _, tt := range []struct{ name, steps, want string }{
-		{"killed", "0 open replace; 0 write new; 0 kill SIGKILL", "old"},
-		{"exits without closing", "0 open replace; 0 write new; 0 exit", "new"},
-		{"child killed", "0 open replace; 0 write a; 0 fork 1; 1 write b; 1 kill SIGTERM; 0 exit", "ab"},
-		{"child done first", "0 open replace; 0 fork 1; 1 write a; 1 exit; 0 kill SIGKILL", "old"},
-		{"outlived", "0 open replace; 0 write a; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", "old"},
-		{"outlived before any write", "0 open edit; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", "bld"},
-		{"edited", "0 open edit; 0 write b; 0 kill SIGKILL", "old"},
-		{"replacement committed", "0 open replace; 0 write a; 0 sync; 0 write b; 0 kill SIGKILL", "ab"},
-		{"also open for appending", "0 open append; 0 open replace; 0 write a; 0 kill SIGKILL", "old"},
-		{"closed first", "0 open edit; 0 fork 1; 0 close; 0 kill SIGKILL; 1 write b; 1 kill SIGKILL", "bld"},
-		{"appended", "0 open append; 0 write a; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 kill SIGKILL", "oldab"},
-		{"own output", "0 open replace; 0 redirect 2; 0 write why; 0 kill SIGKILL", "why"},
-		{"output of a child", "0 open replace; 0 fork 1; 1 redirect 1; 1 write why; 0 kill SIGKILL; 1 exit", "old"},
+		{name: "killed", steps: "0 open replace; 0 write new; 0 kill SIGKILL", want: "old"},
+		{name: "exits without closing", steps: "0 open replace; 0 write new; 0 exit", want: "new"},
+		{name: "child killed", steps: "0 open replace; 0 write a; 0 fork 1; 1 write b; 1 kill SIGTERM; 0 exit", want: "ab"},
+		{name: "child done first", steps: "0 open replace; 0 fork 1; 1 write a; 1 exit; 0 kill SIGKILL", want: "old"},
+		{name: "outlived", steps: "0 open replace; 0 write a; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", want: "old"},
+		{name: "outlived before any write", steps: "0 open edit; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 exit", want: "bld"},
+		{name: "edited", steps: "0 open edit; 0 write b; 0 kill SIGKILL", want: "old"},
+		{name: "replacement committed", steps: "0 open replace; 0 write a; 0 sync; 0 write b; 0 kill SIGKILL", want: "ab"},
+		{name: "also open for appending", steps: "0 open append; 0 open replace; 0 write a; 0 kill SIGKILL", want: "old"},
+		{
+			name:  "closed first",
+			steps: "0 open edit; 0 fork 1; 0 close; 0 kill SIGKILL; 1 write b; 1 kill SIGKILL",
+			want:  "bld",
+		},
+		{
+			name:  "appended",
+			steps: "0 open append; 0 write a; 0 fork 1; 0 kill SIGKILL; 1 write b; 1 kill SIGKILL",
+			want:  "oldab",
+		},
+		{name: "own output", steps: "0 open replace; 0 redirect 2; 0 write why; 0 kill SIGKILL", want: "why"},
+		{
+			name:  "output of a child",
+			steps: "0 open replace; 0 fork 1; 1 redirect 1; 1 write why; 0 kill SIGKILL; 1 exit",
+			want:  "old",
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			ns.put("f", "old")
@@ -52,14 +64,18 @@ func TestKilledShell(t *testing.T) {
 	ns := newNamespace(t)
 	m := ns.mount()
 	for _, tt := range []struct{ name, script, want string }{
-		{"data file", `exec 3>f; printf partial >&3; kill -KILL $$`, "old"},
-		{"streamed", `exec 3>f; printf %5000000s x >&3; kill -TERM $$`, "old"},
-		{"output", `exec >f; printf why; kill -KILL $$`, "why"},
-		{"output that is set aside", `exec >f; printf why; { kill -KILL $$; } >/dev/null`, "why"},
-		{"output that has another descriptor", `exec 3>f; exec >&3; printf why; kill -KILL $$`, "why"},
-		{"output that a child writes", `exec 3>f; exec >&3; env printf why; kill -KILL $$`, "why"},
-		{"new file", `rm f; exec 3>f; printf why >&3; kill -KILL $$`, "why"},
-		{"monitor", `exec >f; printf result; sh -c 'printf " monitor"; kill -TERM $$' & wait`, "result monitor"},
+		{name: "data file", script: `exec 3>f; printf partial >&3; kill -KILL $$`, want: "old"},
+		{name: "streamed", script: `exec 3>f; printf %5000000s x >&3; kill -TERM $$`, want: "old"},
+		{name: "output", script: `exec >f; printf why; kill -KILL $$`, want: "why"},
+		{name: "output that is set aside", script: `exec >f; printf why; { kill -KILL $$; } >/dev/null`, want: "why"},
+		{name: "output that has another descriptor", script: `exec 3>f; exec >&3; printf why; kill -KILL $$`, want: "why"},
+		{name: "output that a child writes", script: `exec 3>f; exec >&3; env printf why; kill -KILL $$`, want: "why"},
+		{name: "new file", script: `rm f; exec 3>f; printf why >&3; kill -KILL $$`, want: "why"},
+		{
+			name:   "monitor",
+			script: `exec >f; printf result; sh -c 'printf " monitor"; kill -TERM $$' & wait`,
+			want:   "result monitor",
+		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			for _, sh := range []string{"sh", "bash"} {
@@ -80,11 +96,11 @@ func TestDescriptorsIdentifyAnOutput(t *testing.T) {
 	shell(t, swapped, "cp $(which dd) tee; cp $(which tee) dd")
 	const save = `import os, time; os.close(1); f = open("f", "wb", 0); f.write(b"new"); time.sleep(600)`
 	for _, tt := range []struct{ name, command, want string }{
-		{"dd", "dd bs=3 of=f", "new"}, // it makes the file its standard output
-		{"dd named tee", swapped + "/tee bs=3 of=f", "new"},
-		{"tee", "tee f", "old"},
-		{"tee named dd", swapped + "/dd f", "old"},
-		{"closed output", "python3 -ISc '" + save + "'", "old"},
+		{name: "dd", command: "dd bs=3 of=f", want: "new"}, // it makes the file its standard output
+		{name: "dd named tee", command: swapped + "/tee bs=3 of=f", want: "new"},
+		{name: "tee", command: "tee f", want: "old"},
+		{name: "tee named dd", command: swapped + "/dd f", want: "old"},
+		{name: "closed output", command: "python3 -ISc '" + save + "'", want: "old"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			ns.put("f", "old")

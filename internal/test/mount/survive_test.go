@@ -154,9 +154,9 @@ func TestReaderSurvivesKills(t *testing.T) {
 		kills, short int
 		args         []string
 	}{
-		{"head", 20, 3, []string{source, ns.endpoints()}},
-		{"revision", 100, 10, []string{source, ns.endpoints(), "--snapshot"}},
-		{"URL", 20, 2, []string{"file://" + origin, "--snapshot"}},
+		{name: "head", kills: 20, short: 3, args: []string{source, ns.endpoints()}},
+		{name: "revision", kills: 100, short: 10, args: []string{source, ns.endpoints(), "--snapshot"}},
+		{name: "URL", kills: 20, short: 2, args: []string{"file://" + origin, "--snapshot"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			m := start(t, tempDir(t), nil, tt.args[0], tt.args[1:]...)

@@ -219,9 +219,9 @@ func TestURLMountReportsRefusals(t *testing.T) {
 		flags int
 		want  error
 	}{
-		"lock": {os.O_CREATE | os.O_EXCL, syscall.EEXIST},
-		"log":  {os.O_APPEND, syscall.ESTALE},
-		"part": {0, syscall.ESTALE},
+		"lock": {flags: os.O_CREATE | os.O_EXCL, want: syscall.EEXIST},
+		"log":  {flags: os.O_APPEND, want: syscall.ESTALE},
+		"part": {flags: 0, want: syscall.ESTALE},
 	} {
 		if c.flags&os.O_CREATE == 0 {
 			writeFile(t, m.path(name), "first")

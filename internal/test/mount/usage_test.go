@@ -76,12 +76,12 @@ func TestRandomReadsMoveLittleMore(t *testing.T) {
 		size       int
 		warm, cold float64 // limits, relative to the kernel's requests
 	}{
-		{"mapped", 4 * kib, 1.3, 1.05},
-		{"advised", 4 * kib, 8.5, 1.05}, // a block has 32 KiB
-		{"unbuffered", 4 * kib, 8.5, 1.05},
-		{"unbuffered", 110 * kib, 1.4, 1.05},
-		{"buffered", 4 * kib, 1.3, 1.05},
-		{"mapped", 110 * kib, 1.3, 5}, // several requests, the second of which loads the chunk
+		{how: "mapped", size: 4 * kib, warm: 1.3, cold: 1.05},
+		{how: "advised", size: 4 * kib, warm: 8.5, cold: 1.05}, // a block has 32 KiB
+		{how: "unbuffered", size: 4 * kib, warm: 8.5, cold: 1.05},
+		{how: "unbuffered", size: 110 * kib, warm: 1.4, cold: 1.05},
+		{how: "buffered", size: 4 * kib, warm: 1.3, cold: 1.05},
+		{how: "mapped", size: 110 * kib, warm: 1.3, cold: 5}, // several requests, the second of which loads the chunk
 	}
 	files := s3test.Generated{Count: len(cases), Size: 64 << 30}
 	origin := s3test.Start(map[string]s3test.Bucket{"b": files})

@@ -73,10 +73,10 @@ var regressionSeeds = []struct {
 	seed uint64
 	what string
 }{
-	{5, "simulator: waking at the same instant as a client timer broke replay"},
-	{30062, "deadlock between receiving a snapshot and removing the replica"},
-	{1671, "an old configuration change was applied on top of a newer snapshot"},
-	{8, "simulator: a scheduled power failure fired during the recovery phase"},
+	{seed: 5, what: "simulator: waking at the same instant as a client timer broke replay"},
+	{seed: 30062, what: "deadlock between receiving a snapshot and removing the replica"},
+	{seed: 1671, what: "an old configuration change was applied on top of a newer snapshot"},
+	{seed: 8, what: "simulator: a scheduled power failure fired during the recovery phase"},
 }
 
 func runSeed(t *testing.T, seed uint64) *Result { return runWith(t, seed, Options{}) }

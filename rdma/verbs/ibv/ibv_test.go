@@ -100,11 +100,11 @@ func TestErrorText(t *testing.T) {
 
 func TestLibraryVersion(t *testing.T) {
 	for _, c := range []struct{ soname, path, want string }{
-		{libVerbs, "/usr/lib/x86_64-linux-gnu/libibverbs.so.1.14.44.0", "1.14.44.0"},
-		{libVerbs, "/usr/lib/libibverbs.so.1", ""},
-		{libVerbs, "/opt/other.so.1.2", ""},
-		{libVerbs, "", ""},
-		{libRDMACM, "librdmacm.so.1.3.44.0", "1.3.44.0"},
+		{soname: libVerbs, path: "/usr/lib/x86_64-linux-gnu/libibverbs.so.1.14.44.0", want: "1.14.44.0"},
+		{soname: libVerbs, path: "/usr/lib/libibverbs.so.1", want: ""},
+		{soname: libVerbs, path: "/opt/other.so.1.2", want: ""},
+		{soname: libVerbs, path: "", want: ""},
+		{soname: libRDMACM, path: "librdmacm.so.1.3.44.0", want: "1.3.44.0"},
 	} {
 		if got := libraryVersion(c.soname, c.path); got != c.want {
 			t.Errorf("%s: %q, want %q", c.path, got, c.want)
@@ -118,15 +118,15 @@ func TestPortDecode(t *testing.T) {
 		width uint8
 		want  uint64
 	}{
-		{1, 2, 10_000_000_000},    // SDR 4X
-		{32, 2, 100_000_000_000},  // EDR 4X
-		{64, 2, 200_000_000_000},  // HDR 4X
-		{128, 2, 400_000_000_000}, // NDR 4X
-		{16, 8, 168_000_000_000},  // FDR 12X
-		{64, 16, 100_000_000_000}, // HDR 2X
-		{32, 1, 25_000_000_000},
-		{3, 2, 0}, // unknown speed code
-		{32, 3, 0},
+		{speed: 1, width: 2, want: 10_000_000_000},    // SDR 4X
+		{speed: 32, width: 2, want: 100_000_000_000},  // EDR 4X
+		{speed: 64, width: 2, want: 200_000_000_000},  // HDR 4X
+		{speed: 128, width: 2, want: 400_000_000_000}, // NDR 4X
+		{speed: 16, width: 8, want: 168_000_000_000},  // FDR 12X
+		{speed: 64, width: 16, want: 100_000_000_000}, // HDR 2X
+		{speed: 32, width: 1, want: 25_000_000_000},
+		{speed: 3, width: 2, want: 0}, // unknown speed code
+		{speed: 32, width: 3, want: 0},
 	} {
 		a := rawPort{activeSpeed: c.speed, activeWidth: c.width}.attr()
 		if a.BitsPerSecond != c.want {
@@ -194,11 +194,11 @@ func TestGID(t *testing.T) {
 		linkLocal bool
 		zero      bool
 	}{
-		{gid("0000:0000:0000:0000:0000:ffff:0a4d:0001"), "10.77.0.1", false, false},
-		{gid("0000:0000:0000:0000:0000:ffff:a9fe:0001"), "169.254.0.1", true, false},
-		{gid("fe80:0000:0000:0000:5054:00ff:fe12:3456"), "fe80::5054:ff:fe12:3456", true, false},
-		{gid("2001:0db8:0000:0000:0000:0000:0000:0001"), "2001:db8::1", false, false},
-		{GID{}, "::", false, true},
+		{g: gid("0000:0000:0000:0000:0000:ffff:0a4d:0001"), text: "10.77.0.1", linkLocal: false, zero: false},
+		{g: gid("0000:0000:0000:0000:0000:ffff:a9fe:0001"), text: "169.254.0.1", linkLocal: true, zero: false},
+		{g: gid("fe80:0000:0000:0000:5054:00ff:fe12:3456"), text: "fe80::5054:ff:fe12:3456", linkLocal: true, zero: false},
+		{g: gid("2001:0db8:0000:0000:0000:0000:0000:0001"), text: "2001:db8::1", linkLocal: false, zero: false},
+		{g: GID{}, text: "::", linkLocal: false, zero: true},
 	} {
 		if c.g.String() != c.text || c.g.LinkLocal() != c.linkLocal || c.g.IsZero() != c.zero {
 			t.Errorf("%s: %s link-local %v zero %v", c.text, c.g, c.g.LinkLocal(), c.g.IsZero())
@@ -209,9 +209,15 @@ func TestGID(t *testing.T) {
 		link LinkLayer
 		want GIDType
 	}{
-		{"RoCE v2\n", LinkEthernet, GIDTypeRoCEv2}, {"IB/RoCE v1\n", LinkEthernet, GIDTypeRoCEv1},
-		{"IB/RoCE v1\n", LinkInfiniBand, GIDTypeIB}, {"RoCE v9",
-			LinkEthernet, GIDTypeUnknown}, {"", LinkInfiniBand, GIDTypeUnknown},
+		{word: "RoCE v2\n", link: LinkEthernet, want: GIDTypeRoCEv2},
+		{word: "IB/RoCE v1\n", link: LinkEthernet, want: GIDTypeRoCEv1},
+		{word: "IB/RoCE v1\n", link: LinkInfiniBand, want: GIDTypeIB},
+		{
+			word: "RoCE v9",
+			link: LinkEthernet,
+			want: GIDTypeUnknown,
+		},
+		{word: "", link: LinkInfiniBand, want: GIDTypeUnknown},
 	} {
 		if got := parseGIDType(c.word, c.link); got != c.want {
 			t.Errorf("%q on %s: %s, want %s", c.word, c.link, got, c.want)

@@ -51,11 +51,16 @@ func remoteDriver(t *testing.T, url string, variables map[string]string) origin.
 
 func TestAccessCarriesTheEnvironment(t *testing.T) {
 	for _, test := range []struct{ scheme, variable, format, caVariable string }{
-		{"s3", "AWS_ENDPOINT_URL", "%s", "AWS_CA_BUNDLE"},
-		{"s3", "AWS_ENDPOINT_URL_S3", "%s", CertFileVariable},
-		{"gs", "STORAGE_EMULATOR_HOST", "%s", CertFileVariable},
-		{"az", "AZURE_STORAGE_CONNECTION_STRING", "AccountName=account;BlobEndpoint=%s", CertFileVariable},
-		{"hf", "HF_ENDPOINT", "%s", CertFileVariable},
+		{scheme: "s3", variable: "AWS_ENDPOINT_URL", format: "%s", caVariable: "AWS_CA_BUNDLE"},
+		{scheme: "s3", variable: "AWS_ENDPOINT_URL_S3", format: "%s", caVariable: CertFileVariable},
+		{scheme: "gs", variable: "STORAGE_EMULATOR_HOST", format: "%s", caVariable: CertFileVariable},
+		{
+			scheme:     "az",
+			variable:   "AZURE_STORAGE_CONNECTION_STRING",
+			format:     "AccountName=account;BlobEndpoint=%s",
+			caVariable: CertFileVariable,
+		},
+		{scheme: "hf", variable: "HF_ENDPOINT", format: "%s", caVariable: CertFileVariable},
 	} {
 		t.Run(test.variable, func(t *testing.T) {
 			var last atomic.Pointer[http.Request]

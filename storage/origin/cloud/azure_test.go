@@ -291,10 +291,10 @@ func TestAzureBehindFaultyProxy(t *testing.T) {
 		body   string
 		want   error
 	}{
-		{http.StatusOK, "", origin.ErrUnavailable},
-		{http.StatusOK, "<html>Log in</html>", origin.ErrUnavailable},
-		{http.StatusForbidden, strings.Repeat("x", 2*maxErrorBytes), origin.ErrDenied},
-		{http.StatusServiceUnavailable, "", origin.ErrOverloaded},
+		{status: http.StatusOK, body: "", want: origin.ErrUnavailable},
+		{status: http.StatusOK, body: "<html>Log in</html>", want: origin.ErrUnavailable},
+		{status: http.StatusForbidden, body: strings.Repeat("x", 2*maxErrorBytes), want: origin.ErrDenied},
+		{status: http.StatusServiceUnavailable, body: "", want: origin.ErrOverloaded},
 	} {
 		var requests atomic.Int32
 		proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -326,13 +326,17 @@ func TestAzureSpellings(t *testing.T) {
 	const government = "https://account.blob.core.usgovcloudapi.net/container"
 	const other = "AccountName=other;BlobEndpoint=https://elsewhere;SharedAccessSignature=sig=x"
 	for _, test := range []struct{ url, connection, want string }{
-		{"az://container/a?account_name=account", "", usual},
-		{"abfs://container@account.dfs.core.windows.net/a", "", usual},
-		{"abfss://container@account.blob.core.windows.net/a/", other, usual},
-		{"az://container/a", "AccountName=account;EndpointSuffix=core.windows.net", usual},
-		{"az://container/a", "BlobEndpoint=https://account.blob.core.windows.net/;SharedAccessSignature=sig=x", usual},
-		{"az://container/a", other, "https://elsewhere/container"},
-		{"abfss://container@account.dfs.core.usgovcloudapi.net/a", "", government},
+		{url: "az://container/a?account_name=account", connection: "", want: usual},
+		{url: "abfs://container@account.dfs.core.windows.net/a", connection: "", want: usual},
+		{url: "abfss://container@account.blob.core.windows.net/a/", connection: other, want: usual},
+		{url: "az://container/a", connection: "AccountName=account;EndpointSuffix=core.windows.net", want: usual},
+		{
+			url:        "az://container/a",
+			connection: "BlobEndpoint=https://account.blob.core.windows.net/;SharedAccessSignature=sig=x",
+			want:       usual,
+		},
+		{url: "az://container/a", connection: other, want: "https://elsewhere/container"},
+		{url: "abfss://container@account.dfs.core.usgovcloudapi.net/a", connection: "", want: government},
 	} {
 		isolate(t)
 		t.Setenv("AZURE_STORAGE_CONNECTION_STRING", test.connection)

@@ -154,10 +154,10 @@ func TestRetriedErrors(t *testing.T) {
 		handler    http.HandlerFunc
 		overloaded bool
 	}{
-		"throttled":  {reject(429, ""), true},
-		"overloaded": {reject(503, "SlowDown"), true},
-		"failed":     {reject(500, "InternalError"), false},
-		"truncated":  {serve("7", "23"), false},
+		"throttled":  {handler: reject(429, ""), overloaded: true},
+		"overloaded": {handler: reject(503, "SlowDown"), overloaded: true},
+		"failed":     {handler: reject(500, "InternalError"), overloaded: false},
+		"truncated":  {handler: serve("7", "23"), overloaded: false},
 	} {
 		forEachDriver(t, name, c.handler, func(t *testing.T, d origin.Driver) {
 			_, body, err := d.Read(t.Context(), origin.Range{Key: "key", Offset: 2, Length: 4})

@@ -148,11 +148,11 @@ func testConditions(t *testing.T, f fixture) {
 		exists bool
 		change func(origin.Write) error
 	}{
-		{"create", false, put},
-		{"replace", true, put},
-		{"create from parts", false, complete},
-		{"replace from parts", true, complete},
-		{"delete", true, func(w origin.Write) error { return o.Delete(ctx, w) }},
+		{name: "create", exists: false, change: put},
+		{name: "replace", exists: true, change: put},
+		{name: "create from parts", exists: false, change: complete},
+		{name: "replace from parts", exists: true, change: complete},
+		{name: "delete", exists: true, change: func(w origin.Write) error { return o.Delete(ctx, w) }},
 	} {
 		if f.cannotPass(t, "conditions/"+c.name) {
 			continue

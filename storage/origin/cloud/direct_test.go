@@ -232,18 +232,18 @@ func TestDirectChangeAppliesAtMostOnce(t *testing.T) {
 		old, newer string // empty if the key is absent
 		status     int
 	}{
-		{"put", "", "newer", noResponse},
-		{"put", "", "newer", http.StatusInternalServerError},
-		{"put", "", "newer", http.StatusServiceUnavailable},
-		{"put", "", "", noResponse},
-		{"put", "", "", http.StatusGatewayTimeout},
-		{"put", "old", "newer", noResponse},
-		{"put", "old", "old", noResponse},
-		{"put", "old", "", noResponse},
-		{"copy", "", "", noResponse},
-		{"copy", "old", "newer", noResponse},
-		{"delete", "old", "newer", noResponse},
-		{"delete", "old", "old", http.StatusInternalServerError},
+		{op: "put", newer: "newer", status: noResponse},
+		{op: "put", newer: "newer", status: http.StatusInternalServerError},
+		{op: "put", newer: "newer", status: http.StatusServiceUnavailable},
+		{op: "put", status: noResponse},
+		{op: "put", status: http.StatusGatewayTimeout},
+		{op: "put", old: "old", newer: "newer", status: noResponse},
+		{op: "put", old: "old", newer: "old", status: noResponse},
+		{op: "put", old: "old", status: noResponse},
+		{op: "copy", status: noResponse},
+		{op: "copy", old: "old", newer: "newer", status: noResponse},
+		{op: "delete", old: "old", newer: "newer", status: noResponse},
+		{op: "delete", old: "old", newer: "old", status: http.StatusInternalServerError},
 	} {
 		rival, server, bucket := startDirect(t, time.Minute)
 		set := func(value string) error {
@@ -272,13 +272,13 @@ func TestDirectRetriesAChangeThatHadNoEffect(t *testing.T) {
 		exists bool
 		status int
 	}{
-		{"put", false, http.StatusInternalServerError},
-		{"put", false, http.StatusServiceUnavailable},
-		{"put", true, http.StatusServiceUnavailable},
-		{"put", true, noResponse},
-		{"large put", false, noResponse},
-		{"copy", false, noResponse},
-		{"delete", true, noResponse},
+		{op: "put", exists: false, status: http.StatusInternalServerError},
+		{op: "put", exists: false, status: http.StatusServiceUnavailable},
+		{op: "put", exists: true, status: http.StatusServiceUnavailable},
+		{op: "put", exists: true, status: noResponse},
+		{op: "large put", exists: false, status: noResponse},
+		{op: "copy", exists: false, status: noResponse},
+		{op: "delete", exists: true, status: noResponse},
 	} {
 		_, server, bucket := startDirect(t, time.Minute)
 		if c.exists {

@@ -123,12 +123,50 @@ func TestHubErrors(t *testing.T) {
 		class   error
 		text    string
 	}{
-		{"missing", "org/none", "", hubtest.Options{}, origin.ErrMisconfigured, "does not exist"},
-		{"logged in", "org/none", secret, hubtest.Options{Token: secret}, origin.ErrMisconfigured, "spelling"},
-		{"private", "org/name", "", hubtest.Options{Private: true}, origin.ErrMisconfigured, "HF_TOKEN"},
-		{"gated", "org/name", "", hubtest.Options{Gated: true}, origin.ErrDenied, "request access"},
-		{"wrong token", "org/name", secret, hubtest.Options{}, origin.ErrDenied, "rejects the token"},
-		{"revision", "org/name@none", "", hubtest.Options{}, origin.ErrMisconfigured, "no such branch"},
+		{
+			name:    "missing",
+			url:     "org/none",
+			options: hubtest.Options{},
+			class:   origin.ErrMisconfigured,
+			text:    "does not exist",
+		},
+		{
+			name:    "logged in",
+			url:     "org/none",
+			token:   secret,
+			options: hubtest.Options{Token: secret},
+			class:   origin.ErrMisconfigured,
+			text:    "spelling",
+		},
+		{
+			name:    "private",
+			url:     "org/name",
+			options: hubtest.Options{Private: true},
+			class:   origin.ErrMisconfigured,
+			text:    "HF_TOKEN",
+		},
+		{
+			name:    "gated",
+			url:     "org/name",
+			options: hubtest.Options{Gated: true},
+			class:   origin.ErrDenied,
+			text:    "request access",
+		},
+		{
+			name:    "wrong token",
+			url:     "org/name",
+			token:   secret,
+			options: hubtest.Options{},
+			class:   origin.ErrDenied,
+			text:    "rejects the token",
+		},
+		{
+			name:    "revision",
+			url:     "org/name@none",
+			options: hubtest.Options{},
+			class:   origin.ErrMisconfigured,
+			text:    "no such branch",
+		},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			h := startHub(t, "org/name")

@@ -150,17 +150,29 @@ func TestS3ErrorsNameTheCause(t *testing.T) {
 		class         error
 		cause         string
 	}{
-		{403, "InvalidAccessKeyId", "", origin.ErrDenied, "credentials"},
-		{400, "ExpiredToken", "", origin.ErrDenied, "credentials"},
-		{403, "AccessDenied", "", origin.ErrDenied, "requester_pays=true"},
-		{403, "AccessDenied", "not authorized to perform: kms:Decrypt", origin.ErrDenied, "KMS key"},
-		{400, "KMS.DisabledException", "", origin.ErrMisconfigured, "KMS key"},
-		{404, "kms:KeyNotFound", "", origin.ErrMisconfigured, "KMS key"},
-		{400, "KMS.ThrottlingException", "", origin.ErrOverloaded, "quota"},
-		{400, "InvalidRequest", "The object was stored using a form of encryption", origin.ErrMisconfigured, "SSE-C"},
-		{403, "RequestTimeTooSkewed", "", origin.ErrMisconfigured, "clock"},
-		{403, "InvalidObjectState", "", origin.ErrArchived, "restore"},
-		{501, "NotImplemented", "", origin.ErrMisconfigured, "does not implement"},
+		{status: 403, code: "InvalidAccessKeyId", class: origin.ErrDenied, cause: "credentials"},
+		{status: 400, code: "ExpiredToken", class: origin.ErrDenied, cause: "credentials"},
+		{status: 403, code: "AccessDenied", class: origin.ErrDenied, cause: "requester_pays=true"},
+		{
+			status:  403,
+			code:    "AccessDenied",
+			message: "not authorized to perform: kms:Decrypt",
+			class:   origin.ErrDenied,
+			cause:   "KMS key",
+		},
+		{status: 400, code: "KMS.DisabledException", class: origin.ErrMisconfigured, cause: "KMS key"},
+		{status: 404, code: "kms:KeyNotFound", class: origin.ErrMisconfigured, cause: "KMS key"},
+		{status: 400, code: "KMS.ThrottlingException", class: origin.ErrOverloaded, cause: "quota"},
+		{
+			status:  400,
+			code:    "InvalidRequest",
+			message: "The object was stored using a form of encryption",
+			class:   origin.ErrMisconfigured,
+			cause:   "SSE-C",
+		},
+		{status: 403, code: "RequestTimeTooSkewed", class: origin.ErrMisconfigured, cause: "clock"},
+		{status: 403, code: "InvalidObjectState", class: origin.ErrArchived, cause: "restore"},
+		{status: 501, code: "NotImplemented", class: origin.ErrMisconfigured, cause: "does not implement"},
 	} {
 		t.Run(c.code, func(t *testing.T) {
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -191,9 +203,9 @@ func TestS3Encryption(t *testing.T) {
 	url, _, bucket := startSignedS3(t, s3test.Faults{Encryption: "aws:kms"})
 	require.ErrorContains(t, openWritable(t, url).CheckWritable(t.Context()), "sse=aws:kms")
 	for i, c := range []struct{ parameters, algorithm, key, wantKey string }{
-		{"&sse=aws:kms", "AES256", "", ""},
-		{"&sse=aws:kms", "aws:kms", "theirs", "theirs"},
-		{"&sse_kms_key_id=ours", "aws:kms", "theirs", "ours"},
+		{parameters: "&sse=aws:kms", algorithm: "AES256", wantKey: ""},
+		{parameters: "&sse=aws:kms", algorithm: "aws:kms", key: "theirs", wantKey: "theirs"},
+		{parameters: "&sse_kms_key_id=ours", algorithm: "aws:kms", key: "theirs", wantKey: "ours"},
 	} {
 		w := origin.Write{Key: fmt.Sprint(i), ID: "id", Headers: map[string]string{layout.Encryption: c.algorithm}}
 		if c.key != "" {

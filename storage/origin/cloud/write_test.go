@@ -53,12 +53,16 @@ func TestWriteFaults(t *testing.T) {
 		want    error
 		written bool // once the faults have ended
 	}{
-		"read-only":     {s3test.Faults{ReadOnly: true}, origin.ErrDenied, false},
-		"full":          {s3test.Faults{Full: true}, origin.ErrFull, false},
-		"lost response": {s3test.Faults{Failure: s3test.LostResponse}, origin.ErrUncertain, true},
-		"late":          {s3test.Faults{Failure: s3test.Late}, origin.ErrUncertain, true},
+		"read-only":     {faults: s3test.Faults{ReadOnly: true}, want: origin.ErrDenied, written: false},
+		"full":          {faults: s3test.Faults{Full: true}, want: origin.ErrFull, written: false},
+		"lost response": {faults: s3test.Faults{Failure: s3test.LostResponse}, want: origin.ErrUncertain, written: true},
+		"late":          {faults: s3test.Faults{Failure: s3test.Late}, want: origin.ErrUncertain, written: true},
 		// The first request inspects the key, and the second writes it.
-		"proxy's page": {s3test.Faults{Failure: s3test.Malformed, Every: 2}, origin.ErrUncertain, false},
+		"proxy's page": {
+			faults:  s3test.Faults{Failure: s3test.Malformed, Every: 2},
+			want:    origin.ErrUncertain,
+			written: false,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, bucket := startWritableS3(t)
@@ -120,8 +124,8 @@ func TestNewKeyIsInspectedUnlessTheStoreEnforcesConditions(t *testing.T) {
 		inspects int64
 	}{
 		"enforced": {},
-		"ignored":  {s3test.Faults{IgnoreConditions: true}, 1},
-		"rejected": {s3test.Faults{RejectConditions: true}, 1},
+		"ignored":  {faults: s3test.Faults{IgnoreConditions: true}, inspects: 1},
+		"rejected": {faults: s3test.Faults{RejectConditions: true}, inspects: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, bucket := startWritableS3(t)

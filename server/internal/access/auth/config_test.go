@@ -78,15 +78,15 @@ func TestValidate(t *testing.T) {
 		auth Config
 		tls  TLSConfig
 	}{
-		{"--auth ", Config{Mode: "on"}, TLSConfig{}},
-		{"--auth=", Config{RootTokenFile: "x"}, TLSConfig{}},
-		{"--auth-peer-secret-file", Config{Mode: ModeTokens}, TLSConfig{}},
-		{"--auth-peer-secret-file", withSecret, withCA("")},
-		{"--tls-cert", Config{}, TLSConfig{PeerCAFile: "x"}},
-		{"--tls-key", Config{}, TLSConfig{CertFile: "x"}},
-		{"--tls-peer-ca", Config{}, TLSConfig{CertFile: "x", KeyFile: "x"}},
-		{"--tls-client-certs", Config{}, withCA("perhaps")},
-		{"--tls-client-ca", Config{}, withCA("optional")},
+		{flag: "--auth ", auth: Config{Mode: "on"}, tls: TLSConfig{}},
+		{flag: "--auth=", auth: Config{RootTokenFile: "x"}, tls: TLSConfig{}},
+		{flag: "--auth-peer-secret-file", auth: Config{Mode: ModeTokens}, tls: TLSConfig{}},
+		{flag: "--auth-peer-secret-file", auth: withSecret, tls: withCA("")},
+		{flag: "--tls-cert", auth: Config{}, tls: TLSConfig{PeerCAFile: "x"}},
+		{flag: "--tls-key", auth: Config{}, tls: TLSConfig{CertFile: "x"}},
+		{flag: "--tls-peer-ca", auth: Config{}, tls: TLSConfig{CertFile: "x", KeyFile: "x"}},
+		{flag: "--tls-client-certs", auth: Config{}, tls: withCA("perhaps")},
+		{flag: "--tls-client-ca", auth: Config{}, tls: withCA("optional")},
 	} {
 		require.ErrorContains(t, tc.auth.Validate(tc.tls, 3), tc.flag)
 	}

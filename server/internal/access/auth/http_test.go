@@ -28,11 +28,11 @@ func TestHTTPClientToken(t *testing.T) {
 		scheme, from, token string
 		ok                  bool
 	}{
-		{"https", "10.0.0.5:1", token, true},
-		{"http", "[::1]:1", token, true},
-		{"http", "10.0.0.5:1", token, false},
-		{"https", "[::1]:1", "", false},
-		{"https", "[::1]:1", tokenOf(meta.RootTokenID, "wrong"), false},
+		{scheme: "https", from: "10.0.0.5:1", token: token, ok: true},
+		{scheme: "http", from: "[::1]:1", token: token, ok: true},
+		{scheme: "http", from: "10.0.0.5:1", token: token, ok: false},
+		{scheme: "https", from: "[::1]:1", ok: false},
+		{scheme: "https", from: "[::1]:1", token: tokenOf(meta.RootTokenID, "wrong"), ok: false},
 	} {
 		r := httptest.NewRequest(http.MethodGet, c.scheme+"://node/", nil)
 		r.RemoteAddr = c.from

@@ -100,24 +100,30 @@ func TestTLS(t *testing.T) {
 		cfg *tls.Config
 		ok  bool
 	}{
-		"client certificate":                  {nodes.Client(clients, later), true},
-		"node certificate":                    {nodes.Client(nodes, later), true},
-		"none":                                {nodes.Client(nil, later), false},
-		"certificate from another CA":         {nodes.Client(others, later), false},
-		"expired":                             {nodes.Client(clients, past), false},
-		"the client does not trust the nodes": {others.Client(clients, later), false},
-		"TLS 1.1": {func() *tls.Config {
-			c := nodes.Client(clients,
-				later)
-			c.MaxVersion = tls.VersionTLS11
-			return c
-		}(), false},
-		"TLS 1.2": {func() *tls.Config {
-			c := nodes.Client(clients,
-				later)
-			c.MaxVersion = tls.VersionTLS12
-			return c
-		}(), true},
+		"client certificate":                  {cfg: nodes.Client(clients, later), ok: true},
+		"node certificate":                    {cfg: nodes.Client(nodes, later), ok: true},
+		"none":                                {cfg: nodes.Client(nil, later), ok: false},
+		"certificate from another CA":         {cfg: nodes.Client(others, later), ok: false},
+		"expired":                             {cfg: nodes.Client(clients, past), ok: false},
+		"the client does not trust the nodes": {cfg: others.Client(clients, later), ok: false},
+		"TLS 1.1": {
+			cfg: func() *tls.Config {
+				c := nodes.Client(clients,
+					later)
+				c.MaxVersion = tls.VersionTLS11
+				return c
+			}(),
+			ok: false,
+		},
+		"TLS 1.2": {
+			cfg: func() *tls.Config {
+				c := nodes.Client(clients,
+					later)
+				c.MaxVersion = tls.VersionTLS12
+				return c
+			}(),
+			ok: true,
+		},
 	} {
 		err := checkHealth(t, addr, try.cfg)
 		require.Equal(t, try.ok, err == nil, "%s: %v", name, err)

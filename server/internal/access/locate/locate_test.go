@@ -50,14 +50,14 @@ func TestRootDoesNotDependOnWhoCameFirst(t *testing.T) {
 		caller       auth.Principal
 		root, prefix string
 	}{
-		{operator, "s3://b/", "runs/1/"},
-		{operator, "s3://b/team/", "data/"},
-		{operator, "s3://b/team/guest/", "data/"},
-		{tenant("s3://b/team/"), "s3://b/team/", "guest/data/"},
-		{tenant("s3://b/team/guest/"), "s3://b/team/guest/", "data/"},
-		{tenant("s3://"), "s3://b/", "team/data/"},
-		{operator, "s3://ops/data/", "train/"},
-		{tenant("s3://ops/"), "s3://ops/kvd/logs/", "1/"},
+		{caller: operator, root: "s3://b/", prefix: "runs/1/"},
+		{caller: operator, root: "s3://b/team/", prefix: "data/"},
+		{caller: operator, root: "s3://b/team/guest/", prefix: "data/"},
+		{caller: tenant("s3://b/team/"), root: "s3://b/team/", prefix: "guest/data/"},
+		{caller: tenant("s3://b/team/guest/"), root: "s3://b/team/guest/", prefix: "data/"},
+		{caller: tenant("s3://"), root: "s3://b/", prefix: "team/data/"},
+		{caller: operator, root: "s3://ops/data/", prefix: "train/"},
+		{caller: tenant("s3://ops/"), root: "s3://ops/kvd/logs/", prefix: "1/"},
 	}
 	for first := range cases {
 		c := &racedCluster{}

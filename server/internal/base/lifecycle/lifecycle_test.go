@@ -16,13 +16,21 @@ func TestHealth(t *testing.T) {
 		do      func()
 		healthy bool
 	}{
-		{"starting", func() {}, false},
-		{"ready", func() { s.Set(Ready) }, false},
-		{"conflict resolved during startup", func() { s.SetConflicted(true); s.SetConflicted(false) }, false},
-		{"startup completes during a conflict", func() { s.SetConflicted(true); s.Set(Serving) }, false},
-		{"conflict resolved", func() { s.SetConflicted(false) }, true},
-		{"draining", s.Drain, false},
-		{"conflict resolved while draining", func() { s.SetConflicted(true); s.SetConflicted(false) }, false},
+		{name: "starting", do: func() {}, healthy: false},
+		{name: "ready", do: func() { s.Set(Ready) }, healthy: false},
+		{
+			name:    "conflict resolved during startup",
+			do:      func() { s.SetConflicted(true); s.SetConflicted(false) },
+			healthy: false,
+		},
+		{name: "startup completes during a conflict", do: func() { s.SetConflicted(true); s.Set(Serving) }, healthy: false},
+		{name: "conflict resolved", do: func() { s.SetConflicted(false) }, healthy: true},
+		{name: "draining", do: s.Drain, healthy: false},
+		{
+			name:    "conflict resolved while draining",
+			do:      func() { s.SetConflicted(true); s.SetConflicted(false) },
+			healthy: false,
+		},
 	} {
 		step.do()
 		resp, err := s.Health().Check(t.Context(), &healthpb.HealthCheckRequest{})

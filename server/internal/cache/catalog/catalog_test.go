@@ -48,13 +48,13 @@ func TestOverlay(t *testing.T) {
 		refresh bool
 		want    string
 	}{
-		{1, "a/b/", false, "a/b/=1"},
-		{5, "a/", false, "a/=5 a/b/=1"}, // a first listing keeps what is listed
-		{6, "a/c/", false, "a/=5 a/b/=1"},
-		{3, "", true, "=3 a/=5 a/b/=3"}, // a refresh replaces only what started earlier
-		{2, "x/", true, "=3 a/=5 a/b/=3"},
-		{7, "a/", true, "=3 a/=7"},
-		{8, "", true, "=8"},
+		{order: 1, prefix: "a/b/", refresh: false, want: "a/b/=1"},
+		{order: 5, prefix: "a/", refresh: false, want: "a/=5 a/b/=1"}, // a first listing keeps what is listed
+		{order: 6, prefix: "a/c/", refresh: false, want: "a/=5 a/b/=1"},
+		{order: 3, refresh: true, want: "=3 a/=5 a/b/=3"}, // a refresh replaces only what started earlier
+		{order: 2, prefix: "x/", refresh: true, want: "=3 a/=5 a/b/=3"},
+		{order: 7, prefix: "a/", refresh: true, want: "=3 a/=7"},
+		{order: 8, refresh: true, want: "=8"},
 	} {
 		list(c, step.order, step.prefix, step.refresh, 1)
 		require.Equal(t, step.want, headOf(c), "job %d", step.order)

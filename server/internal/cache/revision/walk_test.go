@@ -61,10 +61,18 @@ func TestWalk(t *testing.T) {
 		keys                     []string
 		minListings, maxListings int64
 	}{
-		"large directories":           {dirs("a", 20, 1500), 22, 22},
-		"tiny directories":            {dirs("a", 10_000, 1), 1, 1},
-		"many small directories":      {dirs("a", 2*spareDirs, 100), 2 + 2*spareDirs, 2 + 2*spareDirs},
-		"tiny ones after a large one": {slices.Concat(dirs("a", 1, 1500), dirs("b", 20_000, 1)), 3, 2 * spareDirs},
+		"large directories": {keys: dirs("a", 20, 1500), minListings: 22, maxListings: 22},
+		"tiny directories":  {keys: dirs("a", 10_000, 1), minListings: 1, maxListings: 1},
+		"many small directories": {
+			keys:        dirs("a", 2*spareDirs, 100),
+			minListings: 2 + 2*spareDirs,
+			maxListings: 2 + 2*spareDirs,
+		},
+		"tiny ones after a large one": {
+			keys:        slices.Concat(dirs("a", 1, 1500), dirs("b", 20_000, 1)),
+			minListings: 3,
+			maxListings: 2 * spareDirs,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			store := &sortedKeys{keys: c.keys}

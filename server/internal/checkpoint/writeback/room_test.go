@@ -94,12 +94,48 @@ func TestWaitingWriteIsToldTheCause(t *testing.T) {
 		dirty, open       int64
 		want              string
 	}{
-		{mib, 8 * mib, 0, 8 * mib, "storage quota is 8.0 MiB; finish or abort.*--storage-quota"},
-		{64 * mib, 8 * mib, 0, 8 * mib, "storage quota is 8.0 MiB; finish or abort.*--storage-quota"},
-		{mib, 0, 0, 1024 * mib, "hard limit.* is 1.0 GiB; finish or abort.*--dirty-limit"},
-		{4 * mib, 8 * mib, mib, 7 * mib, "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota"},
-		{64 * mib, 8 * mib, 7 * mib, mib, "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota"},
-		{mib, 8 * mib, mib, 0, "dirty limit is 1.0 MiB; kvctl -n runs flush.*--dirty-limit"},
+		{
+			dirtyLimit: mib,
+			quota:      8 * mib,
+			dirty:      0,
+			open:       8 * mib,
+			want:       "storage quota is 8.0 MiB; finish or abort.*--storage-quota",
+		},
+		{
+			dirtyLimit: 64 * mib,
+			quota:      8 * mib,
+			dirty:      0,
+			open:       8 * mib,
+			want:       "storage quota is 8.0 MiB; finish or abort.*--storage-quota",
+		},
+		{
+			dirtyLimit: mib,
+			quota:      0,
+			dirty:      0,
+			open:       1024 * mib,
+			want:       "hard limit.* is 1.0 GiB; finish or abort.*--dirty-limit",
+		},
+		{
+			dirtyLimit: 4 * mib,
+			quota:      8 * mib,
+			dirty:      mib,
+			open:       7 * mib,
+			want:       "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota",
+		},
+		{
+			dirtyLimit: 64 * mib,
+			quota:      8 * mib,
+			dirty:      7 * mib,
+			open:       mib,
+			want:       "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota",
+		},
+		{
+			dirtyLimit: mib,
+			quota:      8 * mib,
+			dirty:      mib,
+			open:       0,
+			want:       "dirty limit is 1.0 MiB; kvctl -n runs flush.*--dirty-limit",
+		},
 	} {
 		ns := &kvdv1.NamespaceInfo{Name: "runs", DirtyLimitBytes: test.dirtyLimit, StorageQuotaBytes: test.quota}
 		limits := meta.WriteLimitsOf(ns, nil)

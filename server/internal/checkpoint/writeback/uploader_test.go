@@ -621,20 +621,20 @@ func TestObsolete(t *testing.T) {
 		listed  string
 		want    bool
 	}{
-		{value, "listed/k", 10, "ours", false},
-		{value, "listed/k", 10, "theirs", true},
-		{value, "listed/k", 11, "older", false},
-		{stub, "listed/k", 10, "ours", false},
-		{stub, "listed/k", 10, "theirs", true},
-		{stub, "listed/k", 8, "ours", false},
-		{stub, "listed/k", 7, "ours", true},
-		{stub, "listed/k", 11, "older", false},
-		{stub, "unlisted/k", 5, "", false},
-		{tombstone, "listed/k", 10, "theirs", true},
-		{tombstone, "listed/k", 11, "older", false},
-		{tombstone, "listed/k", 11, "", true},
-		{tombstone, "busy/k", 10, "", true},
-		{tombstone, "busy/k", 11, "", false},
+		{record: value, name: "listed/k", version: 10, listed: "ours", want: false},
+		{record: value, name: "listed/k", version: 10, listed: "theirs", want: true},
+		{record: value, name: "listed/k", version: 11, listed: "older", want: false},
+		{record: stub, name: "listed/k", version: 10, listed: "ours", want: false},
+		{record: stub, name: "listed/k", version: 10, listed: "theirs", want: true},
+		{record: stub, name: "listed/k", version: 8, listed: "ours", want: false},
+		{record: stub, name: "listed/k", version: 7, listed: "ours", want: true},
+		{record: stub, name: "listed/k", version: 11, listed: "older", want: false},
+		{record: stub, name: "unlisted/k", version: 5, want: false},
+		{record: tombstone, name: "listed/k", version: 10, listed: "theirs", want: true},
+		{record: tombstone, name: "listed/k", version: 11, listed: "older", want: false},
+		{record: tombstone, name: "listed/k", version: 11, want: true},
+		{record: tombstone, name: "busy/k", version: 10, want: true},
+		{record: tombstone, name: "busy/k", version: 11, want: false},
 	} {
 		r := test.record
 		r.name = []byte(test.name)

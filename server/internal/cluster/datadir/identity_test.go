@@ -53,14 +53,14 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 		content, mentions string
 		damaged           bool
 	}{
-		"garbage":        {"hello", path, true},
-		"empty":          {"", path, true},
-		"truncated":      {string(good[:len(good)/2]), path, true},
-		"edited spec":    {edit(`"shards": 2`, `"shards": 3`), path, true},
-		"edited flag":    {edit(`"opened": false`, `"opened": true`), path, true},
-		"damaged format": {edit(`"format": 7`, `"format": 8`), path, true},
-		"older format":   {`{"format": 2}`, "format 2", false},
-		"newer format":   {`{"format": 8, "node_id": "one", "spec": []}`, "format 8", false},
+		"garbage":        {content: "hello", mentions: path, damaged: true},
+		"empty":          {content: "", mentions: path, damaged: true},
+		"truncated":      {content: string(good[:len(good)/2]), mentions: path, damaged: true},
+		"edited spec":    {content: edit(`"shards": 2`, `"shards": 3`), mentions: path, damaged: true},
+		"edited flag":    {content: edit(`"opened": false`, `"opened": true`), mentions: path, damaged: true},
+		"damaged format": {content: edit(`"format": 7`, `"format": 8`), mentions: path, damaged: true},
+		"older format":   {content: `{"format": 2}`, mentions: "format 2", damaged: false},
+		"newer format":   {content: `{"format": 8, "node_id": "one", "spec": []}`, mentions: "format 8", damaged: false},
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(tc.content), 0o600))
 		_, err := d.LoadIdentity()

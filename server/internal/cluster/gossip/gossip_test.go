@@ -450,12 +450,12 @@ func TestJoinByName(t *testing.T) {
 		hostPort, want string
 		kind           error
 	}{
-		{"nothing:" + port, `"nothing"`, ErrUnreachable},
-		{"strange:" + port, `"strange"`, ErrUnreachable},
-		{"nowhere:" + port, `"nowhere"`, ErrUnreachable},
-		{"nothing", `"nothing"`, ErrConfig},
-		{":" + port, ":" + port, ErrConfig},
-		{"nothing:0", `"nothing:0"`, ErrConfig},
+		{hostPort: "nothing:" + port, want: `"nothing"`, kind: ErrUnreachable},
+		{hostPort: "strange:" + port, want: `"strange"`, kind: ErrUnreachable},
+		{hostPort: "nowhere:" + port, want: `"nowhere"`, kind: ErrUnreachable},
+		{hostPort: "nothing", want: `"nothing"`, kind: ErrConfig},
+		{hostPort: ":" + port, want: ":" + port, kind: ErrConfig},
+		{hostPort: "nothing:0", want: `"nothing:0"`, kind: ErrConfig},
 	} {
 		joined, err := n.Join(context.Background(), test.hostPort)
 		require.ErrorIs(t, err, test.kind)

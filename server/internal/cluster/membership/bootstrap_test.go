@@ -138,8 +138,16 @@ func specFor(cfg Config) *kvdv1.ClusterSpec {
 
 func TestSpecReplication(t *testing.T) {
 	for _, tc := range []struct{ nodes, configured, initial, target uint32 }{
-		{1, 1, 1, 0}, {1, 3, 1, 3}, {1, 5, 1, 5}, {2, 1, 1, 0}, {2, 3, 1, 3},
-		{3, 3, 3, 0}, {3, 5, 3, 5}, {4, 3, 3, 0}, {4, 5, 3, 5}, {7, 7, 7, 0},
+		{nodes: 1, configured: 1, initial: 1, target: 0},
+		{nodes: 1, configured: 3, initial: 1, target: 3},
+		{nodes: 1, configured: 5, initial: 1, target: 5},
+		{nodes: 2, configured: 1, initial: 1, target: 0},
+		{nodes: 2, configured: 3, initial: 1, target: 3},
+		{nodes: 3, configured: 3, initial: 3, target: 0},
+		{nodes: 3, configured: 5, initial: 3, target: 5},
+		{nodes: 4, configured: 3, initial: 3, target: 0},
+		{nodes: 4, configured: 5, initial: 3, target: 5},
+		{nodes: 7, configured: 7, initial: 7, target: 0},
 	} {
 		cfg := (&env{t: t}).newCluster(int(tc.nodes))[0].config
 		cfg.Replication = tc.configured

@@ -25,11 +25,11 @@ func TestProtocolNegotiation(t *testing.T) {
 		newest, oldest uint32
 		upgrade        string // upgrade advice expected in the error; empty if compatible
 	}{
-		"same version":     {Protocol, minProtocol, ""},
-		"compatible newer": {Protocol + 7, Protocol, ""},
-		"too new":          {Protocol + 7, Protocol + 1, "upgrade node 1"},
-		"too old":          {minProtocol - 1, 0, "upgrade node 2"},
-		"no version":       {0, 0, "upgrade node 2"},
+		"same version":     {newest: Protocol, oldest: minProtocol, upgrade: ""},
+		"compatible newer": {newest: Protocol + 7, oldest: Protocol, upgrade: ""},
+		"too new":          {newest: Protocol + 7, oldest: Protocol + 1, upgrade: "upgrade node 1"},
+		"too old":          {newest: minProtocol - 1, oldest: 0, upgrade: "upgrade node 2"},
+		"no version":       {newest: 0, oldest: 0, upgrade: "upgrade node 2"},
 	} {
 		run(t, name, func(t *testing.T, e *env) {
 			nodes := e.startCluster(2)

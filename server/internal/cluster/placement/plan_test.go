@@ -361,22 +361,64 @@ func TestFinishLearner(t *testing.T) {
 		remove uint64
 		reason string
 	}{
-		{"improves balance", func(c *Cluster) {}, 4, 1, "replace the voter on node"},
-		{"missing voter", func(c *Cluster) { c.Shards[0].Voters = []uint64{1, 2} }, 4, 0, "missing voter"},
-		{"dead voter", func(c *Cluster) { *c = c.state(2, Dead) }, 4, 2, "missing voter"},
-		{"draining voter", func(c *Cluster) { *c = c.state(3, Draining) }, 4, 3, "missing voter"},
-		{"dead learner", func(c *Cluster) { *c = c.state(4, Dead) }, 0, 4, "the node is dead"},
-		{"draining learner", func(c *Cluster) { *c = c.state(4, Draining) }, 0, 4, "the node is draining"},
-		{"learner on unknown node", func(c *Cluster) { c.Nodes = c.Nodes[:3] }, 0, 4, "the node is dead"},
-		{"no improvement", func(c *Cluster) {
-			for i := 1; i < 12; i++ { // make node 4 the most loaded
-				c.Shards[i].Voters = []uint64{4, 1 + uint64(i)%3, 1 + uint64(i+1)%3}
-			}
-		}, 0, 4, "would not improve"},
-		{"enough voters", func(c *Cluster) {
-			*c = c.with(Node{ID: 5})
-			c.Shards[0].Voters = []uint64{1, 2, 3, 5}
-		}, 0, 4, "would not improve"},
+		{name: "improves balance", edit: func(c *Cluster) {}, add: 4, remove: 1, reason: "replace the voter on node"},
+		{
+			name:   "missing voter",
+			edit:   func(c *Cluster) { c.Shards[0].Voters = []uint64{1, 2} },
+			add:    4,
+			remove: 0,
+			reason: "missing voter",
+		},
+		{name: "dead voter", edit: func(c *Cluster) { *c = c.state(2, Dead) }, add: 4, remove: 2, reason: "missing voter"},
+		{
+			name:   "draining voter",
+			edit:   func(c *Cluster) { *c = c.state(3, Draining) },
+			add:    4,
+			remove: 3,
+			reason: "missing voter",
+		},
+		{
+			name:   "dead learner",
+			edit:   func(c *Cluster) { *c = c.state(4, Dead) },
+			add:    0,
+			remove: 4,
+			reason: "the node is dead",
+		},
+		{
+			name:   "draining learner",
+			edit:   func(c *Cluster) { *c = c.state(4, Draining) },
+			add:    0,
+			remove: 4,
+			reason: "the node is draining",
+		},
+		{
+			name:   "learner on unknown node",
+			edit:   func(c *Cluster) { c.Nodes = c.Nodes[:3] },
+			add:    0,
+			remove: 4,
+			reason: "the node is dead",
+		},
+		{
+			name: "no improvement",
+			edit: func(c *Cluster) {
+				for i := 1; i < 12; i++ { // make node 4 the most loaded
+					c.Shards[i].Voters = []uint64{4, 1 + uint64(i)%3, 1 + uint64(i+1)%3}
+				}
+			},
+			add:    0,
+			remove: 4,
+			reason: "would not improve",
+		},
+		{
+			name: "enough voters",
+			edit: func(c *Cluster) {
+				*c = c.with(Node{ID: 5})
+				c.Shards[0].Voters = []uint64{1, 2, 3, 5}
+			},
+			add:    0,
+			remove: 4,
+			reason: "would not improve",
+		},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := base()
@@ -585,18 +627,38 @@ func TestBadInput(t *testing.T) {
 		edit func(*Cluster)
 		want string
 	}{
-		{"replication 0", func(c *Cluster) { c.Replication = 0 }, "replication factor must be at least 1, got 0"},
-		{"node 0", func(c *Cluster) { c.Nodes[0].ID = 0 }, "node ID must be nonzero"},
-		{"duplicate node", func(c *Cluster) { c.Nodes[0].ID = 2 }, "node 2 is listed twice"},
-		{"duplicate shard", func(c *Cluster) { c.Shards[0].ID = 2 }, "shard 2 is listed twice"},
-		{"two replicas on a node", func(c *Cluster) {
-			c.Shards[0].Voters = []uint64{1, 1, 2}
-		}, "shard 1 has two replicas on node 1"},
-		{"learner and voter", func(c *Cluster) { c.Shards[0].Learners = []uint64{2} }, "shard 1 has two replicas on node 2"},
-		{"no replica", func(c *Cluster) { c.Shards[0].Voters = nil }, "shard 1 has no replicas; restore from a backup"},
-		{"empty cluster", func(c *Cluster) {
-			*c = Cluster{Replication: 3}
-		}, "replication factor 3 requires 3 active nodes, but there are 0; add nodes"},
+		{
+			name: "replication 0",
+			edit: func(c *Cluster) { c.Replication = 0 },
+			want: "replication factor must be at least 1, got 0",
+		},
+		{name: "node 0", edit: func(c *Cluster) { c.Nodes[0].ID = 0 }, want: "node ID must be nonzero"},
+		{name: "duplicate node", edit: func(c *Cluster) { c.Nodes[0].ID = 2 }, want: "node 2 is listed twice"},
+		{name: "duplicate shard", edit: func(c *Cluster) { c.Shards[0].ID = 2 }, want: "shard 2 is listed twice"},
+		{
+			name: "two replicas on a node",
+			edit: func(c *Cluster) {
+				c.Shards[0].Voters = []uint64{1, 1, 2}
+			},
+			want: "shard 1 has two replicas on node 1",
+		},
+		{
+			name: "learner and voter",
+			edit: func(c *Cluster) { c.Shards[0].Learners = []uint64{2} },
+			want: "shard 1 has two replicas on node 2",
+		},
+		{
+			name: "no replica",
+			edit: func(c *Cluster) { c.Shards[0].Voters = nil },
+			want: "shard 1 has no replicas; restore from a backup",
+		},
+		{
+			name: "empty cluster",
+			edit: func(c *Cluster) {
+				*c = Cluster{Replication: 3}
+			},
+			want: "replication factor 3 requires 3 active nodes, but there are 0; add nodes",
+		},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := evenly(4, 3, 3, mib)

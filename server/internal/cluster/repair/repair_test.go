@@ -27,12 +27,48 @@ func TestCleaner(t *testing.T) {
 		available uint64
 		deleted   bool
 	}{
-		"rebuilt":                         {"own", meta.Removed, shards, plenty, true},
-		"rebuilt, identity lost":          {"", meta.Removed, shards, plenty, true},
-		"rebuilding":                      {"own", meta.Decommissioning, shards, plenty, false},
-		"disk full":                       {"own", meta.Decommissioning, shards, 0, true},
-		"disk full, shard without quorum": {"own", meta.Decommissioning, shards - 1, 0, false},
-		"other cluster":                   {"other", meta.Removed, shards, 0, false},
+		"rebuilt": {
+			cluster:   "own",
+			state:     meta.Removed,
+			leaders:   shards,
+			available: plenty,
+			deleted:   true,
+		},
+		"rebuilt, identity lost": {
+			cluster:   "",
+			state:     meta.Removed,
+			leaders:   shards,
+			available: plenty,
+			deleted:   true,
+		},
+		"rebuilding": {
+			cluster:   "own",
+			state:     meta.Decommissioning,
+			leaders:   shards,
+			available: plenty,
+			deleted:   false,
+		},
+		"disk full": {
+			cluster:   "own",
+			state:     meta.Decommissioning,
+			leaders:   shards,
+			available: 0,
+			deleted:   true,
+		},
+		"disk full, shard without quorum": {
+			cluster:   "own",
+			state:     meta.Decommissioning,
+			leaders:   shards - 1,
+			available: 0,
+			deleted:   false,
+		},
+		"other cluster": {
+			cluster:   "other",
+			state:     meta.Removed,
+			leaders:   shards,
+			available: 0,
+			deleted:   false,
+		},
 	} {
 		q := datadir.Quarantine{Path: t.TempDir(), ClusterID: tc.cluster, Incarnation: 7}
 		require.NoError(t, os.WriteFile(filepath.Join(q.Path, "data"), []byte("x"), 0o600))

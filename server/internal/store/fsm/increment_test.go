@@ -29,14 +29,14 @@ func TestIncrement(t *testing.T) {
 		outcome kvdv1.WriteOutcome
 		sum     int64
 	}{
-		{"41", 1, applied, 42},
-		{"007", 0, applied, 7},
-		{"0", math.MinInt64, applied, math.MinInt64},
-		{"-1", math.MinInt64, overflow, 0},
-		{"1", math.MaxInt64, overflow, 0},
-		{"9223372036854775808", -1, notInteger, 0},
-		{"", 1, notInteger, 0},
-		{"1.0", 1, notInteger, 0},
+		{old: "41", delta: 1, outcome: applied, sum: 42},
+		{old: "007", delta: 0, outcome: applied, sum: 7},
+		{old: "0", delta: math.MinInt64, outcome: applied, sum: math.MinInt64},
+		{old: "-1", delta: math.MinInt64, outcome: overflow, sum: 0},
+		{old: "1", delta: math.MaxInt64, outcome: overflow, sum: 0},
+		{old: "9223372036854775808", delta: -1, outcome: notInteger, sum: 0},
+		{old: "", delta: 1, outcome: notInteger, sum: 0},
+		{old: "1.0", delta: 1, outcome: notInteger, sum: 0},
 	} {
 		index := r.shard.AppliedIndex()
 		results := r.apply(

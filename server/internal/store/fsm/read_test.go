@@ -235,13 +235,13 @@ func TestReadmitAfterChange(t *testing.T) {
 		want   bool
 	}{
 		// Readmit holds the apply lock, so it must not access the engine.
-		"engine unavailable": {func(r *fixture) { r.shard.Store = nil }, true},
-		"other key written":  {func(r *fixture) { r.applyOne(putCommand(1, put(1, "other", "v"))) }, true},
-		"overwritten":        {func(r *fixture) { r.applyOne(putCommand(1, put(1, "key", "new"))) }, false},
-		"deleted":            {func(r *fixture) { r.applyOne(del) }, false},
-		"expired":            {func(r *fixture) { r.applyOne(expire) }, false},
-		"retired":            {func(r *fixture) { r.shard.Retire() }, false},
-		"snapshot installed": {func(r *fixture) { overfilled(r.t, 3, 0).send(r) }, false},
+		"engine unavailable": {change: func(r *fixture) { r.shard.Store = nil }, want: true},
+		"other key written":  {change: func(r *fixture) { r.applyOne(putCommand(1, put(1, "other", "v"))) }, want: true},
+		"overwritten":        {change: func(r *fixture) { r.applyOne(putCommand(1, put(1, "key", "new"))) }, want: false},
+		"deleted":            {change: func(r *fixture) { r.applyOne(del) }, want: false},
+		"expired":            {change: func(r *fixture) { r.applyOne(expire) }, want: false},
+		"retired":            {change: func(r *fixture) { r.shard.Retire() }, want: false},
+		"snapshot installed": {change: func(r *fixture) { overfilled(r.t, 3, 0).send(r) }, want: false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newFixture(t, smallLimits, 16<<20)

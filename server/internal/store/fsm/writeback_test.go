@@ -169,9 +169,9 @@ func TestOutstandingRequestsAreRemembered(t *testing.T) {
 		actions []kvdv1.WriteBackOp_Action
 		want    int64
 	}{
-		"once":     {[]kvdv1.WriteBackOp_Action{attempt}, 0},
-		"answered": {[]kvdv1.WriteBackOp_Action{attempt, answered, attempt}, 0},
-		"unknown":  {[]kvdv1.WriteBackOp_Action{attempt, attempt}, settled},
+		"once":     {actions: []kvdv1.WriteBackOp_Action{attempt}, want: 0},
+		"answered": {actions: []kvdv1.WriteBackOp_Action{attempt, answered, attempt}, want: 0},
+		"unknown":  {actions: []kvdv1.WriteBackOp_Action{attempt, attempt}, want: settled},
 	} {
 		index := r.putWriteBack(name, "x").Version
 		for _, action := range append(test.actions, kvdv1.WriteBackOp_ACTION_FINISH) {

@@ -61,15 +61,35 @@ func TestChoose(t *testing.T) {
 		chosen uint64
 		want   Report
 	}{
-		"no replicaLog":       {want: Report{Lost: []uint32{1}}},
-		"longer log":          {[]uint64{1, 2}, []replicaLog{short, long}, 2, complete},
-		"later term":          {[]uint64{1, 2}, []replicaLog{long, {terms: []uint64{2}}}, 2, complete},
-		"minority":            {[]uint64{1}, []replicaLog{long}, 1, uncertain},
-		"non-voter":           {[]uint64{1, 4}, []replicaLog{short, long}, 4, uncertain},
-		"same node twice":     {[]uint64{1, 1}, []replicaLog{short, long}, 1, uncertain},
-		"damaged voter":       {[]uint64{1, 2}, []replicaLog{long, {terms: short.terms, damaged: true}}, 1, uncertain},
-		"lost end of log":     {[]uint64{1, 2}, []replicaLog{long, {terms: short.terms, commit: 9}}, 1, uncertain},
-		"voters are changing": {[]uint64{1, 2}, []replicaLog{short, {terms: long.terms, confChange: true}}, 2, uncertain},
+		"no replicaLog": {want: Report{Lost: []uint32{1}}},
+		"longer log":    {nodes: []uint64{1, 2}, logs: []replicaLog{short, long}, chosen: 2, want: complete},
+		"later term": {
+			nodes:  []uint64{1, 2},
+			logs:   []replicaLog{long, {terms: []uint64{2}}},
+			chosen: 2,
+			want:   complete,
+		},
+		"minority":        {nodes: []uint64{1}, logs: []replicaLog{long}, chosen: 1, want: uncertain},
+		"non-voter":       {nodes: []uint64{1, 4}, logs: []replicaLog{short, long}, chosen: 4, want: uncertain},
+		"same node twice": {nodes: []uint64{1, 1}, logs: []replicaLog{short, long}, chosen: 1, want: uncertain},
+		"damaged voter": {
+			nodes:  []uint64{1, 2},
+			logs:   []replicaLog{long, {terms: short.terms, damaged: true}},
+			chosen: 1,
+			want:   uncertain,
+		},
+		"lost end of log": {
+			nodes:  []uint64{1, 2},
+			logs:   []replicaLog{long, {terms: short.terms, commit: 9}},
+			chosen: 1,
+			want:   uncertain,
+		},
+		"voters are changing": {
+			nodes:  []uint64{1, 2},
+			logs:   []replicaLog{short, {terms: long.terms, confChange: true}},
+			chosen: 2,
+			want:   uncertain,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var from survivors

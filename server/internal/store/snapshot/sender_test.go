@@ -63,17 +63,23 @@ func TestSenderRetention(t *testing.T) {
 		change func()
 		reused bool
 	}{
-		"unchanged":                             {func() {}, true},
-		"log and configuration follow directly": {func() { n.status = raft.Status{FirstIndex: 2, ConfigID: 2} }, true},
-		"log truncated":                         {func() { n.status.FirstIndex = 3 }, false},
-		"configuration changed":                 {func() { n.status.ConfigID = 3 }, false},
-		"idle too long":                         {func() { n.clock.Advance(outgoingTTL + 1) }, false},
-		"too old": {func() {
-			for range maxOutgoingAge/outgoingTTL + 1 {
-				n.clock.Advance(outgoingTTL)
-				interrupt(1)
-			}
-		}, false},
+		"unchanged": {change: func() {}, reused: true},
+		"log and configuration follow directly": {
+			change: func() { n.status = raft.Status{FirstIndex: 2, ConfigID: 2} },
+			reused: true,
+		},
+		"log truncated":         {change: func() { n.status.FirstIndex = 3 }, reused: false},
+		"configuration changed": {change: func() { n.status.ConfigID = 3 }, reused: false},
+		"idle too long":         {change: func() { n.clock.Advance(outgoingTTL + 1) }, reused: false},
+		"too old": {
+			change: func() {
+				for range maxOutgoingAge/outgoingTTL + 1 {
+					n.clock.Advance(outgoingTTL)
+					interrupt(1)
+				}
+			},
+			reused: false,
+		},
 	} {
 		n.status = raft.Status{}
 		first := interrupt(1)
