@@ -34,21 +34,6 @@ func TestMonitoringAlerts(t *testing.T) {
 	}
 }
 
-// Every metric that the monitoring files use must exist. An alert on a misspelled metric could pass
-// its unit test and yet never fire.
-func TestMonitoringMetricNames(t *testing.T) {
-	reference := readFile(t, moduleRoot+"/docs/reference/metrics.md")
-	for _, file := range []string{
-		monitoringDir + "alerts.yml", monitoringDir + "dashboard.json",
-		moduleRoot + "/internal/diagnostics/web/view.go", moduleRoot + "/internal/diagnostics/web/ranks.go",
-	} {
-		for _, name := range regexp.MustCompile(`\bkvd_\w+`).FindAllString(readFile(t, file), -1) {
-			known := strings.Contains(reference, "`"+strings.TrimSuffix(name, "_bucket")+"`")
-			assert.True(t, known, "%s uses the unknown metric %s", file, name)
-		}
-	}
-}
-
 // TestMonitoringDashboard checks that every query returns data, with the labels that its legend
 // uses, from a Prometheus server that scrapes a loaded cluster.
 func TestMonitoringDashboard(t *testing.T) {

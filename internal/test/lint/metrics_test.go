@@ -37,6 +37,21 @@ func TestMetricsAreUsed(t *testing.T) {
 	}
 }
 
+// Every metric that the monitoring files use must exist. An alert on a misspelled metric could pass
+// its unit test and yet never fire.
+func TestUsedMetricsExist(t *testing.T) {
+	reference := readSources(t, "docs/reference/metrics.md")
+	for _, file := range []string{
+		"deploy/monitoring/alerts.yml", "deploy/monitoring/dashboard.json",
+		"internal/diagnostics/web/view.go", "internal/diagnostics/web/ranks.go",
+	} {
+		for _, name := range regexp.MustCompile(`\bkvd_\w+`).FindAllString(readSources(t, file), -1) {
+			known := strings.Contains(reference, "`"+strings.TrimSuffix(name, "_bucket")+"`")
+			assert.True(t, known, "%s uses the unknown metric %s", file, name)
+		}
+	}
+}
+
 // readSources concatenates the files below dirs, except tests.
 func readSources(t *testing.T, dirs ...string) string {
 	root := os.DirFS("../../..")
