@@ -18,22 +18,33 @@ func TestAfterConfChange(t *testing.T) {
 	plain := &raftpb.ConfState{Voters: []uint64{1, 2, 3}, Learners: []uint64{4}}
 	joint := &raftpb.ConfState{Voters: []uint64{1, 2, 4}, VotersOutgoing: []uint64{1, 2, 3}}
 	for _, c := range []struct {
+		name string
 		conf *raftpb.ConfState
 		cc   *raftpb.ConfChangeV2
 		ok   bool
 	}{
-		{conf: plain, cc: change(t, "v4"), ok: true},
-		{conf: plain, cc: change(t, "v4 r1"), ok: true},
-		{conf: plain, cc: change(t, "r1 r2 r3"), ok: false}, // no voter left
-		{conf: plain, cc: &raftpb.ConfChangeV2{}, ok: false},
-		{conf: plain, cc: &raftpb.ConfChangeV2{Transition: raftpb.ConfChangeTransition(77).Enum()}, ok: false},
-		{conf: joint, cc: &raftpb.ConfChangeV2{}, ok: true},
-		{conf: joint, cc: change(t, "v5"), ok: false},
-		{conf: joint, cc: change(t, "v5 r1"), ok: false},
-		{conf: &raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{1}}, cc: change(t, "v2"), ok: false},
+		{name: "promote a learner", conf: plain, cc: change(t, "v4"), ok: true},
+		{name: "replace a voter", conf: plain, cc: change(t, "v4 r1"), ok: true},
+		{name: "remove all voters", conf: plain, cc: change(t, "r1 r2 r3"), ok: false},
+		{name: "leave without being joint", conf: plain, cc: &raftpb.ConfChangeV2{}, ok: false},
+		{
+			name: "unknown transition",
+			conf: plain,
+			cc:   &raftpb.ConfChangeV2{Transition: raftpb.ConfChangeTransition(77).Enum()},
+			ok:   false,
+		},
+		{name: "leave the joint configuration", conf: joint, cc: &raftpb.ConfChangeV2{}, ok: true},
+		{name: "simple change while joint", conf: joint, cc: change(t, "v5"), ok: false},
+		{name: "joint change while joint", conf: joint, cc: change(t, "v5 r1"), ok: false},
+		{
+			name: "voter is also a learner",
+			conf: &raftpb.ConfState{Voters: []uint64{1}, Learners: []uint64{1}},
+			cc:   change(t, "v2"),
+			ok:   false,
+		},
 	} {
 		_, err := afterConfChange(c.conf, c.cc)
-		require.Equal(t, c.ok, err == nil, "%v then %v: %v", c.conf, c.cc, err)
+		require.Equal(t, c.ok, err == nil, "%s: %v", c.name, err)
 	}
 	require.NoError(t, checkConfState(plain))
 	require.NoError(t, checkConfState(joint))

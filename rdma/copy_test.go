@@ -14,7 +14,9 @@ import (
 )
 
 func TestCopyExposed(t *testing.T) {
-	m, err := AllocMemory("copy", 8192, MemoryOptions{})
+	const wordSize, pageSize = 8, 4096
+	const guard = 0xc5 // surrounds the destination
+	m, err := AllocMemory("copy", 2*pageSize, MemoryOptions{})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, m.Free()) }()
 	src := m.Bytes()
@@ -23,14 +25,15 @@ func TestCopyExposed(t *testing.T) {
 		src[i] = byte(rnd.Uint32())
 	}
 	for name, f := range map[string]func(dst, src []byte){"CopyExposed": CopyExposed, "CopyWords": CopyWords} {
-		for off := range 17 {
-			for _, n := range []int{1, 2, 7, 8, 9, 15, 16, 63, 64, 65, 72, 100, 1000, 4096} {
+		for off := range 2*wordSize + 1 { // every alignment
+			// The lengths lie around those of a word and of a cache line.
+			for _, n := range []int{1, 2, 7, 8, 9, 15, 16, 63, 64, 65, 72, 100, 1000, pageSize} {
 				for _, at := range []int{off, len(src) - off - n} { // both ends of the mapping
 					dst := make([]byte, n+2)
-					dst[0], dst[n+1] = 0xc5, 0xc5
+					dst[0], dst[n+1] = guard, guard
 					f(dst[1:n+1], src[at:at+n])
 					require.Equal(t, src[at:at+n], dst[1:n+1], "%s [%d,+%d)", name, at, n)
-					require.Equal(t, []byte{0xc5, 0xc5}, []byte{dst[0], dst[n+1]}, "%s [%d,+%d)", name, at, n)
+					require.Equal(t, []byte{guard, guard}, []byte{dst[0], dst[n+1]}, "%s [%d,+%d)", name, at, n)
 				}
 			}
 		}

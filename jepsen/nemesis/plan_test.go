@@ -104,31 +104,70 @@ func senders(cuts []env.Cut, nodes []uint64) map[uint64][]uint64 {
 }
 
 func TestCuts(t *testing.T) {
+	const outgoing, incoming = 0, 1  // the modes of oneWay
+	type hears = map[uint64][]uint64 // for each node, those whose packets reach it
 	three, five := []uint64{1, 2, 3}, []uint64{1, 2, 3, 4, 5}
-	require.Equal(t, map[uint64][]uint64{1: {1}, 2: {2, 3}, 3: {2, 3}}, senders(halves(three), three))
-	require.Equal(t,
-		map[uint64][]uint64{1: {1, 2}, 2: {1, 2}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {3, 4, 5}}, senders(halves(five), five))
-	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {2, 3}, 3: {1, 2, 3}}, senders(bridge(three), three))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2, 5}, 2: {1, 2, 5}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {1, 2, 3, 4, 5}},
-		senders(bridge(five), five))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2}, 2: {2, 3}, 3: {1, 3}}, senders(ring(three), three))
-	require.Equal(t,
-		map[uint64][]uint64{1: {1, 2, 3}, 2: {2, 3, 4}, 3: {3, 4, 5}, 4: {1, 4, 5}, 5: {1, 2, 5}}, senders(ring(five), five))
-	require.Equal(t,
-		map[uint64][]uint64{1: {1, 3}, 2: {1, 2, 3}, 3: {1, 3}}, senders(oneWay(2, three, 0), three), "outgoing")
-	require.Equal(t,
-		map[uint64][]uint64{1: {1, 2, 3}, 2: {2}, 3: {1, 2, 3}}, senders(oneWay(2, three, 1), three), "incoming")
-	require.Equal(t,
-		map[uint64][]uint64{1: {1, 3}, 2: {2}, 3: {1, 3}}, senders(partition([]uint64{2}, others(2, three)), three))
+	for _, c := range []struct {
+		name  string
+		nodes []uint64
+		cuts  []env.Cut
+		want  hears
+	}{
+		{name: "halves of three", nodes: three, cuts: halves(three), want: hears{1: {1}, 2: {2, 3}, 3: {2, 3}}},
+		{
+			name:  "halves of five",
+			nodes: five,
+			cuts:  halves(five),
+			want:  hears{1: {1, 2}, 2: {1, 2}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {3, 4, 5}},
+		},
+		{name: "bridge of three", nodes: three, cuts: bridge(three), want: hears{1: {1, 3}, 2: {2, 3}, 3: {1, 2, 3}}},
+		{
+			name:  "bridge of five",
+			nodes: five,
+			cuts:  bridge(five),
+			want:  hears{1: {1, 2, 5}, 2: {1, 2, 5}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {1, 2, 3, 4, 5}},
+		},
+		{name: "ring of three", nodes: three, cuts: ring(three), want: hears{1: {1, 2}, 2: {2, 3}, 3: {1, 3}}},
+		{
+			name:  "ring of five",
+			nodes: five,
+			cuts:  ring(five),
+			want:  hears{1: {1, 2, 3}, 2: {2, 3, 4}, 3: {3, 4, 5}, 4: {1, 4, 5}, 5: {1, 2, 5}},
+		},
+		{
+			name:  "node 2 cannot send",
+			nodes: three,
+			cuts:  oneWay(2, three, outgoing),
+			want:  hears{1: {1, 3}, 2: {1, 2, 3}, 3: {1, 3}},
+		},
+		{
+			name:  "node 2 cannot receive",
+			nodes: three,
+			cuts:  oneWay(2, three, incoming),
+			want:  hears{1: {1, 2, 3}, 2: {2}, 3: {1, 2, 3}},
+		},
+		{
+			name:  "node 2 is isolated",
+			nodes: three,
+			cuts:  partition([]uint64{2}, others(2, three)),
+			want:  hears{1: {1, 3}, 2: {2}, 3: {1, 3}},
+		},
+	} {
+		require.Equal(t, c.want, senders(c.cuts, c.nodes), c.name)
+	}
+}
 
+func TestCutsFromClients(t *testing.T) {
+	const both, requests, responses = 0, 1, 2 // modes
+	const firstClient, allClients = 0, 1      // seeds
 	clients := []string{"local", "remote"}
 	require.ElementsMatch(t, []env.Cut{
 		{From: "local", To: "n2"}, {From: "n2", To: "local"}, {From: "remote", To: "n2"}, {From: "n2", To: "remote"},
 	},
-		fromClients(2, clients, 0, 1))
-	require.ElementsMatch(t, []env.Cut{{From: "local", To: "n2"}}, fromClients(2, clients, 1, 2))
+		fromClients(2, clients, both, allClients))
+	require.ElementsMatch(t, []env.Cut{{From: "local", To: "n2"}}, fromClients(2, clients, requests, firstClient))
 	require.ElementsMatch(t,
-		[]env.Cut{{From: "n2", To: "local"}, {From: "n2", To: "remote"}}, fromClients(2, clients, 2, 3))
+		[]env.Cut{{From: "n2", To: "local"}, {From: "n2", To: "remote"}}, fromClients(2, clients, responses, allClients))
 }
 
 func TestTempo(t *testing.T) {

@@ -367,17 +367,18 @@ func TestQueryMemory(t *testing.T) {
 	size := r.memory.Size()
 	require.Len(t, s.mem(1, size-64, 64), 64)
 	for _, bad := range []struct {
+		name           string
 		id             uint32
 		offset, length uint64
 	}{
-		{id: 1, offset: size - 56, length: 64},
-		{id: 1, offset: size + 8, length: 0},
-		{id: 1, offset: 1<<64 - 8, length: 64},
-		{id: 1, offset: 8, length: 1<<64 - 8},
-		{id: 1, offset: 4, length: 8},
-		{id: 2, offset: 0, length: 8},
+		{name: "ends past the region", id: 1, offset: size - 56, length: 64},
+		{name: "starts past the region", id: 1, offset: size + 8, length: 0},
+		{name: "offset overflows", id: 1, offset: 1<<64 - 8, length: 64},
+		{name: "length overflows", id: 1, offset: 8, length: 1<<64 - 8},
+		{name: "unaligned", id: 1, offset: 4, length: 8},
+		{name: "unknown region", id: 2, offset: 0, length: 8},
 	} {
-		require.Nil(t, s.mem(bad.id, bad.offset, bad.length), "%+v", bad)
+		require.Nil(t, s.mem(bad.id, bad.offset, bad.length), bad.name)
 	}
 }
 

@@ -268,23 +268,25 @@ func TestChoose(t *testing.T) {
 }
 
 func TestPKeyIndex(t *testing.T) {
+	// The high bit of a key means full membership, and the others name the partition.
 	table := []uint16{0xffff, 0x0005, 0x8005, 0}
 	for _, c := range []struct {
-		want  uint16
+		name  string
+		pkey  uint16
 		index int
 		ok    bool
 	}{
-		{want: 0, index: 0, ok: true},
-		{want: 0xffff, index: 0, ok: true},
-		{want: 0x7fff, index: 0, ok: true},
-		{want: 0x8005, index: 2, ok: true},
-		{want: 0x0005, index: 2, ok: true},
-		{want: 0x8006, index: -1, ok: false},
-		{want: 0x8000, index: -1, ok: false},
+		{name: "no key given", pkey: 0, index: 0, ok: true},
+		{name: "default partition", pkey: 0xffff, index: 0, ok: true},
+		{name: "default partition, limited", pkey: 0x7fff, index: 0, ok: true},
+		{name: "full member", pkey: 0x8005, index: 2, ok: true},
+		{name: "full membership is preferred", pkey: 0x0005, index: 2, ok: true},
+		{name: "unknown partition", pkey: 0x8006, index: -1, ok: false},
+		{name: "empty entry", pkey: 0x8000, index: -1, ok: false},
 	} {
-		i, ok := pkeyIndex(table, c.want)
-		require.Equal(t, c.ok, ok, "%#x", c.want)
-		require.Equal(t, c.index, i, "%#x", c.want)
+		i, ok := pkeyIndex(table, c.pkey)
+		require.Equal(t, c.ok, ok, c.name)
+		require.Equal(t, c.index, i, c.name)
 	}
 	i, ok := pkeyIndex([]uint16{0xffff, 0x0009}, 0x8009)
 	require.True(t, ok, "limited membership is the fallback")

@@ -12,15 +12,18 @@ func TestNegotiateLesser(t *testing.T) {
 	require.Equal(t, ibv.MTU1024, lesserMTU(ibv.MTU4096, ibv.MTU1024, 0))
 	require.Equal(t, ibv.MTU512, lesserMTU(ibv.MTU4096, ibv.MTU1024, 512))
 	require.Equal(t, ibv.MTU1024, lesserMTU(ibv.MTU4096, ibv.MTU1024, 4096))
-	for _, c := range []struct{ initiator, target, limit, want int }{
-		{initiator: 16, target: 128, limit: 0, want: 16},
-		{initiator: 128, target: 16, limit: 0, want: 16},
-		{initiator: 128, target: 128, limit: 8, want: 8},
-		{initiator: 0, target: 16, limit: 0, want: 1},
-		{initiator: 1000, target: 1000, limit: 0, want: 255},
-		{initiator: 4, target: 4, limit: 16, want: 4},
+	for _, c := range []struct {
+		name                           string
+		initiator, target, limit, want int
+	}{
+		{name: "initiator allows fewer", initiator: 16, target: 128, limit: 0, want: 16},
+		{name: "target allows fewer", initiator: 128, target: 16, limit: 0, want: 16},
+		{name: "limit is lowest", initiator: 128, target: 128, limit: 8, want: 8},
+		{name: "at least one", initiator: 0, target: 16, limit: 0, want: 1},
+		{name: "must fit in a byte", initiator: 1000, target: 1000, limit: 0, want: 255},
+		{name: "limit raises nothing", initiator: 4, target: 4, limit: 16, want: 4},
 	} {
-		require.Equal(t, c.want, readDepth(c.initiator, c.target, c.limit), "%+v", c)
+		require.Equal(t, c.want, readDepth(c.initiator, c.target, c.limit), c.name)
 	}
 }
 

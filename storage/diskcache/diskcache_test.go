@@ -24,30 +24,37 @@ func onDisk(t *testing.T, capacity int64) Config {
 }
 
 func TestRestart(t *testing.T) {
-	run(t, onDisk(t, 500), func(t *testing.T, c *fixture) {
-		for ns := range uint32(3) {
-			c.store(keys(ns, 0, 20)...)
+	const grown, shrunk, dropped = 0, 1, 2 // namespaces
+	const n = 20                           // chunks in each
+	const ample = 500                      // chunks, so that none is evicted
+	deleted := key(shrunk, n/2)
+	run(t, onDisk(t, ample), func(t *testing.T, c *fixture) {
+		for _, ns := range []uint32{grown, shrunk, dropped} {
+			c.store(keys(ns, 0, n)...)
 		}
-		c.Delete(key(1, 7))
-		c.DropNamespace(2)
-		c.Put(key(0, 20), contents(key(0, 20)))
+		c.Delete(deleted)
+		c.DropNamespace(dropped)
+		c.Put(key(grown, n), contents(key(grown, n)))
 		c.restart()
-		require.Equal(t, map[uint32]Usage{0: {21 * Alignment, 21}, 1: {19 * Alignment, 19}}, c.Namespaces())
-		require.Equal(t, 19, c.count(keys(1, 0, 20)))
-		require.False(t, c.Contains(key(1, 7)))
+		require.Equal(t, map[uint32]Usage{
+			grown:  {Bytes: (n + 1) * Alignment, Entries: n + 1},
+			shrunk: {Bytes: (n - 1) * Alignment, Entries: n - 1},
+		}, c.Namespaces())
+		require.Equal(t, n-1, c.count(keys(shrunk, 0, n)))
+		require.False(t, c.Contains(deleted))
 
-		c.store(key(1, 7))
+		c.store(deleted)
 		crashed := &fixture{Open(c.cfg), t}
-		require.True(t, crashed.get(key(1, 7)), "Store waits for the index file")
+		require.True(t, crashed.get(deleted), "Store waits for the index file")
 		crashed.Close()
 
 		c.Close()
-		require.ErrorIs(t, c.Store(t.Context(), key(0, 99), contents(key(0, 99)), EvictAny), ErrNoDrive)
-		require.False(t, c.get(key(0, 0)))
+		require.ErrorIs(t, c.Store(t.Context(), key(grown, n+1), contents(key(grown, n+1)), EvictAny), ErrNoDrive)
+		require.False(t, c.get(key(grown, 0)))
 		smaller := c.cfg
-		smaller.Capacity = chunks(20)
+		smaller.Capacity = chunks(n)
 		c.Cache = Open(smaller)
-		require.LessOrEqual(t, c.diskUsage(), int64(20*footprint))
+		require.LessOrEqual(t, c.diskUsage(), int64(n*footprint))
 	})
 }
 

@@ -222,30 +222,32 @@ func TestUnsyncedBatchIsWholeOrAbsent(t *testing.T) {
 }
 
 func TestLogRejectsInvalidIndexes(t *testing.T) {
+	const group, term = 1, 1
+	const first, last = 5, 10 // the entries that remain after truncation
 	e := openChecked(t, testConfig(vfs.NewMem()))
-	commitLog(t, e, func(b *LogBatch) error { return b.Append(1, entriesOf(1, 11, 1)) })
-	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 4, 1) })
+	commitLog(t, e, func(b *LogBatch) error { return b.Append(group, entriesOf(1, last+1, term)) })
+	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(group, first-1, term) })
 	for name, f := range map[string]func(b *LogBatch) error{
-		"gap":       func(b *LogBatch) error { return b.Append(1, entriesOf(12, 13, 1)) },
-		"truncated": func(b *LogBatch) error { return b.Append(1, entriesOf(4, 6, 1)) },
+		"gap":       func(b *LogBatch) error { return b.Append(group, entriesOf(last+2, last+3, term)) },
+		"truncated": func(b *LogBatch) error { return b.Append(group, entriesOf(first-1, first+1, term)) },
 		"not contiguous": func(b *LogBatch) error {
-			return b.Append(1, append(entriesOf(5, 6, 1), entriesOf(7, 8, 1)...))
+			return b.Append(group, append(entriesOf(first, first+1, term), entriesOf(first+2, first+3, term)...))
 		},
-		"truncate past end": func(b *LogBatch) error { return b.Truncate(1, 11, 1) },
+		"truncate past end": func(b *LogBatch) error { return b.Truncate(group, last+1, term) },
 	} {
 		b := e.NewLogBatch()
 		require.Error(t, f(b), name)
 		b.Discard()
 		require.Error(t, b.Commit(true), name)
 	}
-	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 3, 1) }) // no-op: index 3 is already truncated
-	st, err := e.OpenLog(1)
+	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(group, first-2, term) }) // already truncated
+	st, err := e.OpenLog(group)
 	require.NoError(t, err)
-	require.Equal(t, LogState{Truncated: 4, TruncatedTerm: 1, Last: 10}, st)
-	es, err := e.LogEntries(1, 5, math.MaxUint64, math.MaxUint64)
+	require.Equal(t, LogState{Truncated: first - 1, TruncatedTerm: term, Last: last}, st)
+	es, err := e.LogEntries(group, first, math.MaxUint64, math.MaxUint64)
 	require.NoError(t, err)
-	require.Len(t, es, 6)
-	es, err = e.LogEntries(1, 5, 5, 1)
+	require.Len(t, es, last-first+1)
+	es, err = e.LogEntries(group, first, first, 1)
 	require.NoError(t, err)
 	require.Empty(t, es)
 }

@@ -36,15 +36,18 @@ func readPart(headFrom, sumsFrom, blockFrom []byte, valueLen, off int) bool {
 
 func TestBlockRange(t *testing.T) {
 	const size = 2*BlockSize + 5
-	for _, c := range []struct{ off, n, start, end int }{
-		{off: 0, n: 1, start: 0, end: BlockSize},
-		{off: 0, n: BlockSize, start: 0, end: BlockSize},
-		{off: BlockSize - 1, n: 2, start: 0, end: 2 * BlockSize},
-		{off: BlockSize, n: 1, start: BlockSize, end: 2 * BlockSize},
-		{off: size - 1, n: 1, start: 2 * BlockSize, end: size},
+	for _, c := range []struct {
+		name               string
+		off, n, start, end int
+	}{
+		{name: "first byte", off: 0, n: 1, start: 0, end: BlockSize},
+		{name: "whole block", off: 0, n: BlockSize, start: 0, end: BlockSize},
+		{name: "across a boundary", off: BlockSize - 1, n: 2, start: 0, end: 2 * BlockSize},
+		{name: "after a boundary", off: BlockSize, n: 1, start: BlockSize, end: 2 * BlockSize},
+		{name: "short last block", off: size - 1, n: 1, start: 2 * BlockSize, end: size},
 	} {
 		start, end := BlockRange(size, c.off, c.n)
-		require.Equal(t, [2]int{c.start, c.end}, [2]int{start, end}, "%+v", c)
+		require.Equal(t, [2]int{c.start, c.end}, [2]int{start, end}, c.name)
 	}
 }
 

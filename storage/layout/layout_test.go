@@ -277,16 +277,19 @@ func TestTableNext(t *testing.T) {
 }
 
 func TestWords(t *testing.T) {
-	b := aligned(16)
-	StoreWord(b, 8, 0x0102030405060708)
-	require.Equal(t, []byte{8, 7, 6, 5, 4, 3, 2, 1}, b[8:])
-	RaiseWord(b, 8, 5)
-	require.EqualValues(t, 0x0102030405060708, LoadWord(b, 8))
-	RaiseWord(b, 8, 0x0102030405060709)
-	require.EqualValues(t, 0x010203040506070a, AddWord(b, 8, 1))
-	dst := make([]byte, 8)
-	CopyWords(dst, b[8:])
-	require.Equal(t, b[8:], dst)
+	const wordSize = 8
+	const at = wordSize // the second word
+	const word = uint64(0x0102030405060708)
+	b := aligned(2 * wordSize)
+	StoreWord(b, at, word)
+	require.Equal(t, []byte{8, 7, 6, 5, 4, 3, 2, 1}, b[at:], "little-endian")
+	RaiseWord(b, at, word-1)
+	require.Equal(t, word, LoadWord(b, at), "a word is never lowered")
+	RaiseWord(b, at, word+1)
+	require.Equal(t, word+2, AddWord(b, at, 1))
+	dst := make([]byte, wordSize)
+	CopyWords(dst, b[at:])
+	require.Equal(t, b[at:], dst)
 	CopyWords(dst[:0], nil)
 }
 

@@ -114,23 +114,24 @@ func TestLibraryVersion(t *testing.T) {
 
 func TestPortDecode(t *testing.T) {
 	for _, c := range []struct {
+		name  string
 		speed uint32
 		width uint8
 		want  uint64
 	}{
-		{speed: 1, width: 2, want: 10_000_000_000},    // SDR 4X
-		{speed: 32, width: 2, want: 100_000_000_000},  // EDR 4X
-		{speed: 64, width: 2, want: 200_000_000_000},  // HDR 4X
-		{speed: 128, width: 2, want: 400_000_000_000}, // NDR 4X
-		{speed: 16, width: 8, want: 168_000_000_000},  // FDR 12X
-		{speed: 64, width: 16, want: 100_000_000_000}, // HDR 2X
-		{speed: 32, width: 1, want: 25_000_000_000},
-		{speed: 3, width: 2, want: 0}, // unknown speed code
-		{speed: 32, width: 3, want: 0},
+		{name: "SDR 4X", speed: 1, width: 2, want: 10_000_000_000},
+		{name: "EDR 4X", speed: 32, width: 2, want: 100_000_000_000},
+		{name: "HDR 4X", speed: 64, width: 2, want: 200_000_000_000},
+		{name: "NDR 4X", speed: 128, width: 2, want: 400_000_000_000},
+		{name: "FDR 12X", speed: 16, width: 8, want: 168_000_000_000},
+		{name: "HDR 2X", speed: 64, width: 16, want: 100_000_000_000},
+		{name: "EDR 1X", speed: 32, width: 1, want: 25_000_000_000},
+		{name: "unknown speed code", speed: 3, width: 2, want: 0},
+		{name: "unknown width code", speed: 32, width: 3, want: 0},
 	} {
 		a := rawPort{activeSpeed: c.speed, activeWidth: c.width}.attr()
 		if a.BitsPerSecond != c.want {
-			t.Errorf("speed %d width %d: %d bit/s, want %d", c.speed, c.width, a.BitsPerSecond, c.want)
+			t.Errorf("%s: %d bit/s, want %d", c.name, a.BitsPerSecond, c.want)
 		}
 	}
 	a := rawPort{

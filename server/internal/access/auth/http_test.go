@@ -25,20 +25,21 @@ func TestHTTPClientToken(t *testing.T) {
 	require.NoError(t, err)
 	a := &Authenticator{Config: cfg, Tokens: meta.NewTokens(root), Clock: clock.System}
 	for _, c := range []struct {
+		name                string
 		scheme, from, token string
 		ok                  bool
 	}{
-		{scheme: "https", from: "10.0.0.5:1", token: token, ok: true},
-		{scheme: "http", from: "[::1]:1", token: token, ok: true},
-		{scheme: "http", from: "10.0.0.5:1", token: token, ok: false},
-		{scheme: "https", from: "[::1]:1", ok: false},
-		{scheme: "https", from: "[::1]:1", token: tokenOf(meta.RootTokenID, "wrong"), ok: false},
+		{name: "TLS", scheme: "https", from: "10.0.0.5:1", token: token, ok: true},
+		{name: "plaintext from this host", scheme: "http", from: "[::1]:1", token: token, ok: true},
+		{name: "plaintext from another host", scheme: "http", from: "10.0.0.5:1", token: token, ok: false},
+		{name: "no token", scheme: "https", from: "[::1]:1", ok: false},
+		{name: "wrong token", scheme: "https", from: "[::1]:1", token: tokenOf(meta.RootTokenID, "wrong"), ok: false},
 	} {
 		r := httptest.NewRequest(http.MethodGet, c.scheme+"://node/", nil)
 		r.RemoteAddr = c.from
 		r.Header.Set("Authorization", "Bearer "+c.token)
 		p, err := a.HTTPClient(r)
-		require.Equal(t, c.ok, err == nil, "%+v: %v", c, err)
+		require.Equal(t, c.ok, err == nil, "%s: %v", c.name, err)
 		require.Equal(t, c.ok, p.IsOperator())
 	}
 }

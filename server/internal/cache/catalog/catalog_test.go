@@ -43,21 +43,22 @@ func revisionsOf(c Catalog) string {
 func TestOverlay(t *testing.T) {
 	c := New()
 	for _, step := range []struct {
+		name    string
 		order   uint64
 		prefix  string
 		refresh bool
 		want    string
 	}{
-		{order: 1, prefix: "a/b/", refresh: false, want: "a/b/=1"},
-		{order: 5, prefix: "a/", refresh: false, want: "a/=5 a/b/=1"}, // a first listing keeps what is listed
-		{order: 6, prefix: "a/c/", refresh: false, want: "a/=5 a/b/=1"},
-		{order: 3, refresh: true, want: "=3 a/=5 a/b/=3"}, // a refresh replaces only what started earlier
-		{order: 2, prefix: "x/", refresh: true, want: "=3 a/=5 a/b/=3"},
-		{order: 7, prefix: "a/", refresh: true, want: "=3 a/=7"},
-		{order: 8, refresh: true, want: "=8"},
+		{name: "first listing", order: 1, prefix: "a/b/", refresh: false, want: "a/b/=1"},
+		{name: "listing a parent keeps its child", order: 5, prefix: "a/", refresh: false, want: "a/=5 a/b/=1"},
+		{name: "already listed by its parent", order: 6, prefix: "a/c/", refresh: false, want: "a/=5 a/b/=1"},
+		{name: "refresh replaces what started earlier", order: 3, refresh: true, want: "=3 a/=5 a/b/=3"},
+		{name: "outdated refresh", order: 2, prefix: "x/", refresh: true, want: "=3 a/=5 a/b/=3"},
+		{name: "refresh of a parent", order: 7, prefix: "a/", refresh: true, want: "=3 a/=7"},
+		{name: "refresh of everything", order: 8, refresh: true, want: "=8"},
 	} {
 		list(c, step.order, step.prefix, step.refresh, 1)
-		require.Equal(t, step.want, headOf(c), "job %d", step.order)
+		require.Equal(t, step.want, headOf(c), step.name)
 	}
 	list(c, 9, "a/", true, 1)
 	parts := c.Without([]byte("a/")).Parts

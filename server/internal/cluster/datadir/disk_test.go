@@ -25,28 +25,30 @@ func (f *fakeDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 
 func TestDiskMonitorThresholds(t *testing.T) {
 	disk := &fakeDisk{}
-	d := NewDiskMonitor(disk, "/data", 100*mib)
+	const minFree = 100 * mib // Writes resume above one and a half times as much.
+	d := NewDiskMonitor(disk, "/data", minFree)
 	for _, step := range []struct {
+		name                             string
 		freeMiB                          uint64
 		err                              error
 		low, readOnly, critical, changed bool
 	}{
-		{freeMiB: 1000},
-		{freeMiB: 100, low: true},
-		{freeMiB: 99, low: true, readOnly: true, changed: true},
-		{freeMiB: 10, low: true, readOnly: true, critical: true},
-		{freeMiB: 150, low: true, readOnly: true},
-		{err: os.ErrNotExist, low: true, readOnly: true},
-		{freeMiB: 151, changed: true},
-		{freeMiB: 125},
-		{err: os.ErrNotExist},
-		{freeMiB: 0, low: true, readOnly: true, critical: true, changed: true},
+		{name: "plenty", freeMiB: 1000},
+		{name: "at the minimum", freeMiB: 100, low: true},
+		{name: "below the minimum", freeMiB: 99, low: true, readOnly: true, changed: true},
+		{name: "nearly full", freeMiB: 10, low: true, readOnly: true, critical: true},
+		{name: "not yet enough to resume", freeMiB: 150, low: true, readOnly: true},
+		{name: "error while read-only", err: os.ErrNotExist, low: true, readOnly: true},
+		{name: "enough to resume", freeMiB: 151, changed: true},
+		{name: "shrinks but stays above the minimum", freeMiB: 125},
+		{name: "error while writable", err: os.ErrNotExist},
+		{name: "full", freeMiB: 0, low: true, readOnly: true, critical: true, changed: true},
 	} {
 		disk.free, disk.err = step.freeMiB*mib, step.err
 		changed, err := d.Refresh()
 		require.ErrorIs(t, err, step.err)
 		require.Equal(t, []bool{step.low, step.readOnly, step.critical, step.changed},
-			[]bool{d.Low(), d.ReadOnlyReason() != "", d.Critical(), changed}, "%+v", step)
+			[]bool{d.Low(), d.ReadOnlyReason() != "", d.Critical(), changed}, step.name)
 	}
 	require.Regexp(t, "/data.* 0 MiB.* 150 MiB", d.ReadOnlyReason())
 	require.NotContains(t, d.ReadOnlyReason(), "delet", "deletes are rejected too")

@@ -136,6 +136,8 @@ func specFor(cfg Config) *kvdv1.ClusterSpec {
 	return NewSpec(cfg, nodes)
 }
 
+// A cluster starts with the largest odd replication factor that its nodes and its configuration allow.
+// It has a target only if that is less than the configured factor.
 func TestSpecReplication(t *testing.T) {
 	for _, tc := range []struct{ nodes, configured, initial, target uint32 }{
 		{nodes: 1, configured: 1, initial: 1, target: 0},

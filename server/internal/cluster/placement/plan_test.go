@@ -533,15 +533,20 @@ func TestExchange(t *testing.T) {
 }
 
 func TestWeights(t *testing.T) {
-	c := evenly(120, 4, 3, mib).with(Node{ID: 5, Weight: 2})
+	const shards, lightNodes, replication = 120, 4, 3
+	const tolerance = 0.1
+	heavy := Node{ID: lightNodes + 1, Weight: 2}
+	c := evenly(shards, lightNodes, replication, mib).with(heavy)
 	settle(t, &c, Limits{})
 	h := c.held()
-	for id := uint64(1); id <= 4; id++ {
-		require.InDelta(t, 60, h[id].replicas, 6, "node %d of %v", id, h)
-		require.InDelta(t, 20, h[id].leaders, 2, "node %d of %v", id, h)
+	for id := uint64(1); id <= heavy.ID; id++ {
+		leaders := shards / (lightNodes + heavy.Weight)
+		if id == heavy.ID {
+			leaders *= heavy.Weight
+		}
+		require.InEpsilon(t, leaders, h[id].leaders, tolerance, "node %d of %v", id, h)
+		require.InEpsilon(t, leaders*replication, h[id].replicas, tolerance, "node %d of %v", id, h)
 	}
-	require.InDelta(t, 120, h[5].replicas, 12)
-	require.InDelta(t, 40, h[5].leaders, 4)
 }
 
 // Small fluctuations in shard size cause no moves.

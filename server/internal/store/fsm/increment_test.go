@@ -24,19 +24,20 @@ func TestIncrement(t *testing.T) {
 	)
 	r := newFixture(t, smallLimits, 16<<20)
 	for _, c := range []struct {
+		name    string
 		old     string
 		delta   int64
 		outcome kvdv1.WriteOutcome
 		sum     int64
 	}{
-		{old: "41", delta: 1, outcome: applied, sum: 42},
-		{old: "007", delta: 0, outcome: applied, sum: 7},
-		{old: "0", delta: math.MinInt64, outcome: applied, sum: math.MinInt64},
-		{old: "-1", delta: math.MinInt64, outcome: overflow, sum: 0},
-		{old: "1", delta: math.MaxInt64, outcome: overflow, sum: 0},
-		{old: "9223372036854775808", delta: -1, outcome: notInteger, sum: 0},
-		{old: "", delta: 1, outcome: notInteger, sum: 0},
-		{old: "1.0", delta: 1, outcome: notInteger, sum: 0},
+		{name: "ordinary", old: "41", delta: 1, outcome: applied, sum: 42},
+		{name: "leading zeros", old: "007", delta: 0, outcome: applied, sum: 7},
+		{name: "smallest sum", old: "0", delta: math.MinInt64, outcome: applied, sum: math.MinInt64},
+		{name: "sum too small", old: "-1", delta: math.MinInt64, outcome: overflow, sum: 0},
+		{name: "sum too large", old: "1", delta: math.MaxInt64, outcome: overflow, sum: 0},
+		{name: "value too large", old: "9223372036854775808", delta: -1, outcome: notInteger, sum: 0},
+		{name: "empty value", old: "", delta: 1, outcome: notInteger, sum: 0},
+		{name: "decimal point", old: "1.0", delta: 1, outcome: notInteger, sum: 0},
 	} {
 		index := r.shard.AppliedIndex()
 		results := r.apply(

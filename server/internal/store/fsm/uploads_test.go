@@ -42,10 +42,12 @@ func (r *fixture) commit(n byte, contents string, edits ...func(*kvdv1.PutOp)) W
 	return r.applyOne(putCommand(0, op)).(WriteResult)
 }
 
-// survivesSweep runs garbage collection on upload n with a grace period of 10 ms, and reports
-// whether the shard still tracks the upload afterward.
+const sweepGraceMs = 10
+
+// survivesSweep runs garbage collection on upload n, and reports whether the shard still tracks
+// the upload afterward.
 func (r *fixture) survivesSweep(n byte, now int64) bool {
-	op := &kvdv1.SweepOp{Due: [][]byte{uploadID(n)}, GraceMs: 10}
+	op := &kvdv1.SweepOp{Due: [][]byte{uploadID(n)}, GraceMs: sweepGraceMs}
 	r.applyOne(&kvdv1.Command{LeaderUnixMs: now, Op: &kvdv1.Command_Sweep{Sweep: op}})
 	rec, err := r.shard.Upload(uploadID(n))
 	require.NoError(r.t, err)
@@ -75,23 +77,35 @@ func TestUploadCommitsOnceToItsTarget(t *testing.T) {
 }
 
 func TestUploadLifetime(t *testing.T) {
+	const abandoned, committed = 1, 2 // uploads
+	// The times of the events, in Unix milliseconds.
+	const (
+		firstDeadline = 100 * (iota + 1)
+		renewedDeadline
+		commitDeadline
+		afterDeadline
+		overwritten
+		holdEnds
+	)
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	r.upload(uploadBegin, 1, 100)
-	r.upload(uploadRenew, 1, 200)
-	require.True(t, r.survivesSweep(1, 199), "renewed")
-	require.False(t, r.survivesSweep(1, 200))
-	require.Equal(t, uploadClosed, r.commit(1, "x"))
+	r.upload(uploadBegin, abandoned, firstDeadline)
+	r.upload(uploadRenew, abandoned, renewedDeadline)
+	require.True(t, r.survivesSweep(abandoned, renewedDeadline-1), "renewed")
+	require.False(t, r.survivesSweep(abandoned, renewedDeadline))
+	require.Equal(t, uploadClosed, r.commit(abandoned, "x"))
 
-	r.upload(uploadBegin, 2, 300)
-	r.commit(2, "x")
-	require.True(t, r.survivesSweep(2, 400) && r.survivesSweep(2, 500), "live")
-	r.applyOne(putCommand(500, put(1, "key", "inline")))
-	require.True(t, r.survivesSweep(2, 500) && r.survivesSweep(2, 509), "in the grace period")
-	r.upload(uploadHold, 0, 600)
+	r.upload(uploadBegin, committed, commitDeadline)
+	r.commit(committed, "x")
+	require.True(t, r.survivesSweep(committed, afterDeadline), "live")
+	require.True(t, r.survivesSweep(committed, overwritten), "still live")
+	r.applyOne(putCommand(overwritten, put(1, "key", "inline")))
+	require.True(t, r.survivesSweep(committed, overwritten), "the grace period starts")
+	require.True(t, r.survivesSweep(committed, overwritten+sweepGraceMs-1), "in the grace period")
+	r.upload(uploadHold, 0, holdEnds)
 	restored := newFixture(t, defaultWriterLimits, 8<<20)
 	r.send(restored)
-	require.True(t, restored.survivesSweep(2, 599), "held")
-	require.False(t, restored.survivesSweep(2, 600))
+	require.True(t, restored.survivesSweep(committed, holdEnds-1), "held")
+	require.False(t, restored.survivesSweep(committed, holdEnds))
 }
 
 func TestImmutableUploadComparesDigests(t *testing.T) {

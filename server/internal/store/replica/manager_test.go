@@ -131,32 +131,34 @@ func TestOpen(t *testing.T) {
 }
 
 func TestCreate(t *testing.T) {
+	const shard, otherShard = 2, 4
+	const term, config = 10, 5
 	f := newFixture(t)
-	require.NoError(t, f.create(2, 10, 5))
-	first := f.Get(2)
+	require.NoError(t, f.create(shard, term, config))
+	first := f.Get(shard)
 	require.Zero(t, first.AppliedIndex())
-	require.EqualValues(t, 10, first.Raft.Status().Term)
+	require.EqualValues(t, term, first.Raft.Status().Term)
 
-	require.NoError(t, f.create(2, 10, 5))
-	require.Same(t, first, f.Get(2), "a retry must reuse the replica")
-	require.NoError(t, f.create(2, 10, 9))
-	require.NotSame(t, first, f.Get(2), "a later configuration must replace the replica")
+	require.NoError(t, f.create(shard, term, config))
+	require.Same(t, first, f.Get(shard), "a retry must reuse the replica")
+	require.NoError(t, f.create(shard, term, config+1))
+	require.NotSame(t, first, f.Get(shard), "a later configuration must replace the replica")
 	require.True(t, first.Retired())
 
 	for name, err := range map[string]error{
-		"stale term":          f.create(2, 9, 10),
-		"stale configuration": f.create(1, 10, 0),
-		"meta group":          f.create(0, 10, 10),
-		"unknown shard":       f.create(testShards+1, 10, 10),
+		"stale term":          f.create(shard, term-1, config+2),
+		"stale configuration": f.create(1, term, 0),
+		"meta group":          f.create(0, term, config+2),
+		"unknown shard":       f.create(testShards+1, term, config+2),
 	} {
 		require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, rpcerr.ReasonOf(err), name)
 	}
 
 	f.full = "disk full"
-	detail := rpcerr.DetailOf(f.create(4, 10, 5))
+	detail := rpcerr.DetailOf(f.create(otherShard, term, config))
 	require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, detail.GetReason())
 	require.NotZero(t, detail.GetRetryAfterMs())
-	require.Nil(t, f.Get(4))
+	require.Nil(t, f.Get(otherShard))
 }
 
 // A replica whose creation or removal was interrupted is deleted at startup, but its term survives.

@@ -71,18 +71,38 @@ func TestPlanMoveConverges(t *testing.T) {
 }
 
 func TestPlanMoveWaitsForLearners(t *testing.T) {
-	conf := &raftpb.ConfState{Voters: []uint64{1, 2, 3}, Learners: []uint64{4, 5}}
-	behind := func(ids ...uint64) func(uint64) bool {
-		return func(id uint64) bool { return !slices.Contains(ids, id) }
+	type nodes = []uint64
+	learning := &raftpb.ConfState{Voters: nodes{1, 2, 3}, Learners: nodes{4, 5}}
+	joint := &raftpb.ConfState{Voters: nodes{4, 5}, VotersOutgoing: nodes{1}}
+	for _, c := range []struct {
+		name            string
+		conf            *raftpb.ConfState
+		leader          uint64
+		desired, behind nodes
+		want            moveStep // zero to wait
+	}{
+		{name: "a learner is behind", conf: learning, leader: 1, desired: nodes{1, 4, 5}, behind: nodes{5}},
+		{
+			name:    "both learners have caught up",
+			conf:    learning,
+			leader:  1,
+			desired: nodes{1, 4, 5},
+			want:    moveStep{promote: nodes{4, 5}, remove: nodes{2, 3}},
+		},
+		{name: "unwanted learner", conf: learning, leader: 1, desired: nodes{1, 2, 4}, want: moveStep{removeLearner: 5}},
+		{name: "no desired placement", conf: learning, leader: 1},
+		{
+			name:    "one successor has caught up",
+			conf:    joint,
+			leader:  1,
+			desired: nodes{4, 5},
+			behind:  nodes{4},
+			want:    moveStep{transferTo: 5},
+		},
+		{name: "no successor has caught up", conf: joint, leader: 1, desired: nodes{4, 5}, behind: nodes{4, 5}},
+		{name: "a successor leads", conf: joint, leader: 4, desired: nodes{4, 5}, want: moveStep{leaveJoint: true}},
+	} {
+		caughtUp := func(id uint64) bool { return !slices.Contains(c.behind, id) }
+		require.Equal(t, c.want, planMove(c.leader, c.conf, c.desired, caughtUp), c.name)
 	}
-	require.True(t, planMove(1, conf, []uint64{1, 4, 5}, behind(5)).none())
-	s := planMove(1, conf, []uint64{1, 4, 5}, behind())
-	require.Equal(t, []uint64{4, 5}, s.promote)
-	require.Equal(t, []uint64{2, 3}, s.remove)
-	require.Equal(t, uint64(5), planMove(1, conf, []uint64{1, 2, 4}, behind()).removeLearner)
-	require.True(t, planMove(1, conf, nil, behind()).none(), "no desired placement")
-	conf = &raftpb.ConfState{Voters: []uint64{4, 5}, VotersOutgoing: []uint64{1}}
-	require.Equal(t, uint64(5), planMove(1, conf, []uint64{4, 5}, behind(4)).transferTo)
-	require.True(t, planMove(1, conf, []uint64{4, 5}, behind(4, 5)).none(), "no successor has caught up")
-	require.True(t, planMove(4, conf, []uint64{4, 5}, behind()).leaveJoint)
 }
