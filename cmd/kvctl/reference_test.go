@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -26,4 +27,21 @@ func TestHelpIgnoresTheEnvironment(t *testing.T) {
 		t.Setenv("KVD_"+name, "1")
 	}
 	require.Equal(t, want, cliflags.Reference(newRoot()))
+}
+
+func TestHelpAndCompletion(t *testing.T) {
+	n := newFakeNode(t)
+	output := func(args string) string {
+		out, errOut, err := n.run(t, nil, strings.Fields(args)...)
+		require.NoError(t, err, args)
+		require.Empty(t, errOut, args)
+		return string(out)
+	}
+	for _, shell := range []string{"bash", "zsh", "fish"} {
+		require.Contains(t, output("completion "+shell), "kvctl")
+	}
+	for _, command := range []string{"get", "put", "del", "ls", "status", "namespace create"} {
+		require.Contains(t, output(command+" --help"), "Examples:")
+	}
+	require.Contains(t, output("--help"), "Exit codes:")
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -90,35 +89,59 @@ func TestUnknownEnvironmentVariable(t *testing.T) {
 	require.Equal(t, []string{"KVD_SERVICE_HOST"}, unknown)
 }
 
-// Invalid settings produce usage errors that identify their source.
-func TestBadSettings(t *testing.T) {
-	for _, c := range []struct{ name, yaml, env, want string }{
+func TestErrorsNameTheVariable(t *testing.T) {
+	_, _, err := load(t, nil, []string{"KVD_SHARDS=many"}, "")
+	require.ErrorContains(t, err, `KVD_SHARDS="many"`)
+	require.Equal(t, exitUsage, exitCode(err))
+}
+
+func TestErrorsNameTheFileAndLine(t *testing.T) {
+	for _, tc := range []struct {
+		name, yaml string
+		line       int
+		words      string
+	}{
+		{name: "unknown key", yaml: "bootstrap-expect: 1\nlissen: 127.0.0.1:1\n", line: 2, words: `unknown setting "lissen"`},
+		{name: "misspelled key", yaml: "bootstrap_expect: 1\n", line: 1, words: `did you mean "bootstrap-expect"?`},
+		{name: "duplicate", yaml: "tick: 1s\n\ntick: 2s\n", line: 3, words: "tick is already set on line 1"},
+		{name: "wrong type", yaml: "bootstrap-expect: one\n", line: 1, words: `bootstrap-expect: "one"`},
+		{name: "wrong size", yaml: "# sizes\narena-size: huge\n", line: 2, words: "arena-size"},
+		{name: "wrong duration", yaml: "tick: 5\n", line: 1, words: "tick"},
+		{name: "wrong bool", yaml: "bootstrap: perhaps\n", line: 1, words: "bootstrap"},
+		{name: "nested", yaml: "net:\n  cert: x\n", line: 1, words: "net"},
 		{
-			name: "unknown key",
-			yaml: "bootstrap-expect: 1\nbootstrap_expects: 2\n",
-			want: `kvd.yaml:2: unknown setting "bootstrap_expects"`,
+			name:  "invalid value in a section",
+			yaml:  "bootstrap-expect: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n",
+			line:  4,
+			words: `rdma-retry: "often"`,
 		},
-		{name: "near miss", yaml: "bootstrap_expect: 1\n", want: `"bootstrap-expect"`},
-		{name: "twice", yaml: "tick: 1s\n\ntick: 2s\n", want: "kvd.yaml:3: tick is already set on line 1"},
-		{name: "wrong type", yaml: "tick: 1s\nshards: many\n", want: `kvd.yaml:2: shards: "many"`},
-		{name: "size", yaml: "arena-size: lots\n", want: "kvd.yaml:1: arena-size"},
-		{name: "a map", yaml: "join:\n  a: b\n", want: "scalar"},
-		{name: "top-level list", yaml: "- a\n", want: "kvd.yaml:1"},
-		{name: "invalid YAML", yaml: "a: b: c\n", want: "kvd.yaml"},
-		{name: "two documents", yaml: "tick: 1s\n---\ntick: 2s\n", want: "more than one document"},
-		{name: "config in the file", yaml: "config: x\n", want: `unknown setting "config"`},
-		{name: "environment", env: "KVD_SHARDS=many", want: `KVD_SHARDS="many"`},
+		{
+			name:  "unknown key in a section",
+			yaml:  "bootstrap-expect: 1\ntcp:\n  lissen: x\n",
+			line:  3,
+			words: `unknown setting "tcp-lissen"`,
+		},
+		{name: "nested value", yaml: "bootstrap-expect: 1\nlisten:\n  host: x\n", line: 3, words: "scalar"},
+		{name: "a list", yaml: "- bootstrap-expect: 1\n", line: 1, words: "mapping"},
+		{name: "invalid YAML", yaml: "bootstrap-expect: [1\n", line: 0},
+		{
+			name:  "two documents",
+			yaml:  "bootstrap-expect: 1\n---\nbootstrap-expect: 2\n",
+			line:  0,
+			words: "more than one document",
+		},
+		{name: "config in config", yaml: "config: other.yaml\n", line: 1, words: `unknown setting "config"`},
+		{name: "map for a list", yaml: "join:\n  a: b\n", words: "scalar"},
 	} {
-		t.Run(c.name, func(t *testing.T) {
-			var env []string
-			if c.env != "" {
-				env = []string{c.env}
-			}
-			_, _, err := load(t, nil, env, c.yaml)
-			require.ErrorContains(t, err, c.want)
-			var usage usageError
-			require.True(t, errors.As(err, &usage))
+		t.Run(tc.name, func(t *testing.T) {
+			_, _, err := load(t, nil, nil, tc.yaml)
 			require.Equal(t, exitUsage, exitCode(err))
+			require.ErrorContains(t, err, tc.words)
+			place := "kvd.yaml"
+			if tc.line > 0 {
+				place = fmt.Sprintf("kvd.yaml:%d:", tc.line)
+			}
+			require.ErrorContains(t, err, place)
 		})
 	}
 }

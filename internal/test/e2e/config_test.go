@@ -19,52 +19,9 @@ import (
 // TestInvalidConfigFile checks that configuration errors name the file and line.
 func TestInvalidConfigFile(t *testing.T) {
 	testutil.Slow(t)
-	for _, tc := range []struct {
-		name, yaml string
-		line       int
-		words      string
-	}{
-		{name: "unknown key", yaml: "bootstrap-expect: 1\nlissen: 127.0.0.1:1\n", line: 2, words: `unknown setting "lissen"`},
-		{name: "misspelled key", yaml: "bootstrap_expect: 1\n", line: 1, words: `did you mean "bootstrap-expect"?`},
-		{name: "duplicate", yaml: "bootstrap-expect: 1\n\nshards: 2\nbootstrap-expect: 2\n", line: 4, words: "line 1"},
-		{name: "wrong type", yaml: "bootstrap-expect: one\n", line: 1, words: "bootstrap-expect"},
-		{name: "wrong size", yaml: "# sizes\narena-size: huge\n", line: 2, words: "arena-size"},
-		{name: "wrong duration", yaml: "tick: 5\n", line: 1, words: "tick"},
-		{name: "wrong bool", yaml: "bootstrap: perhaps\n", line: 1, words: "bootstrap"},
-		{name: "nested", yaml: "net:\n  cert: x\n", line: 1, words: "net"},
-		{
-			name:  "invalid value in a section",
-			yaml:  "bootstrap-expect: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n",
-			line:  4,
-			words: `rdma-retry: "often"`,
-		},
-		{
-			name:  "unknown key in a section",
-			yaml:  "bootstrap-expect: 1\ntcp:\n  lissen: x\n",
-			line:  3,
-			words: `unknown setting "tcp-lissen"`,
-		},
-		{name: "nested value", yaml: "bootstrap-expect: 1\nlisten:\n  host: x\n", line: 3, words: "scalar"},
-		{name: "a list", yaml: "- bootstrap-expect: 1\n", line: 1, words: "mapping"},
-		{name: "invalid YAML", yaml: "bootstrap-expect: [1\n", line: 0},
-		{
-			name:  "two documents",
-			yaml:  "bootstrap-expect: 1\n---\nbootstrap-expect: 2\n",
-			line:  0,
-			words: "more than one document",
-		},
-		{name: "config in config", yaml: "config: other.yaml\n", line: 1, words: "unknown setting"},
-	} {
-		t.Run(tc.name, func(t *testing.T) {
-			file := filepath.Join(tempDir(t), "kvd.yaml")
-			require.NoError(t, os.WriteFile(file, []byte(tc.yaml), 0o600))
-			words := []string{file, tc.words}
-			if tc.line > 0 {
-				words = append(words, fmt.Sprintf("%s:%d:", file, tc.line))
-			}
-			command{bin: kvdBin, args: []string{"start", "--config", file}}.run(t).startFailed(t, 2, words...)
-		})
-	}
+	file := filepath.Join(tempDir(t), "kvd.yaml")
+	require.NoError(t, os.WriteFile(file, []byte("tick: often\n"), 0o600))
+	command{bin: kvdBin, args: []string{"start", "--config", file}}.run(t).startFailed(t, 2, file+":1:")
 	command{bin: kvdBin, args: []string{"start", "--config", "/nonexistent/kvd.yaml"}}.run(t).startFailed(t,
 		2, "no such file")
 	command{bin: kvdBin, args: []string{"start"}, env: []string{"KVD_TICK=often"}}.run(t).startFailed(t, 2, "KVD_TICK")
@@ -185,6 +142,7 @@ func TestVersion(t *testing.T) {
 	for _, want := range []string{"kvd e2e\n", "commit 0123456789ab\n", "go1.", "memory layout ", "verbs "} {
 		require.Contains(t, r.stdout, want)
 	}
+	require.Contains(t, kvctl(t, nil, "--version").stdout, "e2e")
 }
 
 // TestStopWhileStarting checks that SIGTERM cleanly stops a node that is waiting for its peers.

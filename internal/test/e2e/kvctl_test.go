@@ -388,25 +388,6 @@ func listJSON(t testing.TB, c *cluster, args ...string) []string {
 	return keys
 }
 
-// TestKvctlHelp checks that completion, help and version work without a server.
-func TestKvctlHelp(t *testing.T) {
-	testutil.Slow(t)
-	for _, shell := range []string{"bash", "zsh", "fish"} {
-		r := kvctl(t, nil, "completion", shell)
-		require.Zero(t, r.code)
-		require.Contains(t, r.stdout, "kvctl")
-		require.Empty(t, r.stderr)
-	}
-	for _, cmd := range []string{"get", "put", "del", "ls", "status", "namespace create"} {
-		r := kvctl(t, nil, append(strings.Fields(cmd), "--help")...)
-		require.Zero(t, r.code)
-		require.Contains(t, r.stdout, "Examples:", cmd)
-	}
-	r := kvctl(t, nil, "--help")
-	require.Contains(t, r.stdout, "Exit codes:")
-	require.Contains(t, kvctl(t, nil, "--version").stdout, "e2e")
-}
-
 // TestKvctlNamespaces checks that namespaces are isolated and that immutable values cannot change.
 func TestKvctlNamespaces(t *testing.T) {
 	c := sharedNodes(t)

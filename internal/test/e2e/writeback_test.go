@@ -3,7 +3,6 @@
 package e2e
 
 import (
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -103,13 +102,4 @@ func TestKvctlWriteBack(t *testing.T) {
 	run("del", "a")
 	run("namespace", "drop", "runs", "--yes", "--force")
 	require.Equal(t, "unconditional", stored("a"))
-}
-
-func TestLoadAndDumpRefuseURLs(t *testing.T) {
-	t.Chdir(tempDir(t))
-	kvctl(t, nil, "dump", "p/", "s3://bucket/x").failed(t, 2, "is a URL", "--writable")
-	kvctl(t, nil, "load", "gs://bucket/x").failed(t, 2, "is a URL", "warm")
-	entries, err := os.ReadDir(".")
-	require.NoError(t, err)
-	require.Empty(t, entries)
 }

@@ -1,0 +1,25 @@
+package main
+
+import (
+	"os"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestLoadAndDumpRefuseURLs(t *testing.T) {
+	t.Chdir(t.TempDir())
+	n := newFakeNode(t)
+	for remedy, args := range map[string][]string{
+		"--writable": {"dump", "p/", "s3://bucket/x"},
+		"warm":       {"load", "gs://bucket/x"},
+	} {
+		_, _, err := n.run(t, nil, args...)
+		require.Equal(t, exitUsage, exitCode(err))
+		require.ErrorContains(t, err, "is a URL")
+		require.ErrorContains(t, err, remedy)
+	}
+	entries, err := os.ReadDir(".")
+	require.NoError(t, err)
+	require.Empty(t, entries)
+}
