@@ -10,14 +10,12 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
 // Status and Shards report the inputs of a health check: shard count, replication targets,
 // configuration age and read-only state.
 func TestStatusReportsReplication(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const shards = 3
 		c := startAlone(t, shards)

@@ -18,7 +18,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -379,7 +378,6 @@ func TestCachePinnedReads(t *testing.T) {
 }
 
 func TestCacheListRefreshEvict(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("v/x", 3)
 		require.Empty(t, c.list("t/"))
@@ -416,7 +414,6 @@ func TestCacheListRefreshEvict(t *testing.T) {
 }
 
 func TestCacheOriginErrors(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("key", 10)
 		for _, listed := range []bool{false, true} {
@@ -481,7 +478,6 @@ func TestCacheWarm(t *testing.T) {
 }
 
 func TestCacheFullTiers(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("big", 5<<20)
 		require.Less(t, c.warm(client.WarmOptions{}).CachedBytes, int64(5<<20))
@@ -490,7 +486,6 @@ func TestCacheFullTiers(t *testing.T) {
 }
 
 func TestCacheMembershipChanges(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(100)
 		c.warm(client.WarmOptions{})
@@ -525,7 +520,6 @@ func TestCacheMembershipChanges(t *testing.T) {
 
 // Recovery changes the cluster ID, which must not invalidate the revisions that it salvages.
 func TestCacheAfterRecover(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(3)
 		c.warm(client.WarmOptions{})

@@ -163,7 +163,6 @@ func TestInvalidStateChanges(t *testing.T) {
 }
 
 func TestConcurrentDrainsLeaveEnoughNodes(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 4, 2)
 		errs := make([]error, 3)
@@ -181,7 +180,6 @@ func TestConcurrentDrainsLeaveEnoughNodes(t *testing.T) {
 }
 
 func TestReadOnlyNodeGetsNoLeaders(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 3, withBalancing)
 		balanced := func() bool { return c.leaderCount(0) == 1 && c.leaderCount(1) == 1 && c.leaderCount(2) == 1 }
@@ -232,7 +230,6 @@ func TestFullLeaderOfMovingShard(t *testing.T) {
 }
 
 func TestStoppingNodeGetsNoLeaders(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 12, withBalancing)
 		eventually(t, "leaders are balanced", func() bool {
@@ -284,7 +281,6 @@ func TestNodeDeadBeforeRestartIsReplaced(t *testing.T) {
 }
 
 func TestDecommissionDeadNode(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 2, func(cfg *Config) { cfg.Zone = fmt.Sprint("zone-", founderID(cfg)) })
 		c.putBulk(0)
@@ -358,7 +354,6 @@ func TestDecommissionWaitsForAllReplicas(t *testing.T) {
 }
 
 func TestRebalance(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 6, func(cfg *Config) { cfg.ReplaceAfter = 8 * time.Second })
 		rebalance := func(dryRun bool) *kvdv1.RebalanceResponse {
@@ -390,7 +385,6 @@ func TestRebalance(t *testing.T) {
 }
 
 func TestTransferLeader(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
 		transfer := func(to int) error {
@@ -415,7 +409,6 @@ func (c *testCluster) requireMetaCommits(i int) {
 
 // After a dead voter is replaced, the meta group survives the loss of another.
 func TestDeadMetaVoterIsReplaced(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 4, 1, withFastReplace)
 		c.awaitVoterIDs(1, 2, 3)
@@ -444,7 +437,6 @@ func TestDrainedNodesLoseMetaVotes(t *testing.T) {
 }
 
 func TestDrainOnlyMetaVoter(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 1)
 		c.addNodes(1)

@@ -16,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/sweeper"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -86,7 +85,6 @@ func (c *largeFixture) requireNothingLeft() {
 }
 
 func TestCopySharesChunks(t *testing.T) {
-	testutil.Slow(t)
 	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		value := randomValue(9500)
 		c.store("0", value, client.ContentType("a/b"), client.Metadata(map[string]string{"x": "y"}), client.TTL(time.Hour))
@@ -162,7 +160,6 @@ func TestCopyFailuresChangeNothing(t *testing.T) {
 }
 
 func TestCopyOntoItselfKeepsConcurrentWrites(t *testing.T) {
-	testutil.Slow(t)
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		for i := range 10 {
 			c.store("key", randomValue(3000))
@@ -182,7 +179,6 @@ func TestCopyOntoItselfKeepsConcurrentWrites(t *testing.T) {
 
 // The reference keeps the chunks from the moment it is added, and ends if the copy never commits.
 func TestCopyOutlivesSourceOrItsClient(t *testing.T) {
-	testutil.Slow(t)
 	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		value := randomValue(5000)
 		for _, dies := range []bool{false, true} {
@@ -285,7 +281,6 @@ func TestAppend(t *testing.T) {
 }
 
 func TestReaderHoldsValue(t *testing.T) {
-	testutil.Slow(t)
 	withLargeValues(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		value := randomValue(4000)
 		c.store("src", value)
@@ -313,7 +308,6 @@ func TestReaderHoldsValue(t *testing.T) {
 }
 
 func TestCopyBetweenNamespacesMovesBytes(t *testing.T) {
-	testutil.Slow(t)
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		c.store("src", randomValue(3000))
 		source := c.sdk

@@ -97,7 +97,6 @@ func TestFullDiskRejectsReplica(t *testing.T) {
 
 // Pending moves to a node low on disk must not block the draining of another node.
 func TestFullDiskDoesNotBlockDrain(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := newTestCluster(t, testConfigs(t, 1, 8))
 		c.cfgs[0].Replication = 1 // so that one node with free space can take all shards
@@ -144,7 +143,6 @@ func TestFullDiskDoesNotBlockDrain(t *testing.T) {
 
 // Leadership moves away from a read-only node so that writes can continue.
 func TestFullDiskShedsLeadership(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		disks := map[uint64]*fakeDisk{}
 		c := startCluster(t, 3, 3, func(cfg *Config) { disks[founderID(cfg)] = withFakeDisk(cfg, 1<<40) })
@@ -171,7 +169,6 @@ func TestFullDiskShedsLeadership(t *testing.T) {
 
 // A put whose chunks and commit meet a full leader succeeds once leadership has moved.
 func TestPutOutlastsFullLeader(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 3, func(cfg *Config) { withFakeDisk(cfg, 1<<40) })
 		sdk, err := client.Dial(t.Context(), client.Config{
@@ -226,7 +223,6 @@ func TestFullDiskAllowsDeletes(t *testing.T) {
 // Deleting the values that filled the disk frees their disk space, even in shards that receive no
 // further writes.
 func TestFullDiskRecoversAfterDeletes(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const capacity, shards = 4 << 20, 8
 		c := startCluster(t, 1, shards, func(cfg *Config) { withFakeDisk(cfg, testMinFree*3/2+capacity) })

@@ -118,7 +118,6 @@ func TestSavesAvoidABadDrive(t *testing.T) {
 }
 
 func TestSaveFailsClearlyWithoutDrives(t *testing.T) {
-	testutil.Slow(t)
 	withDrives(t, 3, func(t *testing.T, w placedFixture, drives []*faultfs.FS) {
 		value := randomValue(4 * smallPiece)
 		err := w.saveWith("k", value, func() { setFault(faultfs.Full, drives[1:]...) })
@@ -149,7 +148,6 @@ func TestHolderDiesInMidPiece(t *testing.T) {
 }
 
 func TestDeadWriterLeavesNothing(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		cl := w.dialFrom(0)
 		writer, err := cl.Create(w.ctx, []byte("k"))
@@ -192,7 +190,6 @@ func TestRestoreReadsTheHostsCopies(t *testing.T) {
 
 // Each copy has another damaged chunk, so repair must combine them.
 func TestDamagedCopiesYieldAnIntactOne(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		value := randomValue(smallPiece)
 		w.writeFrom(0, "k", value)
@@ -302,7 +299,6 @@ func TestOnlyTheWriterAddsChunks(t *testing.T) {
 
 // Each buffer has room for one batch, which both partners fill at the same time.
 func TestPartnersWithFullBuffers(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 2, func(t *testing.T, w placedFixture) {
 		value := randomValue(8 * smallPiece)
 		var writers sync.WaitGroup

@@ -35,7 +35,6 @@ func (w *writableFixture) holdUploads() (release func()) {
 }
 
 func TestTouchChangesOnlyTheTime(t *testing.T) {
-	testutil.Slow(t)
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		values := map[string][]byte{
 			"theirs": randomValue(10), "inline": randomValue(600 << 10), "large": randomValue(2 << 20),
@@ -141,7 +140,6 @@ func TestSourceChangesBeforeTheCopy(t *testing.T) {
 }
 
 func TestRenameOfAnEvictedValueAsksTheOrigin(t *testing.T) {
-	testutil.Slow(t)
 	const size = 2 << 20
 	for name, test := range map[string]struct{ cached, replaced bool }{
 		"deleted":          {},

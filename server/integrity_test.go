@@ -301,7 +301,6 @@ func (c damageFixture) stopWhenDamaged(i int) {
 
 // One node is damaged while another is being rebuilt, so the third holds the only intact copy.
 func TestDamagedNodeStepsAside(t *testing.T) {
-	testutil.Slow(t)
 	// The damage keeps a leader from sending a snapshot, or a restarted node from replaying its log.
 	for _, crash := range []bool{false, true} {
 		withDamage(t, func(t *testing.T, f damageFixture) {
@@ -407,7 +406,6 @@ func TestScrubberFindsUnreadDamage(t *testing.T) {
 }
 
 func TestCorruptLeaderIsRebuilt(t *testing.T) {
-	testutil.Slow(t)
 	for pattern, size := range map[string]int{"state/*.sst": 5000, "values/*.vlog": 100_000} {
 		withDamage(t, func(t *testing.T, c damageFixture) {
 			// Write "a" as padding, so that the value to be damaged is not in the same table block
@@ -440,7 +438,6 @@ func TestCorruptLeaderIsRebuilt(t *testing.T) {
 }
 
 func TestCorruptNodeStaysWhileQuorumNeedsIt(t *testing.T) {
-	testutil.Slow(t)
 	withDamage(t, func(t *testing.T, c damageFixture) {
 		value := randomValue(100_000)
 		c.write("large", string(value))

@@ -22,7 +22,6 @@ import (
 
 // Every rejected KV request returns an error with a reason code that clients can act on.
 func TestReasons(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 4, func(cfg *Config) {
 			withFakeDisk(cfg, 1<<40)

@@ -17,7 +17,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -238,7 +237,6 @@ func TestUploadProtocolMisuse(t *testing.T) {
 }
 
 func TestLargeValueExportHold(t *testing.T) {
-	testutil.Slow(t)
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		require.NoError(t, c.write(20000).Close())
 		a, err := admin.Dial(c.cfg)

@@ -10,7 +10,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 )
 
@@ -57,7 +56,6 @@ func (c *testCluster) rotateLeaders(shards uint32, offset int) {
 }
 
 func TestListRequests(t *testing.T) {
-	testutil.Slow(t)
 	const shards, keys = 12, 4000
 	virtual(t, func(t *testing.T) {
 		c := &largeFixture{testCluster: startCluster(t, 3, shards)}

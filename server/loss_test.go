@@ -190,7 +190,6 @@ func TestLeavingHolderWaitsForItsDrive(t *testing.T) {
 }
 
 func TestUploadedValueOutlivesItsHolders(t *testing.T) {
-	testutil.Slow(t)
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
 		value := randomValue(2 * smallPiece)
 		w.refusal.Store(nil)

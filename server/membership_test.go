@@ -144,7 +144,6 @@ func TestJoinSingleNodeCluster(t *testing.T) {
 }
 
 func TestJoinRaisesReplication(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const shards = 2
 		c := startCluster(t, 2, shards)
@@ -163,7 +162,6 @@ func TestJoinRaisesReplication(t *testing.T) {
 }
 
 func TestJoinConcurrently(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		for range 3 {
 			c := startAlone(t, 1)
@@ -232,7 +230,6 @@ func TestJoinRequiresPeerCredentials(t *testing.T) {
 }
 
 func TestAddressChange(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
 		for i, addr := range []string{freeAddrs(t, 1)[0], c.cfgs[1].ListenAddr} {
@@ -295,7 +292,6 @@ func TestAddressChangeWithoutQuorum(t *testing.T) {
 }
 
 func TestFailureDomainsSurviveRestart(t *testing.T) {
-	testutil.Slow(t)
 	for name, i := range map[string]int{"initial node": 0, "joined node": 1} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {
@@ -356,7 +352,6 @@ func TestMetaGroupSurvivesAZone(t *testing.T) {
 
 // After a partition, a node must accept a meta group leader that joined in the meantime.
 func TestPartitionedNodeAcceptsNewMembers(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 1).addNodes(2).awaitMetaVoters(3)
 		c.leadMeta(0)
@@ -372,7 +367,6 @@ func TestPartitionedNodeAcceptsNewMembers(t *testing.T) {
 // A removed node receives no more updates, including token revocations, so it must stop and stay
 // down.
 func TestRemovedNodeStops(t *testing.T) {
-	testutil.Slow(t)
 	for name, partitioned := range map[string]bool{"connected": false, "partitioned": true} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {

@@ -11,7 +11,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -93,7 +92,6 @@ func TestMultipart(t *testing.T) {
 }
 
 func TestAttributesCountAgainstQuota(t *testing.T) {
-	testutil.Slow(t)
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		_, err := c.cluster(0).CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{Name: "small", StorageQuotaBytes: 1 << 20})
 		require.NoError(t, err)
@@ -147,7 +145,6 @@ func TestMultipartAbort(t *testing.T) {
 }
 
 func TestOversizedValues(t *testing.T) {
-	testutil.Slow(t)
 	withLargeValues(t, 1, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		// Sharing builds a value of 6 GB from 6,000 extents of the same megabyte.
 		repeat := func(w *client.Writer, key string, times int) (err error) {

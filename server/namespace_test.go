@@ -93,7 +93,6 @@ func TestStorageQuotaRejectsWrites(t *testing.T) {
 }
 
 func TestStorageQuotaEvictsColdKeys(t *testing.T) {
-	testutil.Slow(t)
 	withQuotas(t, 3, func(t *testing.T, ctx context.Context, c *largeFixture) {
 		a, id := c.useNamespace(admin.NamespaceSpec{Name: "a", StorageQuota: testQuota, Evict: true})
 		_, err := a.UpdateNamespace(ctx, "a", admin.NamespaceUpdate{StorageQuota: proto.Uint64(0)})

@@ -127,7 +127,6 @@ func TestStopWithStalledHandshake(t *testing.T) {
 
 // Stop finishes writes in flight before it transfers leadership: none is lost or left ambiguous.
 func TestStopDuringWrites(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 4)
 		key := []byte("key")

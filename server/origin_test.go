@@ -167,7 +167,6 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 }
 
 func TestOutageWhileOneNodeIsDenied(t *testing.T) {
-	testutil.Slow(t)
 	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
 		keys, _ := f.writeSamples(12)
 		ctx, cancel := context.WithTimeout(f.ctx, time.Minute)
@@ -219,7 +218,6 @@ func TestHungOriginAffectsNothingElse(t *testing.T) {
 }
 
 func TestCreateNamespaceChecksOrigin(t *testing.T) {
-	testutil.Slow(t)
 	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
 		f.write("train/key", 10)
 		create := func(name, origin string) error {

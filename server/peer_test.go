@@ -13,7 +13,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -110,7 +109,6 @@ func startForeignCluster(t *testing.T, addr string, shards uint32) *testCluster 
 
 // A node of another cluster takes over the address of a stopped member and has the same node ID.
 func TestForeignNodeAtMemberAddress(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const shards = 6
 		c := startCluster(t, 3, shards)

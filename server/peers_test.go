@@ -288,7 +288,6 @@ func (c *hostsFixture) damageMemory() {
 }
 
 func TestDamagedMemoryIsNotServed(t *testing.T) {
-	testutil.Slow(t)
 	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) { // so that the client reads from the owners
 		c.warm(client.WarmOptions{})
 		c.damageMemory()
@@ -378,7 +377,6 @@ func TestReadThroughKeepsTheBytesOfATag(t *testing.T) {
 }
 
 func TestReadThroughReportsErrorsAndSurvivesItsNode(t *testing.T) {
-	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		c.failOrigin(origin.ErrDenied)
 		require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{c.model}, nil)[0].Err, client.ErrOriginDenied)
@@ -394,7 +392,6 @@ func TestReadThroughReportsErrorsAndSurvivesItsNode(t *testing.T) {
 }
 
 func TestOverloadedHostsNodeIsBypassed(t *testing.T) {
-	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		file := c.writeOwnedBy(2, 1, 2*layout.ChunkSize)[0]
 		c.nodes[0].access.Limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
@@ -407,7 +404,6 @@ func TestOverloadedHostsNodeIsBypassed(t *testing.T) {
 
 // Two nodes that each take the other for the owner must not wait for each other.
 func TestNodesThatDisagreeAboutTheOwner(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("model", layout.ChunkSize)
 		item := c.list("")[0]
@@ -446,7 +442,6 @@ func (c *cacheFixture) readThrough(node int, item client.Item) *kvdv1.FetchRespo
 }
 
 func TestJoinersAskThePreviousOwners(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(80)
 		c.warm(client.WarmOptions{})

@@ -111,7 +111,6 @@ func (w placedFixture) copyFiles(i int) (paths []string) {
 }
 
 func TestPiecesStayWithTheWriterAndItsPartner(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
 		value := randomValue(3*smallPiece - 1)
 		w.writeFrom(1, "a", value)
@@ -192,7 +191,6 @@ func TestValueCannotShareMissingChunks(t *testing.T) {
 }
 
 func TestFullNodeEvictsOnlyWhatItHolds(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
 		value := randomValue(smallPiece)
 		w.refusal.Store(nil)
@@ -239,7 +237,6 @@ func TestPiecesLeaveRoomForTheLog(t *testing.T) {
 }
 
 func TestDroppedNamespaceLeavesNoPieces(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
 		w.store("a", randomValue(smallPiece))
 		multipart, err := w.runs.CreateMultipart(w.ctx, []byte("b"))
@@ -254,7 +251,6 @@ func TestDroppedNamespaceLeavesNoPieces(t *testing.T) {
 }
 
 func TestTwoDamagedCopiesMakeAnIntactOne(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		value := randomValue(smallPiece)
 		w.writeFrom(0, "a", value)
@@ -304,7 +300,6 @@ func TestPiecesAreRepaired(t *testing.T) {
 }
 
 func TestPiecesLeaveDrainingPartners(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 5, func(t *testing.T, w placedFixture) {
 		value := randomValue(2 * smallPiece)
 		w.writeFrom(1, "a", value)
@@ -325,7 +320,6 @@ func TestPiecesLeaveDrainingPartners(t *testing.T) {
 }
 
 func TestCacheNodesHoldPieces(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
 		w.addCacheNodes(3, func(cfg *Config) {
 			cfg.MaxInlineBytes = smallChunk
@@ -379,7 +373,6 @@ func TestThirdCopies(t *testing.T) {
 }
 
 func TestCopiesMoveToDifferentHosts(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		w.stopNode(2)
 		w.writeFrom(0, "a", randomValue(smallPiece))

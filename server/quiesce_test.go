@@ -7,14 +7,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 )
 
 // Idle nodes exchange only node heartbeats, regardless of how many groups they share. Groups wake
 // on a write and when a node stops or restarts.
 func TestIdleNodesQuiesce(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const nodes, shards = 3, 16
 		c := startCluster(t, nodes, shards)

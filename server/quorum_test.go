@@ -16,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -102,7 +101,6 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 }
 
 func TestWritableNamespaceNeedsQuorumOrRevision(t *testing.T) {
-	testutil.Slow(t)
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		key := w.write("t/latest", 1)
 		_, err := w.runs.Refresh(w.ctx, []byte("t/"), client.RefreshOptions{})
@@ -176,7 +174,6 @@ func TestCacheNodeGetsCatalogsFromItsPeers(t *testing.T) {
 }
 
 func TestTokensAreTrustedForADayWithoutQuorum(t *testing.T) {
-	testutil.Slow(t)
 	for name, survivor := range map[string]int{"server": 0, "cache node": 3} {
 		t.Run(name, func(t *testing.T) {
 			virtual(t, func(t *testing.T) {
@@ -287,7 +284,6 @@ func TestClientsFollowASuccessor(t *testing.T) {
 }
 
 func TestCacheNodeFollowsANewClusterButClientsDoNot(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		added := c.addCacheNodes(2)
 		running, stopped := added[0], added[1]

@@ -17,7 +17,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -96,7 +95,6 @@ func TestSmallRangesInMemory(t *testing.T) {
 }
 
 func TestSmallRangesOnDisk(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const size, reads = 32 * layout.ChunkSize, 40
 		key, want := c.write("big", size), randomValue(size)
@@ -113,7 +111,6 @@ func TestSmallRangesOnDisk(t *testing.T) {
 }
 
 func TestSmallRangesLoadChunksIntoFreeMemory(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key, want := c.write("big", layout.ChunkSize), randomValue(layout.ChunkSize)
 		require.Equal(t, client.ChunkStats{Origin: 1, Memory: 9}, readSmallRanges(t, c.sdk, key, want, 10).Chunks)

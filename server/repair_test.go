@@ -41,7 +41,6 @@ func (c *testCluster) awaitRebuilt(i int, old uint64) {
 // Each of three nodes loses its data in a different way, and is rebuilt from its peers. In the end,
 // no original replica remains.
 func TestRepair(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 2)
 		c.requireWritable()
@@ -75,7 +74,6 @@ func readTree(t *testing.T, dir string) map[string][]byte {
 
 // A damaged node holds the only copy of a write. It must keep its data, which Recover then uses.
 func TestRecoverFromDataSetAside(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
 		dirs, old := []string{c.cfgs[0].DataDir, c.cfgs[1].DataDir, c.cfgs[2].DataDir}, c.nodes[0].ClusterID()

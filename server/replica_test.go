@@ -147,7 +147,6 @@ func TestGrowUnderLoad(t *testing.T) {
 // Removing a replica retires its control record and deletes its data. A recreated replica gets a
 // new record but keeps the term.
 func TestReplicaRemovedAndRecreated(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 1)
 		joiner := c.grow(c.nodes[0].Address())

@@ -241,7 +241,6 @@ func TestRevisionSurvivesMissingMount(t *testing.T) {
 }
 
 func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(30)
 		listed := c.refresh("train/").Revision
@@ -262,7 +261,6 @@ func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
 }
 
 func TestLaterListingWins(t *testing.T) {
-	testutil.Slow(t)
 	for _, order := range [][2]string{{"t/", "t/a/"}, {"t/a/", "t/"}} {
 		withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 			key := c.write("t/a/1", 1)
@@ -281,7 +279,6 @@ func TestLaterListingWins(t *testing.T) {
 }
 
 func TestJobOutlivesClientAndNode(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(2000)
 		c.onOrigin(func(string) error { time.Sleep(5 * time.Millisecond); return nil })
@@ -304,7 +301,6 @@ func TestJobOutlivesClientAndNode(t *testing.T) {
 }
 
 func TestJobsShareHeartbeats(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const jobs, seconds = 50, 5
 		c.write("a", 1)
@@ -395,7 +391,6 @@ func TestListingIsParallelAndToleratesDisorder(t *testing.T) {
 // A reader can name versions that no listing has issued. They must cost the origin no data and
 // displace nothing.
 func TestForgedVersionsAreNotCached(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("a", 100<<10)
 		other := c.create("other")
@@ -481,7 +476,6 @@ func TestInvalidNamesAreSkippedAndCounted(t *testing.T) {
 }
 
 func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.write("v/a", 1)
 		c.write("v/b", 1000)
@@ -507,7 +501,6 @@ func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
 }
 
 func TestSecondNodeIsAskedBeforeErrChanged(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("key", 1)
 		items := c.list("")
@@ -517,7 +510,6 @@ func TestSecondNodeIsAskedBeforeErrChanged(t *testing.T) {
 }
 
 func TestWarmContinuesPastFailures(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		const size = 2*layout.ChunkSize + 1
 		keys := [][]byte{c.write("a", size), c.write("b", size), c.write("c", size)}
@@ -585,7 +577,6 @@ type aheadClock struct {
 func (c *aheadClock) Now() time.Time { return c.Clock.Now().Add(time.Duration(c.offset.Load())) }
 
 func TestUnusedRevisionIsCollected(t *testing.T) {
-	testutil.Slow(t)
 	calendar := &aheadClock{Clock: clock.System}
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("t/kept", 1)
@@ -643,7 +634,6 @@ func TestRanksShareARevisionAcrossARefresh(t *testing.T) {
 }
 
 func TestRefreshesOfAChildDoNotDelayAListing(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(100)
 		c.onOrigin(func(string) error { time.Sleep(100 * time.Millisecond); return nil })
@@ -687,7 +677,6 @@ func TestDatasetsWorkWhenTheHeadIsFull(t *testing.T) {
 }
 
 func TestFailedRefreshIsReportedUntilOneSucceeds(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		status := func() *kvdv1.ListingStatus {
 			report, err := c.admin.Report(c.ctx)

@@ -74,7 +74,6 @@ func (c *cacheFixture) dialThrough(i int, namespace string) *client.Client {
 }
 
 func TestCacheNodeServesClients(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		i := c.addCacheNodes(1)[0]
 		require.Nil(t, c.nodes[i].store.Host.Group(0))
@@ -202,7 +201,6 @@ func TestCacheNodeKeepsItsDrive(t *testing.T) {
 }
 
 func TestForgottenCacheNodeReturnsWithoutRestart(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 1, 1, withFastReplace)
 		var cut atomic.Bool
@@ -231,7 +229,6 @@ func TestForgottenCacheNodeReturnsWithoutRestart(t *testing.T) {
 }
 
 func TestDecommissionedCacheNodeStops(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
 		i := c.addCacheNodes(1)[0]

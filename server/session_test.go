@@ -340,7 +340,6 @@ func (s *clientSession) awaitTopology(f func(*kvdv1.Topology) bool) *kvdv1.Topol
 // Every node announces a new leader to its sessions, and only the leader's control record has a
 // nonzero ServedTerm.
 func TestSessionLeaderEvents(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 2)
 		was := c.leaderOf(1)
@@ -378,7 +377,6 @@ func TestSessionLeaderEvents(t *testing.T) {
 // Sessions are notified of new cluster members and of the resulting replica moves. The version of
 // the member list increases with each change.
 func TestSessionMemberEvents(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 2)
 		s := openTopology(t, c, 0)

@@ -166,7 +166,6 @@ func TestSnapshotCatchUp(t *testing.T) {
 }
 
 func TestSnapshotResumesAfterDisconnect(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startLagging(t, 6)
 		c.cuts.Store(3)
@@ -178,7 +177,6 @@ func TestSnapshotResumesAfterDisconnect(t *testing.T) {
 }
 
 func TestSnapshotResumesAfterRestart(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startLagging(t, 4)
 		require.NoError(t, c.start(c.follower))

@@ -166,7 +166,6 @@ func TestStagedReads(t *testing.T) {
 }
 
 func TestStagedTiers(t *testing.T) {
-	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		key := c.write("cold", slotSample)
 		c.refresh("")
@@ -201,7 +200,6 @@ func TestStagedTiers(t *testing.T) {
 }
 
 func TestStagedReplicatedChunks(t *testing.T) {
-	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		c.sdk = c.dial("default")
 		const values = 2 * twoSlotArena / layout.ChunkSize / 2
@@ -363,7 +361,6 @@ func (c mutedConn) Write(p []byte) (int, error) {
 }
 
 func TestStagedSlotIsKeptWhileItIsRead(t *testing.T) {
-	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		others := []client.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
@@ -379,7 +376,6 @@ func TestStagedSlotIsKeptWhileItIsRead(t *testing.T) {
 }
 
 func TestStagedSlotIsOverwritten(t *testing.T) {
-	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		var muted atomic.Bool
 		c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
@@ -474,7 +470,6 @@ func TestStagedSegmentIsCorrupt(t *testing.T) {
 }
 
 func TestStagedMissWaitsForOrigin(t *testing.T) {
-	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		listed := c.write("s/new", slotSample-1)
@@ -499,7 +494,6 @@ func TestStagedMissWaitsForOrigin(t *testing.T) {
 }
 
 func TestHungOriginHoldsNoSlots(t *testing.T) {
-	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		var missing [][]byte
@@ -578,7 +572,6 @@ func TestColdReadsKeepOriginBusy(t *testing.T) {
 }
 
 func TestReadsSurviveOneNodeWithoutOrigin(t *testing.T) {
-	testutil.Slow(t)
 	for _, fault := range []error{origin.ErrUnavailable, origin.ErrDenied} {
 		dir := t.TempDir()
 		var drivers []*faultyDriver
@@ -623,7 +616,6 @@ func (c stallingConn) Read(p []byte) (int, error) {
 }
 
 func TestColdReadsFillMemoryAfterwards(t *testing.T) {
-	testutil.Slow(t)
 	const chunks = 24
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("model", chunks*layout.ChunkSize)
@@ -741,7 +733,6 @@ func (c laggingConn) Read(p []byte) (int, error) {
 }
 
 func TestSlowNodeIsLastResort(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(20)
 		c.warm(client.WarmOptions{})

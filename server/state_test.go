@@ -285,7 +285,6 @@ func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 }
 
 func TestUnreachableState(t *testing.T) {
-	testutil.Slow(t)
 	hooks := map[string]requestHook{
 		"hung":   neverAnswer,
 		"down":   failWith(origin.ErrUnavailable),
@@ -352,7 +351,6 @@ func TestRefreshWarnsIfItIsNotSaved(t *testing.T) {
 }
 
 func TestSlowState(t *testing.T) {
-	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		setHook(c.states, func(context.Context, string) error {
@@ -432,7 +430,6 @@ func TestInvalidStateIsRefused(t *testing.T) {
 }
 
 func TestRunningClusterGetsAState(t *testing.T) {
-	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		s.startFirst(1).terminate()
 		before := s.contents()
@@ -533,7 +530,6 @@ func TestIndexesAreReadFromTheState(t *testing.T) {
 }
 
 func TestJobsOutliveTheirCluster(t *testing.T) {
-	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		caches := c.addCacheNodes(2)
@@ -574,7 +570,6 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 }
 
 func TestMistypedState(t *testing.T) {
-	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		grants := []admin.Grant{{Namespace: "data", Read: true}}
@@ -646,7 +641,6 @@ func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 }
 
 func TestRecoveredClusterTakesTheStateOver(t *testing.T) {
-	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)
 		setHook(old.files, failWith(origin.ErrUnavailable))

@@ -15,7 +15,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/diagnostics/web"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // testWeb is an HTTP server on the virtual network.
@@ -73,7 +72,6 @@ func TestHTTPProbes(t *testing.T) {
 }
 
 func TestReadyOnceCaughtUp(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		const shards = 4
 		c := startCluster(t, 3, shards)

@@ -147,7 +147,6 @@ func TestHealthCountsTheCopiesOfUnfinishedWrites(t *testing.T) {
 }
 
 func TestUploadedPiecesAreNotMoved(t *testing.T) {
-	testutil.Slow(t)
 	withFleet(t, 1, 4, func(t *testing.T, w placedFixture) {
 		value := randomValue(4 * smallPiece)
 		w.refusal.Store(nil)

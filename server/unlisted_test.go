@@ -16,7 +16,6 @@ import (
 )
 
 func TestUnlistedKeys(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(20)
 		applied := func() (total uint64) {
@@ -132,7 +131,6 @@ func TestUnlistedKeysStayCached(t *testing.T) {
 }
 
 func TestReaderCannotReplaceReadableVersion(t *testing.T) {
-	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		const size = 9 << 20 // has several owners
 		key := c.write("key", size)

@@ -84,7 +84,6 @@ func (u urlFixture) define(name, path string, writable bool) error {
 }
 
 func TestURLChoosesItsNamespace(t *testing.T) {
-	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, u.define("everything", "", false))
 		require.NoError(t, u.define("train", "data/train", false))
@@ -146,7 +145,6 @@ func TestURLCreatesOneNamespace(t *testing.T) {
 }
 
 func TestURLFollowsSymbolicLinks(t *testing.T) {
-	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, os.Symlink("out", u.root+"/link"))
 		writer, err := u.open("link/new", true)
@@ -161,7 +159,6 @@ func TestURLFollowsSymbolicLinks(t *testing.T) {
 }
 
 func TestWritableNamespacesDoNotOverlapThroughLinks(t *testing.T) {
-	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, os.Symlink("out/a", u.root+"/to-a"))
 		require.NoError(t, os.Symlink("out", u.root+"/to-out"))
@@ -284,7 +281,6 @@ func TestNameIsAnAlias(t *testing.T) {
 }
 
 func TestGrantOnURL(t *testing.T) {
-	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		data := admin.Grant{Namespace: "file://" + u.root + "/data", Read: true}
 		runs := admin.Grant{Namespace: u.url("out/a"), Read: true, Write: true}
@@ -347,7 +343,6 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 }
 
 func TestURLInsideANamespace(t *testing.T) {
-	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, u.define("out", "out", true))
 		run, err := u.open("out/a", true)
@@ -382,7 +377,6 @@ func (u urlFixture) count(path string) int {
 }
 
 func TestURLRefreshesNestedNamespaces(t *testing.T) {
-	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		add := func(name string) { require.NoError(t, os.WriteFile(u.root+"/data/train/cats/"+name, nil, 0o600)) }
 		require.NoError(t, u.define("train", "data/train", false))
@@ -412,7 +406,6 @@ func TestURLRefreshesNestedNamespaces(t *testing.T) {
 }
 
 func TestURLRefreshesUnlistedObjects(t *testing.T) {
-	testutil.Slow(t)
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, u.define("train", "data/train", false))
 		read := func() string {

@@ -19,7 +19,6 @@ import (
 	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/diagnostics/health"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -95,7 +94,6 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 }
 
 func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
-	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		w := newWritableFixture(t, 3, 0, asBucket)
 		marks := filepath.Join(w.dir, origin.MarkDir)
@@ -121,7 +119,6 @@ func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
 }
 
 func TestOpenUploadsAreBounded(t *testing.T) {
-	testutil.Slow(t)
 	withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
 		const quota = 16 << 20
 		_, err := w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{StorageQuota: new(uint64(quota))})

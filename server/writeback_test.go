@@ -350,7 +350,6 @@ func TestRefreshKeepsAWriteThatTheListingHides(t *testing.T) {
 }
 
 func TestManyWriteBackKeys(t *testing.T) {
-	testutil.Slow(t)
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		w.refusal.Store(&origin.ErrDenied)
 		w.store("blocker", nil)
@@ -489,7 +488,6 @@ func TestLeaveReportsStrandedWrites(t *testing.T) {
 }
 
 func TestOrdinaryOutsideChangesNeedNoOperator(t *testing.T) {
-	testutil.Slow(t)
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		for _, key := range []string{"replaced", "renamed", "expired", "log"} {
 			w.store(key, []byte("first"))
@@ -539,7 +537,6 @@ func TestRefreshListsAnEmptyOrigin(t *testing.T) {
 }
 
 func TestSharedBytesAreDirtyOnce(t *testing.T) {
-	testutil.Slow(t)
 	const size = 3 << 20
 	withWritable(t, 1, 2*size, func(t *testing.T, w *writableFixture) {
 		w.refusal.Store(&origin.ErrUnavailable)
