@@ -211,9 +211,7 @@ func (r *rail) enqueue(w *work) bool {
 	if err != nil {
 		r.fail(err)
 	}
-	if !r.ticking.Load() && r.ticking.CompareAndSwap(false, true) {
-		r.timer.Reset(tick)
-	}
+	r.startTicking()
 	return true
 }
 

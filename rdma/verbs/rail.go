@@ -80,9 +80,8 @@ type rail struct {
 	batches     atomic.Int64 // in-flight batches
 	completions atomic.Uint64
 
-	// A send on the role channel wakes one sleeping caller to take over polling.
-	role   chan struct{}
-	parked atomic.Int32
+	wakeup   chan struct{} // a send wakes one sleeping waiter to take over polling
+	sleepers atomic.Int32
 
 	ticking atomic.Bool
 	timer   *time.Timer
@@ -141,7 +140,7 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 		byeSent:    make(chan struct{}),
 		dying:      make(chan struct{}),
 		gone:       make(chan struct{}),
-		role:       make(chan struct{}, 1),
+		wakeup:     make(chan struct{}, 1),
 	}
 	r.post.credit.window = &device.window
 	depth := queueDepth
@@ -391,7 +390,7 @@ func (r *rail) run() {
 		r.drainPolled()
 		// If batches remain, wake a waiting caller to poll for them, which is faster than events.
 		// Request events for READ completions only if no caller is waiting.
-		handed := r.batches.Load() > 0 && r.handRole()
+		handed := r.batches.Load() > 0 && r.wakeSleeper()
 		r.armPolled(r.batches.Load() > 0 && !handed)
 		r.poll.Unlock()
 	}
@@ -417,19 +416,6 @@ func (r *rail) waitFailed(err error) {
 	if !r.isDying() {
 		r.fail(fmt.Errorf("%w: verbs: wait for completion event: %w", rdma.ErrConnLost, err))
 	}
-}
-
-// handRole wakes one sleeping caller so that it polls the completion queue. It returns false if no
-// caller is waiting.
-func (r *rail) handRole() bool {
-	if r.parked.Load() == 0 {
-		return false
-	}
-	select {
-	case r.role <- struct{}{}:
-	default: // a wakeup is already pending
-	}
-	return true
 }
 
 func (r *rail) isDying() bool {

@@ -324,11 +324,11 @@ func testSpinners(t *testing.T, fake *fakeState) {
 		wg.Go(func() { _ = p.read(r.c, make([]byte, 64), 0) })
 	}
 	testutil.Eventually(t, "sleeping waiters", func() bool {
-		parked := 0
+		sleepers := 0
 		for _, r := range rails {
-			parked += int(r.parked.Load())
+			sleepers += int(r.sleepers.Load())
 		}
-		return parked == len(rails)-maxSpinners && rails[0].device.spinners.Load() == maxSpinners
+		return sleepers == len(rails)-maxSpinners && rails[0].device.spinners.Load() == maxSpinners
 	})
 	for _, r := range rails {
 		require.NoError(t, r.qp.ToError())
