@@ -3,6 +3,25 @@
 // Nodes are ranked by health, and then by a score that the caller supplies: the rendezvous hash for
 // a cached chunk, whose best node is its owner. Clients and nodes share this package, so they agree
 // on which node is asked next, and on which error counts if all fail.
+//
+// # Passes
+//
+// An attempt sends a request to one node. A success or a [Final] error ends the request, and a [Busy]
+// node is asked again after a backoff. Any other error may be peculiar to the node, so the request
+// moves on to the next best. A pass is such a series of attempts, in which each node fails at most
+// once. It ends when
+//
+//   - no candidate is left,
+//   - three nodes have returned an error from the origin, or
+//   - the pass's error is from the origin, and only unhealthy nodes are left to confirm it.
+//
+// The pass's error is the first one of the highest [Class]. If time may cure it (NodeFailed, or
+// OriginUnavailable without FailFast), a new pass starts after a backoff. Otherwise it is the outcome
+// of the request.
+//
+// For example, node A has lost its credentials, and the origin is down for B and C. The outage
+// outranks A's refusal, so the request waits instead of failing. Once the origin is back, A refuses
+// again and B serves the request.
 package failover
 
 import (
@@ -77,12 +96,49 @@ type State[N Node] struct {
 	// Err is the outcome of the latest attempt. After Run, it is the outcome of the request.
 	Err error
 
-	// A pass asks each candidate at most once.
-	asked   []N   // in this pass
-	answers int   // the number of those that reported on the origin
-	verdict error // the highest-ranking error of this pass
-	class   Class // of verdict
-	outage  error // the latest error of class OriginUnavailable
+	pass   pass[N]
+	outage error // the latest error of class OriginUnavailable, in any pass
+}
+
+// A pass records the failed attempts since a request last started from the best node.
+type pass[N Node] struct {
+	asked        []N
+	originErrors int   // how many of those nodes returned an error from the origin
+	err          error // the first error of the highest class
+	class        Class // of err
+}
+
+// add records a failed attempt.
+func (p *pass[N]) add(node N, err error, class Class) {
+	if class == Declined {
+		class = NodeFailed
+	}
+	p.asked = append(p.asked, node)
+	if class != NodeFailed {
+		p.originErrors++
+	}
+	if class > p.class {
+		p.class = class
+		p.err = err
+	}
+}
+
+// shouldAsk reports whether the pass continues with next, the best remaining candidate if any.
+func (p *pass[N]) shouldAsk(next N) bool {
+	if isNone(next) || p.originErrors == maxOwners {
+		return false
+	}
+	if p.class == NodeFailed {
+		return true
+	}
+	// Confirming an error from the origin is not worth waiting for an unhealthy node.
+	return next.Health() == nodehealth.Healthy
+}
+
+// isNone reports whether n is the zero N, which stands for no node.
+func isNone[N Node](n N) bool {
+	var none N
+	return n == none
 }
 
 func (s *State[N]) state() *State[N] { return s }
@@ -115,14 +171,23 @@ func (c Call[N, R]) Run(ctx context.Context, requests []R) error {
 	for len(requests) > 0 {
 		nodes := c.Nodes(ctx)
 		c.send(ctx, nodes, requests)
-		var cause error
-		requests = slices.DeleteFunc(requests, func(r R) bool {
-			next := c.nextStep(nodes, r)
-			if next == waitAndRetry || (next == askNext && ctx.Err() != nil) {
+
+		var cause error // of the backoff; nil if no request needs one
+		pending := requests[:0]
+		for _, r := range requests {
+			next := c.advance(nodes, r)
+			if next == finish {
+				continue
+			}
+			pending = append(pending, r)
+			// Only Wait gives up, so it must also be called once ctx is done.
+			if next == retryLater || ctx.Err() != nil {
 				cause = r.state().Err
 			}
-			return next == finish
-		})
+		}
+		clear(requests[len(pending):])
+		requests = pending
+
 		if cause == nil {
 			continue
 		}
@@ -138,19 +203,18 @@ func (c Call[N, R]) Run(ctx context.Context, requests []R) error {
 
 // send makes one attempt at the requests that have a candidate.
 func (c Call[N, R]) send(ctx context.Context, nodes []N, requests []R) {
-	var none N
-	complete := true
+	allHaveNodes := true
 	for _, r := range requests {
 		s := r.state()
 		s.Err = nil
 		s.Node = c.choose(nodes, r)
-		if s.Node == none {
+		if isNone(s.Node) {
 			s.Err = ErrNoNode
-			complete = false
+			allHaveNodes = false
 		}
 	}
-	if !complete {
-		requests = slices.DeleteFunc(slices.Clone(requests), func(r R) bool { return r.state().Node == none })
+	if !allHaveNodes {
+		requests = slices.DeleteFunc(slices.Clone(requests), func(r R) bool { return isNone(r.state().Node) })
 	}
 	if len(requests) > 0 {
 		c.Send(ctx, requests)
@@ -159,7 +223,7 @@ func (c Call[N, R]) send(ctx context.Context, nodes []N, requests []R) {
 
 // choose returns the best node that has not been asked in this pass.
 func (c Call[N, R]) choose(nodes []N, r R) N {
-	asked := r.state().asked
+	asked := r.state().pass.asked
 	return Best(nodes, func(n N) float64 {
 		if slices.Contains(asked, n) {
 			return 0
@@ -168,68 +232,54 @@ func (c Call[N, R]) choose(nodes []N, r R) N {
 	})
 }
 
+// A step is what follows an attempt.
 type step int
 
 const (
-	finish step = iota
-	askNext
-	waitAndRetry
+	finish     step = iota // State.Err is the outcome of the request
+	retryNow               // send the request again without a backoff
+	retryLater             // send the request again after Call.Wait
 )
 
-// nextStep decides what follows an attempt.
-func (c Call[N, R]) nextStep(nodes []N, r R) step {
-	var none N
+// advance records the latest attempt at r, and returns what follows it.
+func (c Call[N, R]) advance(nodes []N, r R) step {
 	s := r.state()
 	if s.Err == nil {
 		return finish
 	}
 	class := NodeFailed
-	if s.Node != none {
+	if !isNone(s.Node) {
 		class = c.Classify(s.Err)
 	}
-	pause := class == NodeFailed
 	switch class {
 	case Final:
 		return finish
 	case Busy:
-		return waitAndRetry
-	case Declined:
-		class = NodeFailed
-	}
-	s.note(class)
-
-	next := c.choose(nodes, r)
-	switch {
-	case next == none, s.answers == maxOwners:
-	case s.class != NodeFailed && next.Health() != nodehealth.Healthy:
-		// A second opinion on the origin is not worth waiting for a bad node.
-	case pause:
-		return waitAndRetry
-	default:
-		return askNext
-	}
-
-	s.Err = s.verdict
-	if s.class == NodeFailed || (s.class == OriginUnavailable && !c.FailFast) {
-		*s = State[N]{Node: s.Node, Err: s.Err, outage: s.outage}
-		return waitAndRetry
-	}
-	return finish
-}
-
-// note adds the latest attempt, whose error has the given class, to the pass.
-func (s *State[N]) note(class Class) {
-	s.asked = append(s.asked, s.Node)
-	if class != NodeFailed {
-		s.answers++
-	}
-	if class == OriginUnavailable {
+		return retryLater
+	case OriginUnavailable:
 		s.outage = s.Err
 	}
-	if class > s.class {
-		s.class = class
-		s.verdict = s.Err
+
+	s.pass.add(s.Node, s.Err, class)
+	next := c.choose(nodes, r)
+	if !s.pass.shouldAsk(next) {
+		return c.endPass(s)
 	}
+	if class == NodeFailed {
+		return retryLater
+	}
+	return retryNow
+}
+
+// endPass makes the pass's error that of the request, and starts a new pass if time may cure it.
+func (c Call[N, R]) endPass(s *State[N]) step {
+	s.Err = s.pass.err
+	temporary := s.pass.class == NodeFailed || (s.pass.class == OriginUnavailable && !c.FailFast)
+	if !temporary {
+		return finish
+	}
+	s.pass = pass[N]{}
+	return retryLater
 }
 
 // giveUp ends the request. If time ran out during an outage, that is the cause to report.
