@@ -36,6 +36,7 @@ var fakeTests = []struct {
 	{"StaleOffers", testStaleOffers},
 	{"Striping", testStriping},
 	{"NUMA", testNUMA},
+	{"Poll", testPoll},
 	{"Spinners", testSpinners},
 	{"RelaxedOrdering", testRelaxedOrdering},
 	{"256Nodes", test256Nodes},
@@ -306,6 +307,41 @@ func testNUMA(t *testing.T, _ *fakeState) {
 		}
 	}
 	require.Equal(t, map[int]bool{4: true, 5: true, 6: true, 7: true}, used)
+}
+
+// A waiter whose batch is incomplete keeps polling while it has spin time or the rail makes progress.
+func testPoll(t *testing.T, _ *fakeState) {
+	for name, c := range map[string]struct {
+		spinLeft      time.Duration
+		otherSpinners bool // the device has maxSpinners already
+		completion    bool // something other than the batch completes
+		wantPolling   bool
+	}{
+		"idle with time left":             {spinLeft: time.Hour, wantPolling: true},
+		"idle until the time is up":       {},
+		"progress renews the spin time":   {completion: true, wantPolling: true},
+		"too many spinners":               {spinLeft: time.Hour, otherSpinners: true},
+		"progress with too many spinners": {otherSpinners: true, completion: true, wantPolling: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			one := Provider{Devices: []string{"fake0"}}
+			conn, _ := newPair(t, one, one, 4096).connect()
+			r := conn.firstRail()
+			r.poll.Lock()
+			defer r.poll.Unlock()
+			r.drainPolled()
+			if c.otherSpinners {
+				r.device.spinners.Add(maxSpinners)
+			}
+			if c.completion {
+				require.NoError(t, r.send(msgUsed, 0))
+			}
+			w := waiter{rail: r, spinTime: time.Hour, spinEnd: time.Now().Add(c.spinLeft)}
+			w.batch, w.work = newBatchOn(r)
+			w.poll(time.Microsecond)
+			require.Equal(t, c.wantPolling, w.spinLeft() > 0)
+		})
+	}
 }
 
 // Of many goroutines that wait on one device, all but maxSpinners sleep.
