@@ -21,8 +21,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store"
 )
 
-// leftoverInterval is how often a node looks for the files of written data (copies of pieces) that
-// it stored while it was a member of another cluster.
+// leftoverInterval is how often a node looks for the copies that it stored while it was a member of
+// another cluster.
 const leftoverInterval = time.Minute
 
 // reconcileInterval is how often a node checks that overlapping namespaces know of each other's writes.
@@ -204,8 +204,7 @@ func (c *Components) Start() {
 // Tick performs the periodic tasks that never wait for another node. Call it every second.
 func (c *Components) Tick() { c.Holder.Prefault(c.cfg.Cluster.Namespaces.List()) }
 
-// sweepCopies periodically deletes this node's files of written data (copies) that the cluster no
-// longer needs.
+// sweepCopies periodically deletes this node's copies that the cluster no longer needs.
 func (c *Components) sweepCopies(ctx context.Context) {
 	clock.Every(ctx, c.cfg.Clock, c.cfg.Store.SweepInterval(), func() {
 		if err := c.Holder.Sweep(ctx); err != nil && ctx.Err() == nil {
@@ -214,8 +213,8 @@ func (c *Components) sweepCopies(ctx context.Context) {
 	})
 }
 
-// sweepLeftovers periodically finds the files of written data that the node stored as a member of
-// another cluster, and deletes them after piece.LeftoverLifetime.
+// sweepLeftovers periodically finds the copies that the node stored as a member of another cluster,
+// and deletes them after piece.LeftoverLifetime.
 func (c *Components) sweepLeftovers(ctx context.Context) {
 	sweep := func() {
 		now := c.cfg.Cluster.Members.Clock().Now()

@@ -17,7 +17,7 @@ import (
 // The writeBuffer holds received chunks until they have been written to a drive. It is allocated
 // from the arena's staging memory, which is already registered for RDMA, and whose first-fit
 // allocator keeps reusing pages that have been faulted in. The buffer can be small, because a chunk
-// stays only until the drive has written it and the second node that stores it has received it.
+// stays only until the drive has written it and the second holder has received it.
 //
 // Chunks from clients, chunks that another node forwards, and chunks that this node fetches for
 // repair each have a separate limit. With a common limit, two nodes could fill their buffers with

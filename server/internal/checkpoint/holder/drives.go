@@ -33,8 +33,7 @@ const DescriptorsPerDrive = piece.DescriptorsPerDrive + 1
 // DrivesConfig configures Drives.
 type DrivesConfig struct {
 	FS vfs.FS
-	// WriteDirs has one directory for each drive. If it is empty, the files of large written values
-	// are stored in DataDir.
+	// WriteDirs has one directory for each drive. If it is empty, copies are stored in DataDir.
 	WriteDirs []string
 	DataDir   string
 	// DataDisk measures the free space of DataDir.
@@ -46,9 +45,9 @@ type DrivesConfig struct {
 	Logger   *slog.Logger
 }
 
-// Drives are the directories in which a node stores its copies of pieces, the files with the data
-// of large written values. The node calls Lock before it joins a cluster, Open once it knows which
-// one, and Close in any case. The other methods require Open, and are safe for concurrent use.
+// Drives are the directories in which a node stores its copies. The node calls Lock before it joins
+// a cluster, Open once it knows which one, and Close in any case. The other methods require Open,
+// and are safe for concurrent use.
 type Drives struct {
 	cfg   DrivesConfig
 	locks []io.Closer
@@ -60,9 +59,9 @@ type Drives struct {
 // NewDrives returns Drives that are neither locked nor open.
 func NewDrives(cfg DrivesConfig) *Drives { return &Drives{cfg: cfg} }
 
-// Lock makes sure that no other node uses the write directories, because a node treats all data
-// files that it finds there as its own. Lock skips a directory that cannot be opened; the health
-// check reports that drive later.
+// Lock makes sure that no other node uses the write directories, because a node treats all copies
+// that it finds there as its own. Lock skips a directory that cannot be opened; the health check
+// reports that drive later.
 func (d *Drives) Lock() error {
 	for _, dir := range d.cfg.WriteDirs {
 		if d.cfg.FS.MkdirAll(dir, 0o700) != nil {
@@ -83,7 +82,7 @@ func (d *Drives) Lock() error {
 	return nil
 }
 
-// Open finds the data files (copies) that the node has stored as a member of the given cluster.
+// Open finds the copies that the node has stored as a member of the given cluster.
 func (d *Drives) Open(clusterID string) {
 	dirs := slices.Clone(d.cfg.WriteDirs)
 	if len(dirs) == 0 {
@@ -92,8 +91,8 @@ func (d *Drives) Open(clusterID string) {
 	for i, dir := range dirs {
 		dirs[i] = piece.Dir(dir, clusterID)
 	}
-	// DataDir may contain data files even if it is not in WriteDirs. kvd recover puts them there,
-	// and so does a node that runs without WriteDirs, as this one may have done earlier.
+	// DataDir may contain copies even if it is not in WriteDirs. kvd recover puts them there, and
+	// so does a node that runs without WriteDirs, as this one may have done earlier.
 	old := piece.Dir(d.cfg.DataDir, clusterID)
 	if slices.Contains(dirs, old) {
 		old = ""
@@ -110,25 +109,23 @@ func (d *Drives) Open(clusterID string) {
 		OldDir: old,
 		FS:     d.cfg.FS,
 		// A node rejects writes once its free space falls below MinFreeBytes, and accepts them
-		// again only at 1.5 times that. The data files leave the larger amount free, so that they
+		// again only at 1.5 times that. The copies leave the larger amount free, so that they
 		// cannot keep the node from accepting writes.
 		MinFree: int64(d.cfg.MinFreeBytes + d.cfg.MinFreeBytes/2 + d.logReserve),
 		Logger:  d.cfg.Logger,
 	})
 }
 
-// Store returns the piece.Store that manages the data files on these drives.
+// Store returns the piece.Store that manages the copies on these drives.
 func (d *Drives) Store() *piece.Store { return d.store }
 
-// Bytes returns the total size of the data files that are complete (sealed).
+// Bytes returns the total size of the sealed copies.
 func (d *Drives) Bytes() uint64 { return uint64(d.store.Bytes()) }
 
-// Reserved returns the space in bytes that data files that are still being written have reserved
-// and not yet used.
+// Reserved returns the space in bytes that unsealed copies have reserved and not yet used.
 func (d *Drives) Reserved() int64 { return d.store.Reserved() }
 
-// Scrub verifies the checksums of all data files at full speed, and returns the number of damaged
-// ones.
+// Scrub verifies the checksums of all copies at full speed, and returns the number of damaged ones.
 func (d *Drives) Scrub(ctx context.Context) (damaged int, err error) { return d.store.Scrub(ctx, nil) }
 
 // occupiedFor is how long a node counts as full after it has refused a copy because earlier writes
@@ -156,7 +153,7 @@ func (d *Drives) Available() uint64 {
 	return total
 }
 
-// Close closes the data files and unlocks the directories.
+// Close closes the copies and unlocks the directories.
 func (d *Drives) Close() error {
 	if d.store != nil {
 		d.store.Close()

@@ -25,10 +25,9 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// A Reporter tells the leader of a shard which files of written data (copies) this node has.
-// pieces.Client implements it.
+// A Reporter tells the leader of a shard which copies this node has. pieces.Client implements it.
 type Reporter interface {
-	// Report sends a list of this node's data files to a shard's leader, and returns those that the
+	// Report sends a list of this node's copies to a shard's leader, and returns those that the
 	// cluster no longer needs, which this node may delete.
 	Report(context.Context, *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error)
 }
@@ -72,9 +71,9 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// A Service stores this node's copies of pieces, the files that each hold a run of a large value's
-// chunks. It implements kvdv1.HolderServer, which receives chunks from writers and other holders,
-// and kvdv1.CopiesServer, which serves the leaders of shards. It is safe for concurrent use.
+// A Service stores this node's copies. It implements kvdv1.HolderServer, which receives chunks from
+// writers and other holders, and kvdv1.CopiesServer, which serves the leaders of shards. It is safe
+// for concurrent use.
 type Service struct {
 	kvdv1.UnimplementedCopiesServer
 	kvdv1.UnimplementedHolderServer
@@ -209,8 +208,8 @@ func toStatus(ctx context.Context, err error) error {
 
 var errStopping = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "the node is stopping, and takes no more copies")
 
-// Prepare implements kvdv1.CopiesServer. It creates this node's data file for a piece that a client
-// is about to write, reserves space for it, and starts accepting its chunks. A dry run only checks for
+// Prepare implements kvdv1.CopiesServer. It creates this node's copy of a piece that a client is
+// about to write, reserves space for it, and starts accepting its chunks. A dry run only checks for
 // that space. Writers whose uploads are blocked get only half of the drives, because nothing would
 // free what they take.
 func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*kvdv1.PrepareCopyResponse, error) {
@@ -249,7 +248,7 @@ func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*
 	return &kvdv1.PrepareCopyResponse{}, nil
 }
 
-// close makes this node reject further writes of chunks to the data file with the given ID.
+// close makes this node reject further writes of chunks to the copy with the given ID.
 func (s *Service) close(id piece.ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -260,9 +259,9 @@ func (s *Service) close(id piece.ID) {
 // between two polls.
 const receivingFor = 3 * time.Second
 
-// Confirm implements kvdv1.CopiesServer. It ends the writing of the given files (copies) if they
-// are still open, and reports for each whether it is complete and durable. A request without copies
-// is a poll.
+// Confirm implements kvdv1.CopiesServer. It ends the writing of the given copies if they are still
+// open, and reports for each whether it is complete and durable. A request without copies is a
+// poll.
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
 	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), Departing: s.departing.Load()}
 	resp.Stopping = s.stopping.Load()
@@ -281,9 +280,9 @@ func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) 
 		case ctx.Err() != nil:
 			return nil, toStatus(ctx, ctx.Err())
 		case errors.Is(err, piece.ErrClosed):
-			// This node is stopping and could not check the data file, which may be intact. Fail
-			// the request, because answering "not synced" would make the shard's leader treat the
-			// file as lost.
+			// This node is stopping and could not check the copy, which may be intact. Fail the
+			// request, because answering "not synced" would make the shard's leader treat it as
+			// lost.
 			return nil, rpcerr.ErrShuttingDown
 		case err == nil, errors.Is(err, piece.ErrNotFound):
 		case piece.IsLost(err):

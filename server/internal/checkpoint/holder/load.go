@@ -20,9 +20,9 @@ type segment struct {
 }
 
 // Load reads a large write-back value, from this node's drives where possible and otherwise from
-// the other nodes that store it. It returns the value as consecutive segments, which occupy at most
-// twice the value's size in memory. Unless Load fails, the caller must call free once it no longer
-// needs the segments.
+// other holders. It returns the value as consecutive segments, which occupy at most twice the
+// value's size in memory. Unless Load fails, the caller must call free once it no longer needs the
+// segments.
 func (r *Reader) Load(
 	ctx context.Context, namespace uint32, m layout.Manifest,
 ) (data [][]byte, free func(), err error) {

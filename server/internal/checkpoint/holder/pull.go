@@ -17,8 +17,8 @@ import (
 // parallelPulls is the number of batches of chunks that Pull reads from other nodes at a time.
 const parallelPulls = 2
 
-// Pull implements kvdv1.CopiesServer. It gives this node a copy of a completely written piece by
-// reading the chunks from the nodes that have it, and returns once the new file is durable.
+// Pull implements kvdv1.CopiesServer. It gives this node a copy of a sealed piece by reading the
+// chunks from its holders, and returns once the copy is durable.
 func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCopyResponse, error) {
 	if s.stopping.Load() {
 		return nil, errStopping
@@ -53,8 +53,8 @@ func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCop
 	return &kvdv1.PullCopyResponse{}, nil
 }
 
-// fill reads all chunks of a piece from the nodes that store it, and writes them to this node's new
-// file. Each chunk may come from a different node, so two damaged copies can yield an intact one.
+// fill reads all chunks of a piece from its holders, and writes them to this node's new copy. Each
+// chunk may come from a different node, so two damaged copies can yield an intact one.
 func (s *Service) fill(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID, contents piece.Contents) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(parallelPulls)
@@ -71,8 +71,8 @@ func (s *Service) fill(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID
 	return group.Wait()
 }
 
-// pullBatch reads one batch of chunks from the nodes that store the piece, verifies it, and starts
-// writing it to this node's new file.
+// pullBatch reads one batch of chunks from the piece's holders, verifies it, and starts writing it
+// to this node's new copy.
 func (s *Service) pullBatch(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID, batch piece.Batch) error {
 	b, err := s.buffer.pulled.acquire(ctx, id.Namespace, batch)
 	if err != nil {

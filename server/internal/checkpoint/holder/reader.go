@@ -23,8 +23,8 @@ import (
 )
 
 const (
-	// maxRounds limits how often one read asks the nodes that store a chunk, if they are busy or
-	// repair keeps moving the data.
+	// maxRounds limits how often one read asks a chunk's holders, if they are busy or repair keeps
+	// moving the data.
 	maxRounds = 10
 	// maxCachedSpans limits the number of entries in Reader.locations, the cache of where chunks
 	// are stored.
@@ -46,13 +46,13 @@ type ReaderConfig struct {
 	Namespaces auth.Namespaces
 }
 
-// A Reader reads the chunks of write-back values, from this node's drives or from the other nodes
-// that store them. It performs no authorization, and is safe for concurrent use.
+// A Reader reads the chunks of write-back values, from this node's drives or from other holders. It
+// performs no authorization, and is safe for concurrent use.
 type Reader struct {
 	cfg ReaderConfig
-	// locations caches the records that say which nodes store each piece. An outdated record is
-	// harmless: a completely written piece never changes, so the reader may ask a node that no
-	// longer has the data, but cannot receive wrong data.
+	// locations caches the records that list each piece's holders. An outdated record is harmless:
+	// a sealed piece never changes, so the reader may ask a node that no longer has the data, but
+	// cannot receive wrong data.
 	locations *lru.Cache[span, []*kvdv1.Piece]
 }
 
@@ -92,11 +92,10 @@ func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv
 	return resp.GetPieces(), resp.GetLost(), err
 }
 
-// FromHolders reads chunks of write-back values from the nodes that store them. Afterwards, each
-// chunk has either been passed to read.Use or has a status error: REASON_ORIGIN_CHANGED if its
-// piece no longer exists, REASON_VALUE_LOST if no member has the chunk, or another error if a retry
-// may succeed. This node's own copies are tried last, because callers have usually tried them
-// already.
+// FromHolders reads chunks of write-back values from their holders. Afterwards, each chunk has
+// either been passed to read.Use or has a status error: REASON_ORIGIN_CHANGED if its piece no
+// longer exists, REASON_VALUE_LOST if no member has the chunk, or another error if a retry may
+// succeed. This node's own copies are tried last, because callers have usually tried them already.
 func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 	spanOf := func(c *chunks.Chunk) span {
 		return span{read.Namespace.GetId(), c.Upload, c.Index - c.Index%layout.PieceChunks}
@@ -233,8 +232,8 @@ func (r *Reader) fromOwnCopy(ctx context.Context, read chunks.Read, batch []*chu
 	}
 }
 
-// loadSpan reads a range of one chunk from this node's drives if it can, and otherwise from the
-// other nodes that store it.
+// loadSpan reads a range of one chunk from this node's drives if it can, and otherwise from other
+// holders.
 func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) (segment, error) {
 	c := chunks.WriteBackChunk(s.ID, s.Index, s.ChunkLen)
 	own, cancel := context.WithTimeout(ctx, chunks.OwnCopyTimeout)

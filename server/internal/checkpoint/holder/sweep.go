@@ -13,8 +13,7 @@ import (
 )
 
 const (
-	// reportPage limits the number of data files (copies) that Sweep lists in one report to a
-	// shard's leader.
+	// reportPage limits the number of copies that Sweep lists in one report to a shard's leader.
 	reportPage = 1024
 
 	// minScrubRate is the rate of the background reads that verify checksums, in bytes per second. A
@@ -23,10 +22,10 @@ const (
 	scrubInterval = 24 * time.Hour
 )
 
-// Sweep reports all of the node's files of written data (copies) to the leaders of their shards,
-// and deletes the copies that the leaders release. This is the only way in which a copy is deleted,
-// whether its value was deleted, its upload was abandoned, repair has replaced it, or a delayed
-// request has created it. Calls must not overlap.
+// Sweep reports all of the node's copies to the leaders of their shards, and deletes those that the
+// leaders release. This is the only way in which a copy is deleted, whether its value was deleted,
+// its upload was abandoned, repair has replaced it, or a delayed request has created it. Calls must
+// not overlap.
 func (s *Service) Sweep(ctx context.Context) (err error) {
 	s.cfg.Store.Refresh(ctx)
 	byShard := map[uint32][]piece.ID{}
@@ -57,9 +56,9 @@ func (s *Service) report(ctx context.Context, shard uint32, ids []piece.ID) erro
 	return err
 }
 
-// RunScrubber verifies the checksums of all files of written data at a limited rate, once per day
-// until ctx is done. The first pass begins immediately, because after a restart the node reports
-// its complete files as intact without reading them.
+// RunScrubber verifies the checksums of all copies at a limited rate, once per day until ctx is
+// done. The first pass begins immediately, because after a restart the node reports its sealed
+// copies as intact without reading them.
 func (s *Service) RunScrubber(ctx context.Context) {
 	for {
 		start := time.Now()

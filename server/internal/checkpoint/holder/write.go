@@ -61,9 +61,9 @@ func (s *Service) WriteLent(
 	return s.fromWriter(ctx, req.GetBatch(), batchInput{read: read})
 }
 
-// fromWriter stores a writer's batch and forwards it to the other nodes that store the piece, its
-// holders. It returns once all holders have the chunks in memory. If another holder fails, the
-// response names that node, so that the writer avoids it for its next pieces.
+// fromWriter stores a writer's batch and forwards it to the piece's other holders. It returns once
+// all holders have the chunks in memory. If another holder fails, the response names that node, so
+// that the writer avoids it for its next pieces.
 func (s *Service) fromWriter(
 	ctx context.Context, batch *kvdv1.ChunkBatch, from batchInput,
 ) (*kvdv1.WriteChunksResponse, error) {

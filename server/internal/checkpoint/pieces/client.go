@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 )
 
-// reportTimeout limits one report of a node's data files (copies) to a shard's leader. It is short,
-// because a node reports to the shards one after another and repeats its reports periodically.
+// reportTimeout limits one report of a node's copies to a shard's leader. It is short, because a
+// node reports to the shards one after another and repeats its reports periodically.
 const reportTimeout = 2 * time.Second
 
 // A Client lets any node consult the Directory of the node that leads a piece's shard. Its errors
@@ -31,8 +31,8 @@ func (c *Client) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*k
 	return router.Call(ctx, c.Router, route, kvdv1.Pieces_Locate_FullMethodName, req, c.Local.locate)
 }
 
-// Report tells a shard's leader which data files (copies) a node has, and returns those that the
-// node may delete.
+// Report tells a shard's leader which copies a node has, and returns those that the node may
+// delete.
 func (c *Client) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
 	route := router.Route{Shard: req.GetShard(), Timeout: reportTimeout}
 	return router.Call(ctx, c.Router, route, kvdv1.Pieces_Report_FullMethodName, req, c.Local.report)

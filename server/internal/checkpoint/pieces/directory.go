@@ -203,7 +203,7 @@ func (s monitoredShard) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_
 	return s.replica.CommitWriteBack(ctx, cfg.Life, cfg.Clock.Now(), op)
 }
 
-// evictForReader is called when a reader needs p and no node that stores p is reachable. If the
+// evictForReader is called when a reader needs p and none of its holders is reachable. If the
 // values that use p have all been uploaded to the origin, it evicts them, so that readers go to the
 // origin, and returns true.
 //
@@ -246,8 +246,8 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 	pieces = slices.DeleteFunc(pieces, func(p *kvdv1.Piece) bool { return p.GetNamespaceId() != req.GetNamespaceId() })
 	resp := &kvdv1.LocatePiecesResponse{Pieces: pieces[:min(len(pieces), maxLocated)]}
 	if req.GetStale() {
-		// A stale read may be served by a follower. Only the leader tracks the health of the nodes
-		// that store the pieces, so resp.Lost is left empty.
+		// A stale read may be served by a follower. Only the leader tracks the health of holders,
+		// so resp.Lost is left empty.
 		return resp, nil
 	}
 	v := d.view()
@@ -276,8 +276,8 @@ func checkRead(r *replica.Replica, err error) error {
 	return nil
 }
 
-// report serves Pieces.Report: it returns those of a node's data files (copies) that no piece's
-// record lists, which the reporting node then deletes.
+// report serves Pieces.Report: it returns those of a node's copies that no piece's record lists,
+// which the reporting node then deletes.
 func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
 	l, err := d.leaderOf(req.GetShard())
 	if err != nil {
@@ -310,11 +310,11 @@ func needsLinearizableRead(released []uint64) bool {
 	return len(released) > 0 && !chaos.Broken(chaos.SweepStale)
 }
 
-// compareReport compares a node's list of its data files (copies) with the records of pieces, and
-// returns the IDs of the files that no record lists.
+// compareReport compares a node's list of its copies with the records of pieces, and returns the
+// IDs of the copies that no record lists.
 //
-// A node that rejoins the cluster under a new ID reports files that the records assign to its old
-// ID. If the recorded node has left the cluster or has not synced the file, compareReport notes
+// A node that rejoins the cluster under a new ID reports copies that the records assign to its old
+// ID. If the recorded node has left the cluster or has not synced the copy, compareReport notes
 // which node reported it, so that repair can correct the record.
 func (d *Directory) compareReport(l *leader, req *kvdv1.ReportCopiesRequest) (released []uint64, err error) {
 	v := d.view()

@@ -34,9 +34,9 @@ type goal struct {
 	// extraCopy means that the piece should have maxCopies copies, because its upload to the origin
 	// is overdue.
 	extraCopy bool
-	// reportedAt lists the copies (data files) that were found on a different node than the piece's
-	// record names, as when a node rejoins the cluster under a new ID. It maps each copy's ID to
-	// the ID of the node that reported the file.
+	// reportedAt lists the copies that were found on a different node than the piece's record
+	// names, as when a node rejoins the cluster under a new ID. It maps each copy's ID to the ID of
+	// the node that reported the copy.
 	reportedAt map[uint64]uint64
 }
 
@@ -103,9 +103,8 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 		i := slices.Index(kept, v.byID[c.GetNodeId()])
 		switch {
 		case c.GetSynced() && i >= 0:
-			// The node that stores c is one of those chosen to keep the piece. It needs only one
-			// copy, so remove it from kept, which makes any further copy on that node count as
-			// surplus.
+			// The holder of c is one of those chosen to keep the piece. It needs only one copy, so
+			// remove it from kept, which makes any further copy on that node count as surplus.
 			kept = slices.Delete(kept, i, i+1)
 		case c.GetSynced() && g.forWriter:
 			// This copy looks like surplus, but background repair may have added it on purpose,
@@ -129,8 +128,8 @@ func (g goal) met(v view, p *kvdv1.Piece) bool {
 		g.target(v, p, nil) == nil && len(g.surplus(v, p)) == 0
 }
 
-// ensure gives a completely written (sealed) piece the copies that it should have. It asks the
-// holders about the existing copies, adds the missing ones, and only then drops the surplus.
+// ensure gives a sealed piece the copies that it should have. It asks the holders about the
+// existing copies, adds the missing ones, and only then drops the surplus.
 //
 // The outcome is the answer to a writer's Seal request: UPLOAD_CLOSED if the piece no longer
 // exists, and INCOMPLETE if every holder has lost it. A status error means that the piece has too
@@ -199,9 +198,9 @@ func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
 	return err
 }
 
-// confirmCopies asks the nodes that store the piece whether their copies are synced, and commits
-// the answers. It skips the nodes that are unreachable or to which the client failed to write,
-// because they may hang. It asks those only if a client is waiting and no other node has the piece.
+// confirmCopies asks the piece's holders whether their copies are synced, and commits the answers.
+// It skips the nodes that are unreachable or to which the client failed to write, because they may
+// hang. It asks those only if a client is waiting and no other node has the piece.
 func (t *task) confirmCopies(ctx context.Context) error {
 	v := t.view()
 	var likely, unlikely []*kvdv1.PieceCopy

@@ -22,16 +22,16 @@ const (
 	pullTimeout    = 2 * time.Minute
 )
 
-// holders sends the Manager's requests to holders, the nodes that store pieces, and records the
-// outcomes in the node's health table. It polls the holders instead of relying on gossip, because
-// repair must know whether this node can reach a holder, and whether the holder has restarted.
+// holders sends the Manager's requests to holders, and records the outcomes in the node's health
+// table. It polls the holders instead of relying on gossip, because repair must know whether this
+// node can reach a holder, and whether the holder has restarted.
 type holders struct {
 	cfg *ManagerConfig
 
 	mu sync.Mutex
 	// generations maps a node's ID to the generation number in its latest answer to a poll. A node
-	// changes that number when it restarts or finds a damaged data file, so a new number means that
-	// the node may have lost data.
+	// changes that number when it restarts or finds a damaged copy, so a new number means that the
+	// node may have lost data.
 	generations map[uint64]uint64
 }
 
@@ -125,8 +125,8 @@ func (h *holders) sendPrepare(ctx context.Context, node uint64, req *kvdv1.Prepa
 	return err
 }
 
-// confirm asks a node to sync the given data files (copies) to its drives, and reports for each
-// whether it is complete and durable.
+// confirm asks a node to sync the given copies to its drives, and reports for each whether it is
+// complete and durable.
 func (h *holders) confirm(
 	ctx context.Context, node uint64, copies ...*kvdv1.Assignment,
 ) (*kvdv1.ConfirmCopiesResponse, error) {

@@ -65,9 +65,9 @@ type leader struct {
 	// locked has the pieces whose copies are being checked or changed by ensure. A channel is
 	// closed when its piece is unlocked.
 	locked map[pieceID]chan struct{}
-	// reportedAt lists the copies (data files) that were found on a different node than their
-	// piece's record names, as when a node rejoins the cluster under a new ID. It maps each copy's
-	// ID to the ID of the node that reported the file.
+	// reportedAt lists the copies that were found on a different node than their piece's record
+	// names, as when a node rejoins the cluster under a new ID. It maps each copy's ID to the ID of
+	// the node that reported the copy.
 	reportedAt map[uint64]uint64
 }
 
@@ -217,7 +217,7 @@ func (l *leader) unlock(id pieceID) {
 	delete(l.locked, id)
 }
 
-// addReportedCopy notes that node has reported a data file which the piece's record places on a
+// addReportedCopy notes that node has reported a copy which the piece's record places on a
 // different node, so that background repair can correct the record.
 func (l *leader) addReportedCopy(copyID, node uint64) {
 	l.mu.Lock()

@@ -45,9 +45,9 @@ type Uploads interface {
 	BlockedReason(namespace uint32, directory string) string
 }
 
-// A Manager replicates pieces, the runs of chunks in which large written values are stored. For the
-// shards that its node leads, it chooses the nodes that store each piece, and replaces the copies
-// that are lost. It implements kvdv1.PiecesServer, and is safe for concurrent use.
+// A Manager replicates pieces. For the shards that its node leads, it chooses each piece's holders,
+// and replaces the copies that are lost. It implements kvdv1.PiecesServer, and is safe for
+// concurrent use.
 type Manager struct {
 	kvdv1.UnimplementedPiecesServer
 	cfg       ManagerConfig
@@ -65,7 +65,7 @@ func (m *Manager) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*
 	return m.directory.locate(ctx, req)
 }
 
-// Report implements kvdv1.PiecesServer. It tells a node which of its data files it may delete.
+// Report implements kvdv1.PiecesServer. It tells a node which of its copies it may delete.
 func (m *Manager) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
 	return m.directory.report(ctx, req)
 }

@@ -37,8 +37,8 @@ type Committer interface {
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
 }
 
-// Cluster gives a Monitor access to the Raft log and to the health of the nodes that store pieces.
-// monitoredShard implements it.
+// Cluster gives a Monitor access to the Raft log and to the health of the holders. monitoredShard
+// implements it.
 type Cluster interface {
 	Committer
 	// Condition says how many copies of a piece can be read, given the current health of its
@@ -55,10 +55,10 @@ type MonitorConfig struct {
 }
 
 // A Monitor periodically scans the pieces of one namespace, to find the values that cannot be read
-// because the nodes that store them are unreachable. If the origin has such a value, the Monitor
-// evicts it, so that readers go to the origin. It lists the other values in a [Report]. The
-// uploader then holds back later writes, which could make an incomplete checkpoint look complete,
-// and the health check names the affected files. A Monitor is safe for concurrent use.
+// because their holders are unreachable. If the origin has such a value, the Monitor evicts it, so
+// that readers go to the origin. It lists the other values in a [Report]. The uploader then holds
+// back later writes, which could make an incomplete checkpoint look complete, and the health check
+// names the affected files. A Monitor is safe for concurrent use.
 type Monitor struct {
 	cfg   MonitorConfig
 	queue fsm.Queue
@@ -83,9 +83,9 @@ type Report struct {
 	// full.
 	clean []UnavailableValue
 
-	// samples has one piece for each distinct set of nodes that store pieces. Pieces on the same
-	// nodes have the same Condition, so isCurrent can detect a node's failure by checking only
-	// these. samples is nil if any piece had too few reachable copies.
+	// samples has one piece for each distinct set of holders. Pieces on the same nodes have the
+	// same Condition, so isCurrent can detect a node's failure by checking only these. samples is
+	// nil if any piece had too few reachable copies.
 	samples map[string]*kvdv1.Piece
 	// unavailableSince has the pieces that no node can serve, with the time at which a scan first
 	// found each in that state. The time of a Stalled piece keeps advancing, because its holder is
@@ -93,8 +93,7 @@ type Report struct {
 	unavailableSince map[pieceID]time.Time
 }
 
-// An UnavailableValue is a value of a writable namespace, part of whose data (a piece) no node can
-// serve.
+// An UnavailableValue is a value with a piece that no node can serve.
 type UnavailableValue struct {
 	// Index is the Raft log index of the write that stored the value.
 	Index uint64

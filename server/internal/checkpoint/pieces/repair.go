@@ -19,11 +19,11 @@ import (
 
 const (
 	pollInterval = time.Second
-	// auditInterval is how often a leader asks each node to confirm that it still has all its data
-	// files (copies). Such an audit finds files that were deleted outside kvd.
+	// auditInterval is how often a leader asks each node to confirm that it still has all its
+	// copies. Such an audit finds files that were deleted outside kvd.
 	auditInterval = time.Minute
-	// auditPage is the number of data files that one request asks a node to confirm. It is small,
-	// because the node may have to read each file in full.
+	// auditPage is the number of copies that one request asks a node to confirm. It is small,
+	// because the node may have to read each in full.
 	auditPage = 16
 	// retryInterval is the delay before repair retries a piece, unless the membership or a node's
 	// health changes first.
@@ -48,14 +48,13 @@ type lastPass struct {
 	next    time.Time        // the time at which another pass is due even if nothing has changed
 }
 
-// An audit records when a node last confirmed that it has all its data files (copies), and its
-// generation then, a number that changes when it may have lost some.
+// An audit records when a node last confirmed that it has all its copies, and its generation then.
 type audit struct {
 	generation uint64
 	at         time.Time
 }
 
-// Run polls the nodes that store pieces, and replaces lost copies, until ctx is done.
+// Run polls the holders, and replaces lost copies, until ctx is done.
 func (m *Manager) Run(ctx context.Context) {
 	// Polls have their own goroutine, so that failed nodes are still noticed during a long repair.
 	var polling sync.WaitGroup

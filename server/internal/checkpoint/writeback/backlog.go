@@ -81,10 +81,10 @@ func (s *Service) queueIsEmpty(ns *kvdv1.NamespaceInfo) bool {
 func (s *Service) backlog(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
 ) (*kvdv1.Backlog, error) {
-	// After a recovery from quorum loss, the namespace's metadata says that queued writes may have
-	// been lost. A node that is still starting may not have applied that metadata, and would
-	// wrongly report that everything is uploaded. The request is therefore refused until Run has
-	// started, which is when queueErrors becomes non-nil.
+	// After a recovery from quorum loss, the namespace's metadata says that changes may have been
+	// lost. A node that is still starting may not have applied that metadata, and would wrongly
+	// report that everything is uploaded. The request is therefore refused until Run has started,
+	// which is when queueErrors becomes non-nil.
 	if s.queueErrors.Load() == nil {
 		return nil, rpcerr.ErrStarting
 	}
@@ -151,8 +151,8 @@ func awaitUploads(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, prefix
 	}
 }
 
-// wholeBacklog describes all of a namespace's writes and deletes that await upload. It reads only
-// the first entry of the upload queue.
+// wholeBacklog describes all of a namespace's dirty changes. It reads only the first entry of the
+// upload queue.
 func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kvdv1.Backlog, error) {
 	limits := s.cfg.Members.WriteLimits(ns)
 	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: r.AppliedIndex(), LimitBytes: limits.Dirty}
@@ -297,8 +297,8 @@ func isBlocked(e *kvdv1.ItemError, ageMs int64) bool {
 	return needsOperator(e) || (e != nil && ageMs >= blockedAge.Milliseconds())
 }
 
-// LedBacklog returns a namespace's backlog, the changes that await upload, if this node leads its
-// queue, and nil otherwise. It does not wake an idle shard.
+// LedBacklog returns a namespace's backlog if this node leads its queue, and nil otherwise. It does
+// not wake an idle shard.
 func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 	r := s.localReplica(ns)
 	if r == nil || r.ServedTerm() == 0 {

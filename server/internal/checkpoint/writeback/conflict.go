@@ -66,9 +66,9 @@ func isOutdated(c *kvdv1.Change, minGeneration uint64) bool {
 	return c.Generation < minGeneration && c.Condition != kvdv1.Change_CONDITION_NONE
 }
 
-// staleAfter is how long a write or delete can stay queued for upload and still replace an object
-// in the origin that this cluster has not seen before. After that, the training job may have moved
-// to another cluster and written that object, so replacing it could undo the job's progress.
+// staleAfter is how long a change can stay queued for upload and still replace an object in the
+// origin that this cluster has not seen before. After that, the training job may have moved to
+// another cluster and written that object, so replacing it could undo the job's progress.
 const staleAfter = 10 * time.Minute
 
 // isStale reports whether a change has been queued for longer than staleAfter. A change dated that
@@ -77,8 +77,8 @@ func isStale(c *kvdv1.Change, now time.Time) bool {
 	return now.Sub(time.UnixMilli(c.UnixMs)).Abs() > staleAfter
 }
 
-// An observedObject is what the uploader has found in the origin under the key of a queued write or
-// delete that it is about to send, together with what the cluster expected to find.
+// An observedObject is what the uploader has found in the origin under the key of a change that it
+// is about to send, together with what the cluster expected to find.
 type observedObject struct {
 	scope   layout.CacheScope
 	change  *kvdv1.Change
@@ -89,8 +89,8 @@ type observedObject struct {
 	writeID string
 }
 
-// conflict returns nil if the queued write or delete may replace the object that was found in the
-// origin. Otherwise it returns an error that wraps origin.ErrConflict.
+// conflict returns nil if the change may replace the object that was found in the origin. Otherwise
+// it returns an error that wraps origin.ErrConflict.
 func (o observedObject) conflict(now time.Time) error {
 	var because string
 	switch condition := o.change.Condition; {

@@ -12,6 +12,10 @@
 // commits it. The leader of that shard runs an uploader, which has a task for each of the oldest
 // changes and records their progress in the same Raft log.
 //
+// A namespace's backlog is its dirty changes. A log is a value that grows by appends, such as a
+// job's metrics file. A stub stands for a value whose bytes only the origin has, and a tombstone
+// for a deleted key. Package checkpoint defines pieces, copies and holders.
+//
 // # Overviews
 //
 // Each of these files begins with an overview of its protocol:

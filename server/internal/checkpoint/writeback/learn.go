@@ -21,13 +21,13 @@ const (
 	learnConcurrency = 64
 )
 
-// learn runs until ctx is done. For each queued write whose key has no known state in the origin,
-// it looks up the origin's object and records it in the Raft log. If the write then stays queued
-// for longer than staleAfter, it may replace only that object, and not one that another program has
+// learn runs until ctx is done. For each change whose key has no known state in the origin, it
+// looks up the origin's object and records it in the Raft log. If the change then stays queued for
+// longer than staleAfter, it may replace only that object, and not one that another program has
 // written since. learn covers the whole queue, independently of the uploads.
 func (u *uploader) learn(ctx context.Context) {
-	// from is the Raft log index of the first queued write or delete whose key may still have to be
-	// looked up in the origin.
+	// from is the Raft log index of the first change whose key may still have to be looked up in
+	// the origin.
 	var from uint64
 	for delay := learnInterval; syncutil.Sleep(ctx, delay); {
 		var complete bool
@@ -65,9 +65,8 @@ func (u *uploader) learnFrom(ctx context.Context, from uint64) (resume uint64, c
 	return resume, complete
 }
 
-// learnKeys looks up which objects the origin has under the keys of some queued writes and deletes,
-// and records the answers in the Raft log. If some lookups fail, it records the others and returns
-// an error.
+// learnKeys looks up which objects the origin has under the keys of some changes, and records the
+// answers in the Raft log. If some lookups fail, it records the others and returns an error.
 func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error {
 	steps := make([]*kvdv1.WriteBackOp_Step, len(changes))
 	var g errgroup.Group
@@ -88,8 +87,8 @@ func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error
 	return lookupErr
 }
 
-// learnKey looks up which object the origin has under the key of a queued write or delete. It
-// returns the Raft log operation that records the answer, or nil if there is nothing to record.
+// learnKey looks up which object the origin has under the key of a change. It returns the Raft log
+// operation that records the answer, or nil if there is nothing to record.
 func (u *uploader) learnKey(ctx context.Context, c *kvdv1.Change) (*kvdv1.WriteBackOp_Step, error) {
 	name := string(layout.WriteBackName(c.Key))
 	// Once a write has been queued for longer than staleAfter, it may replace only the origin

@@ -66,8 +66,8 @@ const (
 	lossCheckInterval = time.Second
 )
 
-// unavailableChanges returns, in order, the queued writes that cannot be uploaded because no node
-// can serve some of their data.
+// unavailableChanges returns, in order, the changes that cannot be uploaded because no node can
+// serve some of their data.
 func (u *uploader) unavailableChanges() []pieces.UnavailableValue {
 	report := u.monitor.Report()
 	if report == nil || len(report.Queued) == 0 {
@@ -81,9 +81,9 @@ func (u *uploader) unavailableChanges() []pieces.UnavailableValue {
 	return slices.DeleteFunc(slices.Clone(report.Queued), needsNoPieces)
 }
 
-// lostIndexes returns the sorted Raft log indexes of the queued writes whose data is lost. Some may
-// have left the queue since. There are two sources: u.monitor finds data that no node has any more,
-// and an upload task fails if the records that locate its data are missing, as they can be after a
+// lostIndexes returns the sorted Raft log indexes of the changes whose data is lost. Some may have
+// left the queue since. There are two sources: u.monitor finds data that no node has any more, and
+// an upload task fails if the records that locate its data are missing, as they can be after a
 // recovery from quorum loss.
 func (u *uploader) lostIndexes() (indexes []uint64) {
 	for _, v := range u.unavailableChanges() {
@@ -112,8 +112,8 @@ func (u *uploader) lostChanges() (lost []*kvdv1.Change) {
 	return lost
 }
 
-// lossError returns a status error that reports the given queued writes as having lost their data,
-// or nil if there are none.
+// lossError returns a status error that reports the given changes as having lost their data, or nil
+// if there are none.
 func (u *uploader) lossError(lost []*kvdv1.Change) error {
 	if len(lost) == 0 {
 		return nil

@@ -12,9 +12,9 @@ import (
 // Nor does it guard against a timed-out request that takes effect later, which could at worst
 // create or remove an empty directory.
 func (t *task) publishMarker(ctx context.Context) error {
-	// If a later write or delete of this directory marker is already queued, it would supersede
-	// this write, so the upload is skipped. That is common, because a mount deletes the marker of a
-	// new directory as soon as the directory has a file.
+	// If a later change of this directory marker is already queued, it would supersede this one, so
+	// the upload is skipped. That is common, because a mount deletes the marker of a new directory
+	// as soon as the directory has a file.
 	if !t.change.Delete && t.change.Next != 0 {
 		return t.finish(ctx, "")
 	}

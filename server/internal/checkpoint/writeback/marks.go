@@ -28,19 +28,18 @@ import (
 // mark anyway, transferBlockedQueues probes the other voters, and one of them recreates it.
 
 const (
-	// A node checks for each namespace's mark, the object that identifies its origin, every
-	// markCheckInterval, or every markRetryInterval while the check fails.
+	// A node checks for each namespace's mark every markCheckInterval, or every markRetryInterval
+	// while the check fails.
 	markCheckInterval = 10 * time.Minute
 	markRetryInterval = 30 * time.Second
-	// announceTimeout is how long the creation of a namespace waits for the nodes to see the object
-	// that identifies its origin (its mark).
+	// announceTimeout is how long the creation of a namespace waits for the nodes to see its mark.
 	announceTimeout = time.Second
 
 	seenMarksFile = "marks.json"
 )
 
-// AnnounceMark has all live nodes look for the mark of a new namespace, the object that
-// identifies its origin. A node that fails to see the mark retries in watchMarks.
+// AnnounceMark has all live nodes look for the mark of a new namespace. A node that fails to see
+// the mark retries in watchMarks.
 func (s *Service) AnnounceMark(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 	defer cancel()
@@ -58,8 +57,7 @@ func (s *Service) AnnounceMark(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	wg.Wait()
 }
 
-// watchMarks looks for the objects that identify the origins of all writable namespaces (their
-// marks), until ctx is done.
+// watchMarks looks for the marks of all writable namespaces until ctx is done.
 func (s *Service) watchMarks(ctx context.Context) {
 	seen := map[uint32]time.Time{}
 	for {
@@ -88,7 +86,7 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 }
 
 // seenMarks implements origin.SeenMarks with a file in the data directory. It remembers in which
-// buckets this node has seen a mark, the object that identifies a namespace's origin.
+// buckets this node has seen a mark.
 type seenMarks struct {
 	fs   vfs.FS
 	path string
@@ -98,10 +96,10 @@ type seenMarks struct {
 	set map[string]bool
 }
 
-// OpenSeenMarks returns the node's persistent record of the buckets in which it has seen a mark,
-// the object that identifies a namespace's origin. A node may recreate a deleted mark only in those
-// buckets. Failures to read or write the record are only logged, because a node that forgets a mark
-// either sees it again or leaves recreating it to another node.
+// OpenSeenMarks returns the node's persistent record of the buckets in which it has seen a mark. A
+// node may recreate a deleted mark only in those buckets. Failures to read or write the record are
+// only logged, because a node that forgets a mark either sees it again or leaves recreating it to
+// another node.
 func OpenSeenMarks(fs vfs.FS, dataDir string, log *slog.Logger) origin.SeenMarks {
 	s := &seenMarks{fs: fs, path: fs.PathJoin(dataDir, seenMarksFile), log: log, set: map[string]bool{}}
 	var stored []string

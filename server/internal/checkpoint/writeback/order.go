@@ -42,33 +42,31 @@ import (
 //
 // # Logs
 //
-// A log, in this sense, is a value that grows by appends, such as a job's metrics file. Uploading
-// every version would put minutes of uploads ahead of a checkpoint. A log's change is therefore
-// deferred for logInterval (awaitDue), during which later appends are merged into it, and puts of
-// other keys do not wait for it. A completion marker thus does not imply that the origin has the
-// latest logs.
+// Uploading every version of a log would put minutes of uploads ahead of a checkpoint. A log's
+// change is therefore deferred for logInterval (awaitDue), during which later appends are merged
+// into it, and puts of other keys do not wait for it. A completion marker thus does not imply that
+// the origin has the latest logs.
 //
 // A delete does wait for logs, because it may remove data that has been moved into a log, or a file
 // that the log's previous version names. A put destroys nothing under another key. The deferral
 // ends early (expedite) if a change or a flush waits for the log, or if writers wait for room. A
 // flush waits for the earlier logs of its directories, so that each needs only one watermark.
 
-// logInterval is how long the upload of a file that grows by appends is deferred, so that many
-// appends share one upload. The deferral ends early if a flush or another upload waits for the
-// file.
+// logInterval is how long the upload of a log is deferred, so that many appends share one upload.
+// The deferral ends early if a flush or another upload waits for the log.
 const logInterval = 30 * time.Second
 
-// An order tracks the queued writes and deletes that are being uploaded, and decides which must
-// wait for which. Each waits only for those with lower Raft log indexes, so there can be no
-// deadlock. The zero value is empty.
+// An order tracks the changes that are being uploaded, and decides which must wait for which. Each
+// waits only for those with lower Raft log indexes, so there can be no deadlock. The zero value is
+// empty.
 type order struct {
 	mu      sync.Mutex
 	changes fsm.ChangeSet
 	turns   map[uint64]*turn // by log index
 }
 
-// A turn is the position of one queued write or delete in the order of uploads. The task that
-// uploads it uses the turn to wait for earlier writes and deletes.
+// A turn is the position of one change in the order of uploads. The task that uploads it uses the
+// turn to wait for earlier changes.
 type turn struct {
 	order     *order
 	queued    *kvdv1.Change // as of when the turn was added
@@ -77,8 +75,8 @@ type turn struct {
 	directory string
 	isLog     bool
 
-	// The upload of a file that jobs keep appending to is delayed, so that one request covers many
-	// appends. expedited is notified to end that delay, for example because a flush is waiting.
+	// The upload of a log is deferred. expedited is notified to end the deferral, for example
+	// because a flush is waiting.
 	expedited syncutil.Signal
 	done      chan struct{} // closed when the change has left the queue
 }
@@ -106,8 +104,7 @@ func (o *order) add(c *kvdv1.Change) *turn {
 	return t
 }
 
-// end removes t from the order of uploads, which unblocks the queued writes and deletes that wait
-// for it.
+// end removes t from the order of uploads, which unblocks the changes that wait for it.
 func (t *turn) end() {
 	t.order.mu.Lock()
 	defer t.order.mu.Unlock()
@@ -166,9 +163,9 @@ func (o *order) awaitKeys(ctx context.Context, c *kvdv1.Change) bool {
 	return o.await(ctx, (*fsm.ChangeSet).KeyPredecessors, c)
 }
 
-// awaitDue delays the upload of a file that grows by appends until logInterval has passed or
-// t.expedited is notified. It is called after the file's previous upload has ended, which bounds
-// the bandwidth that one such file can use. It returns false if ctx is done first.
+// awaitDue defers the upload of a log until logInterval has passed or t.expedited is notified. It
+// is called after the log's previous upload has ended, which bounds the bandwidth that one log can
+// use. It returns false if ctx is done first.
 func (t *turn) awaitDue(ctx context.Context) bool {
 	timer := time.NewTimer(logInterval)
 	defer timer.Stop()

@@ -78,8 +78,8 @@ func (s *Service) SendPart(ctx context.Context, req *kvdv1.SendPartRequest) (*kv
 	return &kvdv1.SendPartResponse{Tag: tag}, readthrough.ToStatus(err)
 }
 
-// sendPart reads a part of a multipart upload from the nodes that store it, uploads it to the
-// origin, and returns the tag (ETag) that the origin gave it.
+// sendPart reads a part of a multipart upload from its holders, uploads it to the origin, and
+// returns the tag (ETag) that the origin gave it.
 func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag string, err error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {

@@ -11,9 +11,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// This file has the requests that report and end conflicts and losses. Whoever may write to an origin
-// may end them, since they could as well overwrite or delete its objects. Like a flush, each request
-// covers all queues under its URL.
+// This file has the requests that report and end conflicts and losses. Whoever may write to an
+// origin may end them, since they could as well overwrite or delete its objects. Like a flush, each
+// request covers all queues under its URL.
 
 // Resolve implements kvdv1.WriteBackServer. It ends a key's conflict with another program's change
 // in the origin, by either overwriting the origin's object or discarding the key's queued changes.

@@ -54,7 +54,7 @@ var errStraggler = errors.New("the node is much slower than another holder")
 
 // A partJob is a part of a multipart upload that some node must send to the origin.
 type partJob struct {
-	// change is the Raft log index of the queued write that the part belongs to.
+	// change is the Raft log index of the change that the part belongs to.
 	change    uint64
 	directory string   // that its writer has declared
 	size      int64    // in bytes
@@ -64,9 +64,9 @@ type partJob struct {
 }
 
 // senders decides which node sends each part of a namespace's multipart uploads. It prefers a
-// holder, a node that stores the part, so that the bytes cross the network only on their way to the
-// origin. Directories share a node's window evenly, so that no job waits for another's backlog.
-// Within one, the parts of older changes go first, because later changes wait for them.
+// holder of the part, so that the bytes cross the network only on their way to the origin.
+// Directories share a node's window evenly, so that no job waits for another's backlog. Within one,
+// the parts of older changes go first, because later changes wait for them.
 type senders struct {
 	self      uint64
 	nodes     func() []uint64 // returns the IDs of this node and the nodes connected to it
@@ -151,8 +151,8 @@ func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Con
 }
 
 // try calls send to have one node upload a part, and cancels the call with errStraggler if another
-// node that stores the part would be much faster. The two nodes do not race, because the slower
-// request could replace the part in the origin after the faster one's ETag had been recorded.
+// holder would be much faster. The two nodes do not race, because the slower request could replace
+// the part in the origin after the faster one's ETag had been recorded.
 func (s *senders) try(ctx context.Context, job partJob, node uint64, send func(context.Context, uint64) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -193,9 +193,9 @@ func (s *senders) windowLocked(node uint64) int { return max(s.windows[node], mi
 // roomLocked returns how many more parts fit in a node's window. It is negative if that has shrunk.
 func (s *senders) roomLocked(node uint64) int { return s.windowLocked(node) - s.busy[node] }
 
-// isStraggler reports whether another node that stores a part (a holder) would upload it sooner
-// than the node that has been sending it for elapsed. Holders are compared with each other, because
-// a fixed timeout cannot tell a slow node from a slow origin.
+// isStraggler reports whether another holder would upload a part sooner than the node that has been
+// sending it for elapsed. Holders are compared with each other, because a fixed timeout cannot tell
+// a slow node from a slow origin.
 func (s *senders) isStraggler(job partJob, node uint64, elapsed time.Duration) bool {
 	if elapsed < minStragglerTimeout {
 		return false
@@ -224,9 +224,9 @@ func (s *senders) untried(job partJob, nodes []uint64) []uint64 {
 }
 
 // candidates returns the nodes that may send a part of a multipart upload next. It prefers healthy
-// nodes that store the part and have not been tried. If there are none, a first attempt may use any
-// healthy node, and the last resort is this node. A node that does not store the part fetches it
-// from one that does.
+// holders that have not been tried. If there are none, a first attempt may use any healthy node,
+// and the last resort is this node. A node that does not store the part fetches it from one that
+// does.
 func (s *senders) candidates(job partJob) []uint64 {
 	if holders := s.untried(job, job.holders); len(holders) > 0 {
 		return holders

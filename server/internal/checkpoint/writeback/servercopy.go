@@ -18,7 +18,7 @@ var errSourceLost = errors.New("was changed or deleted outside kvd before the or
 
 // copyFromStub fills the task's multipart upload by having the origin copy one of its own objects.
 // It is used when a client has copied or renamed a value whose bytes only the origin has, so that
-// the queue holds a reference to the object (a stub) instead of data.
+// the queue holds a stub instead of data.
 func (t *task) copyFromStub(ctx context.Context) error {
 	if t.parts != nil {
 		return nil
@@ -86,9 +86,9 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 	if len(sourceChanges) == 0 {
 		return err
 	}
-	// c and another queued write both copy the same origin object. Dropping c from the upload queue
-	// is refused only because that object could then be overwritten or deleted before the other
-	// write has copied it. If the object is already gone, c may therefore be dropped. If the lookup
+	// c and another change both copy the same origin object. Dropping c from the upload queue is
+	// refused only because that object could then be overwritten or deleted before the other change
+	// has copied it. If the object is already gone, c may therefore be dropped. If the lookup
 	// fails, the object is assumed to exist.
 	if lost, _ := u.isSourceLost(ctx, c); lost {
 		return nil
@@ -99,9 +99,9 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 		kv.ResolveKeyCommand(u.url, string(layout.WriteBackName(dependent.Key)), "--discard"))
 }
 
-// dependentCopy returns a queued write whose value was copied from c's and refers to the same
-// origin object, or nil. The operator has to discard that write's key before c's. Keys that also
-// have a queued change older than c are ignored, or two keys could each have to be discarded first.
+// dependentCopy returns a change whose value was copied from c's and refers to the same origin
+// object, or nil. The operator has to discard that change's key before c's. Keys that also have a
+// queued change older than c are ignored, or two keys could each have to be discarded first.
 func (u *uploader) dependentCopy(c *kvdv1.Change) (*kvdv1.Change, error) {
 	for _, index := range c.Copies {
 		other, err := u.queue.Change(index)

@@ -70,8 +70,7 @@ type Replicas interface {
 	Get(shard uint32) *replica.Replica
 }
 
-// Meta looks up namespaces in the meta group, the Raft group for cluster metadata. meta.Client
-// implements it.
+// Meta looks up namespaces in the meta group. meta.Client implements it.
 type Meta interface {
 	auth.Namespaces
 	// Latest returns the current record of a namespace, or the given one if the meta group is
@@ -96,7 +95,7 @@ type Members interface {
 	WriteLimits(*kvdv1.NamespaceInfo) meta.WriteLimits
 }
 
-// A Reader reads large written values from the nodes that store them. holder.Reader implements it.
+// A Reader reads large written values from their holders. holder.Reader implements it.
 type Reader interface {
 	// Load returns the bytes of a value as consecutive segments, which are valid until free
 	// is called.
@@ -107,7 +106,7 @@ type Reader interface {
 type Drives interface {
 	// Available returns how many more bytes this node can store.
 	Available() uint64
-	// Bytes returns the size of this node's files of large written values.
+	// Bytes returns the size of this node's copies.
 	Bytes() uint64
 }
 
@@ -308,8 +307,8 @@ func (s *Service) retireLeaders() {
 	}
 }
 
-// expediteForWriters starts the deferred uploads of files that grow by appends, in the namespaces
-// where writers are waiting because too much data awaits upload.
+// expediteForWriters starts the deferred uploads of logs, in the namespaces where writers are
+// waiting because too much data awaits upload.
 func (s *Service) expediteForWriters() {
 	for _, ns := range s.cfg.Namespaces.List() {
 		if l := s.leaderOf(ns.GetId()); l != nil && s.claims.writersWaiting(ns.GetId()) {
@@ -382,8 +381,8 @@ func (s *Service) leaderOf(namespace uint32) *leader {
 }
 
 // origin returns a namespace's origin, which it opens on first use, or a status error. Before each
-// request that modifies it, the origin checks that the bucket contains the object that identifies
-// it as this namespace's, and that no other cluster has taken over the right to upload.
+// request that modifies it, the origin checks that the bucket contains this namespace's mark, and
+// that no other cluster has taken over the right to upload.
 func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -52,10 +52,9 @@ const (
 	pruneInterval = time.Minute
 	// maxSteps limits the number of keys that one log entry evicts or removes.
 	maxSteps = 256
-	// minUnlistedTombstones is how many records of deleted keys (tombstones) must accumulate
-	// outside the prefixes that have a saved listing before prune removes them. Removing even one
-	// requires invalidating all nodes' cached lookups of such keys, which may still have the
-	// deleted object.
+	// minUnlistedTombstones is how many tombstones must accumulate outside the prefixes that have a
+	// saved listing before prune removes them. Removing even one requires invalidating all nodes'
+	// cached lookups of such keys, which may still have the deleted object.
 	minUnlistedTombstones = 1000
 	// keptStubs is the number of a namespace's newest stubs, the records of evicted values, that
 	// prune keeps even though a listing has their objects. Removing a stub is visible to clients,
@@ -178,7 +177,7 @@ func (l *leader) cleanValues() (*cleanScan, error) {
 	return scan, nil
 }
 
-// bytesByHolder returns the total size of the given pieces on each node that stores any of them.
+// bytesByHolder returns the total size of the given pieces on each of their holders.
 func bytesByHolder(all []*kvdv1.Piece) map[uint64]int64 {
 	bytes := map[uint64]int64{}
 	for _, p := range all {
@@ -220,13 +219,11 @@ func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInp
 	return inputs, nil
 }
 
-// A record describes what the cluster stores for a key whose writes and deletes have all reached
-// the origin.
+// A record describes what the cluster stores for a key whose changes have all reached the origin.
 type record struct {
 	name    []byte
 	version uint64
-	// placeholder is set if the record holds no data, because the value was evicted (a stub) or
-	// deleted (a tombstone).
+	// placeholder is set if the record is a stub or a tombstone.
 	placeholder, tombstone bool
 	originVersion          string // the version of the origin's object, as the cluster last knew it
 }
@@ -239,29 +236,28 @@ type record struct {
 func (r record) obsolete(c catalog.Catalog, listed string, oldestKept uint64) bool {
 	listing := catalog.Longest(c.Listings, r.name)
 	if listing.GetWatermark() >= r.version {
-		// The latest listing of the origin began after the key's last write or delete was uploaded,
-		// so reads can use the listing instead of the cluster's record of the key. A record that
-		// names the same object as the listing is still kept, because removing it would change the
-		// version and ETag that clients see. That is accepted only for old records whose data has
-		// been evicted, which would otherwise accumulate.
+		// The latest listing of the origin began after the key's last change was uploaded, so reads
+		// can use the listing instead of the cluster's record of the key. A record that names the
+		// same object as the listing is still kept, because removing it would change the version
+		// and ETag that clients see. That is accepted only for old records whose data has been
+		// evicted, which would otherwise accumulate.
 		return r.tombstone || listed != r.originVersion || (r.placeholder && r.version < oldestKept)
 	}
 	// No listing of the origin is known to be newer than the key's record, so reads still need the
-	// record, unless it is that of a deleted key (a tombstone). A tombstone only hides the deleted
-	// object from reads. It can therefore be removed if the latest listing lacks the object, and no
-	// listing in progress began early enough to have seen it. Without this rule, jobs that delete
-	// old checkpoints but never list would accumulate tombstones.
+	// record, unless it is a tombstone. A tombstone only hides the deleted object from reads. It
+	// can therefore be removed if the latest listing lacks the object, and no listing in progress
+	// began early enough to have seen it. Without this rule, jobs that delete old checkpoints but
+	// never list would accumulate tombstones.
 	outdated := func(j *kvdv1.Job) bool { return j.Watermark < r.version && bytes.HasPrefix(r.name, j.Prefix) }
 	return r.tombstone && listed == "" && !slices.ContainsFunc(c.Running(), outdated)
 }
 
 // prune removes the records of the uploaded keys under a prefix that reads no longer need.
 func (l *leader) prune(ctx context.Context, prefix []byte) error {
-	// The watermark is the Raft log index up to which all writes and deletes have reached the
-	// origin, and prune removes records only up to it. It must be read before the catalog of the
-	// origin's listings, so that a listing too new to be in the catalog cannot see an object that
-	// one of those deletes removed. In the opposite order, a listing could start between the two
-	// reads and see such an object, which would reappear once prune removed the record of its
+	// Records are removed only up to the watermark, which must be read before the catalog of the
+	// origin's listings, so that a listing too new to be in the catalog cannot see an object that a
+	// delete up to the watermark removed. In the opposite order, a listing could start between the
+	// two reads and see such an object, which would reappear once prune removed the record of its
 	// deletion.
 	watermarks, err := l.uploader.queue.Watermarks()
 	if err != nil {

@@ -90,8 +90,8 @@ func (s *Service) Depart(ctx context.Context, req *kvdv1.DepartRequest) (*kvdv1.
 
 // Flush prepares this node to stop for good, as described above. It returns once no acknowledged
 // write depends on the node, when there has been no progress for Config.FlushTimeout, or soon after
-// ctx is done. While it waits for a namespace's backlog (its writes that await upload), it calls
-// progress, never concurrently. The node must be stopped afterwards.
+// ctx is done. While it waits for a namespace's backlog, it calls progress, never concurrently. The
+// node must be stopped afterwards.
 //
 // Flush returns the backlogs that still depend on the node. If a backlog's size is unknown, only
 // its error is set. For any other namespace that may have lost acknowledged writes, as in a
@@ -212,10 +212,10 @@ func (s *Service) updateLocally(ns *kvdv1.NamespaceInfo, d *departure, err error
 	d.updateWithoutLeader(b, known, s.cfg.Holder.HasWriters(ns.GetId()))
 }
 
-// RemainingBacklogs returns the writes that await upload according to this node's replicas, for the
-// namespaces whose leader does not answer, which means that nobody is uploading them. Call it once
-// this node has stopped answering requests. If several nodes stop together, at least the last one
-// then finds no leader, and reports the writes that arrived too late for Flush.
+// RemainingBacklogs returns the backlogs according to this node's replicas, for the namespaces
+// whose leader does not answer, which means that nobody is uploading them. Call it once this node
+// has stopped answering requests. If several nodes stop together, at least the last one then finds
+// no leader, and reports the writes that arrived too late for Flush.
 func (s *Service) RemainingBacklogs(ctx context.Context) []*kvdv1.Backlog {
 	stopped := func(context.Context, *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
 		return nil, rpcerr.ErrShuttingDown

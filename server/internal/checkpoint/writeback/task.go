@@ -52,8 +52,7 @@ import (
 // Checking the origin afterwards and undoing a late request would avoid the wait, but readers could
 // have seen the wrong object in the meantime.
 
-// A task applies one queued change (an acknowledged write or delete) to the origin, the bucket or
-// directory that the namespace caches.
+// A task applies one change to the origin.
 type task struct {
 	*uploaderConfig
 	*turn
@@ -61,7 +60,7 @@ type task struct {
 	originClock      *originClock
 	serverSideCopies *semaphore.Weighted
 	sharedParts      chan struct{}
-	// checkEarlier returns an error while a queued write before the given Raft log index cannot be
+	// checkEarlier returns an error while a change before the given Raft log index cannot be
 	// uploaded because its data is lost or on unreachable nodes.
 	checkEarlier func(directory string, index uint64) error
 
@@ -69,9 +68,8 @@ type task struct {
 	cancel  context.CancelFunc
 	stopped chan struct{}
 
-	// Only the goroutine that executes task.run uses these four fields.
-	// change is the queued write or delete. Until freeze is called, a newer write of the key can
-	// replace its value.
+	// Only the goroutine that executes task.run uses these four fields. change is what the task
+	// applies. Until freeze is called, a newer write of the key can replace its value.
 	change *kvdv1.Change
 	upload origin.Upload // the multipart upload; it has no ID until this task has recorded or resumed one
 	parts  []origin.Part // the upload's parts; a part without a tag has not been sent yet
@@ -97,27 +95,26 @@ func (f *failure) isLoss() bool {
 	return f.err.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_VALUE_LOST
 }
 
-// run applies the task's queued write or delete to the origin, retrying each step until it
-// succeeds. It returns true once the write or delete has left the upload queue, and false if ctx is
-// done first.
+// run applies the task's change to the origin, retrying each step until it succeeds. It returns
+// true once the change has left the upload queue, and false if ctx is done first.
 func (t *task) run(ctx context.Context) bool {
 	if !t.order.awaitKeys(ctx, t.change) || !t.retry(ctx, t.reload) {
 		return false
 	}
 	if t.change == nil {
-		// The write is no longer in the upload queue, because its value has replaced that of an
-		// earlier queued write of the same key. The task of that write uploads it.
+		// The change is no longer in the upload queue, because its value has replaced that of an
+		// earlier change of the same key. The task of that change uploads it.
 		return true
 	}
 	if t.isLog && !t.awaitDue(ctx) {
 		return false
 	}
-	// Writes must become visible in the origin in order. The parts of an unfinished multipart
-	// upload are invisible, so they may be sent before earlier queued writes have been uploaded.
-	// Single-request uploads, deletes and files that grow by appends instead wait for those writes
-	// first. They do so before t.freeze makes their value final, so that a newer write of the key
-	// can still replace the queued value, which saves an upload. A file that may be large and new
-	// waits only in awaitTurn.
+	// Changes must become visible in the origin in order. The parts of an unfinished multipart
+	// upload are invisible, so they may be sent before earlier changes have been uploaded.
+	// Single-request uploads, deletes and logs instead wait for those changes first. They do so
+	// before t.freeze makes their value final, so that a newer write of the key can still replace
+	// the queued value, which saves an upload. A file that may be large and new waits only in
+	// awaitTurn.
 	ahead := t.multipart() && !t.isLog
 	if !ahead && t.change.Opened == 0 && !t.order.awaitEarlier(ctx, t.change) {
 		return false
@@ -255,8 +252,8 @@ func (t *task) prepare(ctx context.Context) error {
 	return t.checkUpload(t.origin.Assemble(ctx, t.upload, t.parts))
 }
 
-// completedVersion returns the version of the origin's object if the queued write's multipart
-// upload has already been completed, for example by an earlier leader. Otherwise it returns "".
+// completedVersion returns the version of the origin's object if the change's multipart upload has
+// already been completed, for example by an earlier leader. Otherwise it returns "".
 func (t *task) completedVersion(ctx context.Context) (version string, err error) {
 	if t.change.UploadId == "" {
 		return "", nil
@@ -496,23 +493,22 @@ func (t *task) manifest() (layout.Manifest, error) {
 	}
 	m, err := layout.DecodeManifest(data)
 	if err == nil {
-		// The manifest lists the pieces (byte ranges) of the value, each of which needs a record of
-		// the nodes that store it. The background scan for lost data (pieces.Monitor) iterates over
-		// those records, so it cannot notice that one is missing. PiecesOf is therefore called only
-		// for its error, which reports a missing record.
+		// The manifest lists the extents of the value, each of which needs the records of its
+		// pieces. The background scan for lost data (pieces.Monitor) iterates over those records,
+		// so it cannot notice that one is missing. PiecesOf is therefore called only for its error,
+		// which reports a missing record.
 		_, err = t.shard.PiecesOf(m)
 	}
 	return m, err
 }
 
-// publish makes the task's write or delete visible in the origin, and removes it from the upload
-// queue.
+// publish makes the task's change visible in the origin, and removes it from the upload queue.
 func (t *task) publish(ctx context.Context) error {
 	c, err := t.queue.Change(t.index)
 	if c == nil {
-		// If err is nil, the write or delete is no longer in the upload queue, so nothing is left
-		// to do. That happens if an earlier call of publish got an error from the Raft proposal
-		// that removes the queue entry, but the proposal was committed anyway.
+		// If err is nil, the change is no longer in the upload queue, so nothing is left to do.
+		// That happens if an earlier call of publish got an error from the Raft proposal that
+		// removes the queue entry, but the proposal was committed anyway.
 		return err
 	}
 	// The task adopts the queue entry that was just read, because since the previous attempt an
@@ -559,9 +555,9 @@ func (t *task) delete(ctx context.Context) error {
 	return t.finish(ctx, "")
 }
 
-// checkLateRequests returns an error while a request for an earlier write or delete of the key got
-// no answer and may still take effect in the origin. Such a request could undo this task's change.
-// For a delete, that includes any request of the cluster that this one has taken over from.
+// checkLateRequests returns an error while a request for an earlier change of the key got no answer
+// and may still take effect in the origin. Such a request could undo this task's change. For a
+// delete, that includes any request of the cluster that this one has taken over from.
 func (t *task) checkLateRequests(ctx context.Context) error {
 	state, err := t.queue.OriginState(t.storedKey)
 	if err != nil {
@@ -584,7 +580,7 @@ func (t *task) checkLateRequests(ctx context.Context) error {
 		t.key(), wait.Round(time.Second))
 }
 
-// complete completes the queued write's multipart upload, after sending any missing parts. It sends
+// complete completes the change's multipart upload, after sending any missing parts. It sends
 // nothing if an earlier attempt has completed the upload already.
 func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 	if t.upload.ID == "" || t.sent.Load() < t.change.Size {
@@ -609,7 +605,7 @@ func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 	return obj, t.checkUpload(err)
 }
 
-// put uploads the queued write's value to the origin in a single request.
+// put uploads the change's value to the origin in a single request.
 func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 	release, err := t.origin.Reserve(ctx, int(t.change.Size))
 	if err != nil {
@@ -655,10 +651,10 @@ func (t *task) readValue(ctx context.Context) ([]byte, error) {
 }
 
 // attempt calls send to make a put, a delete or the completion of a multipart upload visible in the
-// origin. Before each request, it checks that no earlier queued write lacks its data and that the
-// request would not wrongly replace another program's object. It then records the request in the
-// Raft log, which proves that this node is still the leader, and tells a later leader that the
-// request may be in flight.
+// origin. Before each request, it checks that no earlier change lacks its data and that the request
+// would not wrongly replace another program's object. It then records the request in the Raft log,
+// which proves that this node is still the leader, and tells a later leader that the request may be
+// in flight.
 func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error {
 	answered := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ANSWERED}
 	logged := false
@@ -716,8 +712,8 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	return err
 }
 
-// finish commits a Raft log entry that removes the task's write or delete from the upload queue,
-// and records the version of the object that the origin now has.
+// finish commits a Raft log entry that removes the task's change from the upload queue, and records
+// the version of the object that the origin now has.
 func (t *task) finish(ctx context.Context, version string) error {
 	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size, ModifiedUnixMs: t.change.UnixMs}
 	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Origin: state}); err != nil {

@@ -60,8 +60,7 @@ func (s *Service) probeAt(ctx context.Context, node uint64, req *kvdv1.ProbeOrig
 }
 
 // Probe implements kvdv1.WriteBackServer. It checks that this node can write to a namespace's
-// origin. If req.MarkOnly is set, it checks only that this node can see the origin's mark, an
-// object in the bucket that identifies the origin.
+// origin. If req.MarkOnly is set, it checks only that this node can see the origin's mark.
 func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeOriginRequest) (*kvdv1.ProbeOriginResponse, error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {

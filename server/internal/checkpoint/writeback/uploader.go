@@ -169,7 +169,7 @@ func newUploader(cfg uploaderConfig) *uploader {
 	return u
 }
 
-// run uploads the namespace's queued writes and deletes to the origin until ctx is done.
+// run uploads the namespace's changes to the origin until ctx is done.
 func (u *uploader) run(ctx context.Context) {
 	// Uploads start only after a scan for lost data, on which checkEarlier relies.
 	u.monitor.Scan()
@@ -232,7 +232,7 @@ func (u *uploader) dispatch(ctx context.Context) {
 	}
 }
 
-// read returns up to readBatch queued writes and deletes, starting at the given Raft log index.
+// read returns up to readBatch changes, starting at the given Raft log index.
 func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	if u.shard.Usage(u.scope.Namespace).DirtyChanges == 0 {
 		return nil, nil
@@ -277,8 +277,8 @@ func (u *uploader) expedite(prefix string, through uint64) {
 	}
 }
 
-// overwrite lets the queued write or delete with the given Raft log index replace whatever object
-// the origin has under its key, even if that would normally be a conflict.
+// overwrite lets the change with the given Raft log index replace whatever object the origin has
+// under its key, even if that would normally be a conflict.
 func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	if slices.Contains(u.lostIndexes(), index) {
 		return rpcerr.Invalid("overwriting cannot help, because the change has lost its data; " +
@@ -298,9 +298,9 @@ func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	return err
 }
 
-// discard removes a key's writes and deletes from the upload queue without uploading them. If the
-// key's oldest queued writes have lost their data, it removes only those, because the later ones
-// can still be uploaded. Otherwise it removes all of them.
+// discard removes a key's changes from the upload queue without uploading them. If the key's oldest
+// changes have lost their data, it removes only those, because the later ones can still be
+// uploaded. Otherwise it removes all of them.
 func (u *uploader) discard(ctx context.Context, key []byte) error {
 	queued, err := u.queue.ChangesOf(key)
 	if err != nil {
@@ -331,10 +331,10 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte, paused []uint
 		}
 	}
 	u.abortDiscarded(asking, changes[0])
-	// Once its queued writes are dropped, the key should read as the origin's current object, so that
-	// object is looked up and recorded as the key's known version. But if later writes of the key stay
-	// queued, that would let their uploads replace the object without reporting a conflict, although
-	// their writers never saw it.
+	// Once its changes are dropped, the key should read as the origin's current object, so that
+	// object is looked up and recorded as the key's known version. But if later changes of the key
+	// stay queued, that would let their uploads replace the object without reporting a conflict,
+	// although their writers never saw it.
 	var current *kvdv1.OriginState
 	if len(changes) == len(queued) {
 		current = u.inspectDiscarded(asking, key)
@@ -360,8 +360,8 @@ func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
 	}
 }
 
-// inspectDiscarded looks up what the origin currently stores under a key whose queued writes are
-// being dropped. It returns nil if the lookup fails.
+// inspectDiscarded looks up what the origin currently stores under a key whose changes are being
+// dropped. It returns nil if the lookup fails.
 func (u *uploader) inspectDiscarded(ctx context.Context, key []byte) *kvdv1.OriginState {
 	current, _, err := inspect(ctx, u.origin, string(layout.WriteBackName(key)))
 	if err != nil {
@@ -382,9 +382,9 @@ func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*
 		case i > 0:
 			return changes[:i]
 		case err != nil:
-			// It is unknown whether the key's oldest queued write has lost its data. If it has, the later
-			// writes should stay queued, so to be safe only the oldest is dropped. The operator can
-			// repeat the discard command to drop the others.
+			// It is unknown whether the key's oldest change has lost its data. If it has, the later
+			// changes should stay queued, so to be safe only the oldest is dropped. The operator
+			// can repeat the discard command to drop the others.
 			return changes[:1]
 		default:
 			return changes
@@ -393,7 +393,7 @@ func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*
 	return changes
 }
 
-// isLost reports whether neither the cluster nor the origin has the data of the queued write c.
+// isLost reports whether neither the cluster nor the origin has the data of c.
 func (u *uploader) isLost(ctx context.Context, c *kvdv1.Change) (bool, error) {
 	if c.Delete {
 		return false, nil
