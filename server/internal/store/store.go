@@ -111,8 +111,7 @@ func New(cfg Config) *Store {
 	}
 }
 
-// OpenStorage opens the engine (the store on disk) and the arena (the memory that clients read
-// directly). The node must have an identity.
+// OpenStorage opens the engine and the arena. The node must have an identity.
 func (s *Store) OpenStorage() (err error) {
 	s.Engine, err = engine.Open(s.engineConfig())
 	if err != nil {
@@ -308,8 +307,8 @@ func (s *Store) OpenKV(cfg KVConfig) {
 	s.cfg.Metrics.MustRegister(quota.Collector{Manager: s.Quotas, Cache: cfg.Cache})
 }
 
-// RetireRecords marks all replicas as invalid in the memory that clients read directly, so that
-// such reads no longer count this node toward their quorum. It is the first step of closing a node.
+// RetireRecords marks all replicas as invalid in the arena, so that one-sided reads no longer count
+// this node toward their quorum. It is the first step of closing a node.
 func (s *Store) RetireRecords() {
 	if s.Replicas == nil {
 		return
@@ -335,8 +334,7 @@ func (s *Store) StopSnapshots() error {
 	return s.Snapshots.Close()
 }
 
-// Close releases the node's memory for values and closes its store on disk. Nothing may use them
-// any longer.
+// Close releases the arena and closes the engine. Nothing may use them any longer.
 func (s *Store) Close() error {
 	var errs []error
 	if s.Arena != nil {

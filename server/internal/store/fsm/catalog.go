@@ -8,10 +8,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// replaceCatalog stores a cache namespace's catalog, the record of its dataset versions, if the
-// catalog still has the version that op expects. It also stores op.Head, the part of the catalog
-// that readers consult, under a separate key. Clients cache that value's location in memory, and a
-// rewrite would invalidate the location, so the key is written only if the value has changed.
+// replaceCatalog stores a cache namespace's catalog if it still has the version that op expects. It
+// also stores op.Head, the part of the catalog that readers consult, under a separate key. Clients
+// cache that value's location in memory, and a rewrite would invalidate the location, so the key is
+// written only if the value has changed.
 func (s *Shard) replaceCatalog(b *engine.Batch, index uint64, now int64, op *kvdv1.CatalogOp) (WriteResult, error) {
 	namespace := op.GetNamespaceId()
 	key := layout.CatalogKey(namespace)

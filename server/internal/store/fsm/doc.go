@@ -30,18 +30,19 @@
 // # Protocols
 //
 // Each protocol has an overview at the top of the file that implements it. Later ones in this list
-// build on earlier ones.
+// build on earlier ones, and use the terms that those define.
 //
 //   - writers.go: write deduplication, which applies a retried write only once.
 //   - uploads.go: large values, which are uploaded in chunks, shared by reference and collected by
 //     package sweeper. references.go and multipart.go add details.
-//   - writeback.go: the upload queue, which holds the changes that a bucket has yet to get.
+//   - writeback.go: the upload queue, which holds the changes that a bucket has yet to get. It
+//     also defines stubs, tombstones and the watermark.
 //   - rollback.go: discarding lost changes, and refusing the clients that wrote beside them.
 //   - logs.go: the part of a queued log that the origin already has.
 //   - losses.go: the record of the discarded keys.
 //   - merge.go: logs (files that are appended to), and the merging of queued changes.
 //   - servercopy.go: copying and renaming a value that only the bucket has.
-//   - pieces.go: the records of the files that hold the chunks of queued values.
+//   - pieces.go: pieces and their copies, the files that hold the chunks of queued values.
 //   - locks.go: locks, with their leases and fencing.
 //   - reservations.go: the exclusive creation of files, under the same leases.
 package fsm

@@ -69,23 +69,23 @@ import (
 // the queue would keep every version until the uploader reached it, so an outage of the origin
 // would use up the namespace's dirty limit and block the job's writes.
 
-// enqueueAfter queues c, a put or delete of a key, for upload to the origin when the key already
-// has queued writes, of which last is the newest. If the origin need not see last's value, c is
-// merged into last. Otherwise c is queued after last, and last's value is preserved for its upload,
-// because the key is about to be overwritten. data is the key's new value.
+// enqueueAfter queues c when its key already has changes, of which last is the newest. If the
+// origin need not see last's value, c is merged into last. Otherwise c is queued after last, and
+// last's value is preserved for its upload, because the key is about to be overwritten. data is the
+// key's new value.
 func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.Change, data []byte) error {
 	old, _, err := b.Get(namespace, c.Key)
 	if err != nil {
 		return err
 	}
-	// The key normally still holds the value of its newest queued write, last. The exception is a
-	// value that was lost when the shard was recovered from a loss of quorum.
+	// The key normally still holds the value of its newest change, last. The exception is a value
+	// that was lost when the shard was recovered from a loss of quorum.
 	hasLast := old.Version == last.Version
 	extends := hasLast && c.Log && isInline(c) && isInline(last) && bytes.HasPrefix(data, old.Data)
-	// When a file grows by appending (Change.Log), an earlier write that is queued for upload may
-	// store no bytes of its own, and upload a prefix of last's inline value instead. Merging c into
-	// last replaces that value. For such a file, merge only if the new value begins with the old
-	// one, because otherwise the earlier write would upload the wrong bytes.
+	// An earlier change of a log (Change.Log) may store no bytes of its own, and upload a prefix of
+	// last's inline value instead. Merging c into last replaces that value. For a log, merge only
+	// if the new value begins with the old one, because otherwise the earlier change would upload
+	// the wrong bytes.
 	if s.canMerge(namespace, last, c) && (extends || !last.Log || !isInline(last)) {
 		return s.merge(b, namespace, last, c)
 	}
@@ -105,9 +105,9 @@ func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.C
 
 func isInline(c *kvdv1.Change) bool { return !c.Delete && len(c.ValueId) == 0 && len(c.Stub) == 0 }
 
-// freeze fixes the value that c, a key's oldest write in the upload queue, will send to the origin.
-// It first merges as many of the key's later queued writes into c as it can, so that the origin
-// gets the newest value possible.
+// freeze fixes the value that c, a key's oldest change, will send to the origin. It first merges as
+// many of the key's later changes into c as it can, so that the origin gets the newest value
+// possible.
 func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	for c.Next != 0 {
 		next, err := loadChange(b, auxChange, namespace, c.Next)
@@ -115,8 +115,8 @@ func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error
 			return err
 		}
 		if next == nil {
-			// The key's next queued write was lost when the shard was recovered from a loss of
-			// quorum, so there is nothing more to merge.
+			// The key's next change was lost when the shard was recovered from a loss of quorum, so
+			// there is nothing more to merge.
 			break
 		}
 		if !s.canMerge(namespace, c, next) {
@@ -130,10 +130,9 @@ func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error
 	return s.saveChange(b, namespace, c)
 }
 
-// canMerge reports whether c, a write that is queued for upload to the origin, can upload the value
-// of next, the following write of the same key, in place of its own. That moves next ahead of the
-// writes of other keys that are queued between the two. It is allowed only if all of those are to
-// appended files (Change.Log), whose upload order is not guaranteed.
+// canMerge reports whether c can upload the value of next, the following change of the same key, in
+// place of its own. That moves next ahead of the changes of other keys that are queued between the
+// two. It is allowed only if all of those are to logs, whose upload order is not guaranteed.
 func (s *Shard) canMerge(namespace uint32, c, next *kvdv1.Change) bool {
 	// Merging moves next forward to c's position in the upload queue. A delete, or a copy from
 	// another key, cannot move, because it may have to wait for writes that are queued in between.
@@ -149,8 +148,8 @@ func (s *Shard) canMerge(namespace uint32, c, next *kvdv1.Change) bool {
 	return !separated || chaos.Broken(chaos.MergedAcross)
 }
 
-// merge makes the queued write c upload the value of next, the following write of the same key, and
-// saves c. If next is already stored in the upload queue, the caller must delete it.
+// merge makes c upload the value of next, the following change of the same key, and saves c. If
+// next is already stored in the upload queue, the caller must delete it.
 func (s *Shard) merge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) error {
 	if err := s.releaseData(b, namespace, c); err != nil {
 		return err

@@ -74,16 +74,14 @@ import (
 // them.
 
 const (
-	// auxPiece is the kind of the records that describe pieces. A piece is a run of a large value's
-	// chunks that is stored in files outside the Raft log.
+	// auxPiece is the kind of the records that describe pieces.
 	auxPiece = 'P' // upload ID | first chunk -> Piece
 
 	pieceKeyLen = idLen + 8
 )
 
-// PieceFormat is the Command.Format of Raft log entries that involve pieces, the runs of chunks
-// that are stored in files. A node that knows only older formats stops at such an entry instead of
-// misapplying it.
+// PieceFormat is the Command.Format of Raft log entries that involve pieces. A node that knows only
+// older formats stops at such an entry instead of misapplying it.
 const PieceFormat = 5
 
 const (
@@ -151,7 +149,7 @@ func scanPieces(r auxScanner, prefix, start []byte, f func(*kvdv1.Piece) bool) e
 	})
 }
 
-// piecesOf returns the records of all pieces (files of chunks) of a client's upload, in order.
+// piecesOf returns the records of all pieces of a client's upload, in order.
 func piecesOf(r auxScanner, id layout.ValueID) (pieces []*kvdv1.Piece, err error) {
 	if !id.InPieces() {
 		return nil, nil
@@ -163,8 +161,8 @@ func piecesOf(r auxScanner, id layout.ValueID) (pieces []*kvdv1.Piece, err error
 	return pieces, err
 }
 
-// sealedPieces returns the completely written pieces of upload id that contain a chunk with an
-// index in [first, end).
+// sealedPieces returns the sealed pieces of upload id that contain a chunk with an index in [first,
+// end).
 func sealedPieces(r auxScanner, id []byte, first, end int64) (pieces []*kvdv1.Piece, err error) {
 	start := pieceKey(id, first-first%layout.PieceChunks)
 	err = scanPieces(r, id, start, func(p *kvdv1.Piece) bool {
@@ -184,8 +182,8 @@ func (s *Shard) Piece(id layout.ValueID, first int64) (*kvdv1.Piece, error) {
 	return loadPiece(s.Store, id[:], first)
 }
 
-// Pieces returns, in order, the records of the completely written pieces (files of chunks) of
-// upload id that contain a chunk with an index in [first, first+n).
+// Pieces returns, in order, the records of the sealed pieces of upload id that contain a chunk with
+// an index in [first, first+n).
 func (s *Shard) Pieces(id layout.ValueID, first, n int64) ([]*kvdv1.Piece, error) {
 	return sealedPieces(s.Store, id[:], first, first+n)
 }
@@ -194,9 +192,9 @@ func (s *Shard) Pieces(id layout.ValueID, first, n int64) ([]*kvdv1.Piece, error
 // being written, until f returns false.
 func (s *Shard) ScanPieces(f func(*kvdv1.Piece) bool) error { return scanPieces(s.Store, nil, nil, f) }
 
-// PiecesOf returns the records of the pieces (files of chunks) that hold the large value m. It
-// returns ErrValueLost if a record is missing, which happens only if the value's upload has been
-// deleted or the record was lost in a recovery from quorum loss.
+// PiecesOf returns the records of the pieces that hold the large value m. It returns ErrValueLost
+// if a record is missing, which happens only if the value's upload has been deleted or the record
+// was lost in a recovery from quorum loss.
 func (s *Shard) PiecesOf(m layout.Manifest) (all []*kvdv1.Piece, err error) {
 	for _, e := range m.Slice(0, m.Size) {
 		first, end := ChunkRange(e)
@@ -261,8 +259,8 @@ func (s *Shard) deletePiece(b *engine.Batch, p *kvdv1.Piece) error {
 	return b.DeleteAux(auxPiece, pieceKey(p.UploadId, p.FirstChunk))
 }
 
-// trimPieces deletes the records of an upload's pieces, except for the completely written pieces
-// that hold the upload's first size bytes.
+// trimPieces deletes the records of an upload's pieces, except for the sealed pieces that hold the
+// upload's first size bytes.
 func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error {
 	pieces, err := piecesOf(b, id)
 	if err != nil {
@@ -279,9 +277,9 @@ func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error
 	return nil
 }
 
-// applyPieces applies the steps of op, each of which edits the record of a piece (a file of
-// chunks), and returns their outcomes. If a leader planned op in another Raft term than that of its
-// log entry, the plan may be outdated, so applyPieces applies nothing and returns no outcomes.
+// applyPieces applies the steps of op, each of which edits the record of a piece, and returns their
+// outcomes. If a leader planned op in another Raft term than that of its log entry, the plan may be
+// outdated, so applyPieces applies nothing and returns no outcomes.
 func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOutcome, error) {
 	if !s.decidedInTerm(op) {
 		return nil, nil
@@ -323,8 +321,8 @@ func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id 
 	return rec, nil
 }
 
-// openPiece records a piece (a file of chunks) that a client is about to write. It reports a
-// conflict if the piece is already complete, or if a later attempt of the client has opened it.
+// openPiece records a piece that a client is about to write. It reports a conflict if the piece is
+// already sealed, or if a later attempt of the client has opened it.
 func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Piece) (kvdv1.WriteOutcome, error) {
 	if rec, err := uploadOfStep(b, step, p.NamespaceId, p.UploadId); rec == nil {
 		return outcomeClosed, err
@@ -346,9 +344,9 @@ func mayReplacePiece(old, p *kvdv1.Piece) bool {
 	return open && old.GetAttempt() <= p.Attempt
 }
 
-// sealPiece marks a piece as completely written by recording its size and checksum. A size of zero
-// deletes the piece instead. It reports a conflict if req is from another attempt to write the
-// piece, or if the piece would exceed the space reserved for its upload or overlap a sealed piece.
+// sealPiece seals a piece by recording its size and checksum. A size of zero deletes the piece
+// instead. It reports a conflict if req is from another attempt to write the piece, or if the piece
+// would exceed the space reserved for its upload or overlap a sealed piece.
 func (s *Shard) sealPiece(
 	b *engine.Batch, step *kvdv1.PieceOp_Step, req *kvdv1.SealPieceRequest,
 ) (kvdv1.WriteOutcome, error) {
@@ -385,8 +383,8 @@ func (s *Shard) sealPiece(
 	return outcomeApplied, s.savePiece(b, p)
 }
 
-// updatePiece edits the list of nodes that store a completely written piece. It replaces, adds and
-// drops copies, in that order, and changes nothing if too few synced copies would remain.
+// updatePiece edits the list of a sealed piece's copies. It replaces, adds and drops copies, in
+// that order, and changes nothing if too few synced copies would remain.
 func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.WriteOutcome, error) {
 	p, err := loadPiece(b, u.UploadId, u.FirstChunk)
 	if !Sealed(p) {
@@ -407,9 +405,9 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 		}
 		return outcomeApplied, s.savePiece(b, p)
 	}
-	// Refuse the update if it leaves the piece (a file of chunks) on too few disks. The leader
-	// cannot check this reliably before it proposes the update, because an earlier proposal to drop
-	// another node's copy may have timed out and still commit.
+	// Refuse the update if it leaves the piece on too few disks. The leader cannot check this
+	// reliably before it proposes the update, because an earlier proposal to drop another node's
+	// copy may have timed out and still commit.
 	if !keepsEnoughCopies(p, before) {
 		return outcomeConflict, nil
 	}
@@ -492,9 +490,9 @@ const (
 // ignores the bytes that m shares with earlier uploads.
 func (s *Shard) Coverage(m layout.Manifest) (Coverage, error) { return coverage(s.Store, m) }
 
-// coverage reports whether the bytes that a client sent for the large value m are all in completely
-// written pieces (files of chunks), and whether enough nodes store each piece. A value that is not
-// stored in pieces is always Covered.
+// coverage reports whether the bytes that a client sent for the large value m are all in sealed
+// pieces, and whether enough nodes store each piece. A value that is not stored in pieces is always
+// Covered.
 func coverage(r auxScanner, m layout.Manifest) (Coverage, error) {
 	if !m.ID.InPieces() || chaos.Broken(chaos.CommitUncovered) {
 		return Covered, nil

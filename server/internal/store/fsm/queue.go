@@ -13,9 +13,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Kinds of auxiliary records for the upload queue, which holds the changes (puts and deletes) that
-// the origin has yet to get; see writeback.go. The comments show each record as key -> value, where
-// | means concatenation.
+// Kinds of auxiliary records for the upload queue; see writeback.go. The comments show each record
+// as key -> value, where | means concatenation.
 const (
 	auxChange       = 'q' // namespace ID | log index -> Change
 	auxSuperseded   = 's' // namespace ID | version -> data of a queued value that its key no longer has
@@ -127,9 +126,8 @@ func IsTombstone(v engine.Value) bool {
 	return ok && m.IsTombstone()
 }
 
-// IsPlaceholder reports whether the cluster stores no bytes for v, because v only points to an
-// object in the origin (a stub) or marks a deletion (a tombstone). If v is a manifest, it must
-// include its data.
+// IsPlaceholder reports whether v is a stub or a tombstone, for which the cluster stores no bytes.
+// If v is a manifest, it must include its data.
 func IsPlaceholder(v engine.Value) bool {
 	m, ok := manifestOf(v)
 	return ok && m.Cached()
@@ -143,8 +141,8 @@ func manifestOf(v engine.Value) (m layout.Manifest, ok bool) {
 	return m, err == nil
 }
 
-// A Queue reads one namespace's upload queue, the puts and deletes that its origin has yet to get,
-// from a replica's disk. Reads are independent of each other, and may be stale.
+// A Queue reads one namespace's upload queue from a replica's disk. Reads are independent of each
+// other, and may be stale.
 type Queue struct {
 	shard     *Shard
 	namespace uint32
@@ -157,12 +155,11 @@ func (s *Shard) Queue(namespace uint32) Queue { return Queue{s, namespace} }
 // Watermark returns a Raft log index at or below which no write still awaits upload to the origin.
 func (q Queue) Watermark() (uint64, error) { return loadWatermark(q.shard.Store, q.namespace) }
 
-// Scan calls f, in order, for each put or delete that awaits upload to the origin and has a Raft
-// log index of at least from. It stops when f returns false.
+// Scan calls f, in order, for each change with a log index of at least from. It stops when f
+// returns false.
 func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
-	// Start no lower than the watermark, the index up to which the upload queue is empty. The
-	// storage engine would otherwise have to step over the deleted records of all the writes that
-	// have already been uploaded.
+	// Start no lower than the watermark. The storage engine would otherwise have to step over the
+	// deleted records of all the writes that have already been uploaded.
 	watermark, err := q.Watermark()
 	if err != nil {
 		return err
@@ -183,8 +180,8 @@ func (q Queue) ScanClean(f func(*kvdv1.Change) bool) error {
 	return scanChanges(q.shard.Store, auxClean, q.namespace, 0, f)
 }
 
-// CleanPieces returns the pieces (files of chunks) of an evictable value that ScanClean has found.
-// It returns none for a small value, or if the key no longer has the value.
+// CleanPieces returns the pieces of an evictable value that ScanClean has found. It returns none
+// for a small value, or if the key no longer has the value.
 func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	v, _, _, err := statWithManifest(q.shard.Store, q.namespace, c.Key)
 	m, ok := manifestOf(v)
@@ -194,9 +191,9 @@ func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	return ignoreValueLost(q.shard.PiecesOf(m))
 }
 
-// PiecesToSend returns the pieces (files of chunks) that must be read to upload the queued write c
-// to the origin. It returns none for a value that is not stored in chunks, a delete, or a write
-// that is no longer in the upload queue.
+// PiecesToSend returns the pieces that must be read to upload c to the origin. It returns none for
+// a value that is not stored in chunks, a delete, or a change that is no longer in the upload
+// queue.
 func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) { return q.PiecesFrom(c, 0) }
 
 // PiecesFrom is like PiecesToSend, but only for the bytes from the given offset on.
@@ -216,8 +213,8 @@ func (q Queue) PiecesFrom(c *kvdv1.Change, offset int64) ([]*kvdv1.Piece, error)
 	return ignoreValueLost(q.shard.PiecesOf(rest))
 }
 
-// OriginCanCopy reports whether the queued write c is a copy of another key whose value is already
-// in the origin, so that the origin can copy the object instead of receiving an upload.
+// OriginCanCopy reports whether c is a copy of another key whose value is already in the origin, so
+// that the origin can copy the object instead of receiving an upload.
 func (q Queue) OriginCanCopy(c *kvdv1.Change) (bool, error) {
 	if c.SourceIndex == 0 {
 		return false, nil
@@ -239,18 +236,17 @@ func ignoreValueLost(pieces []*kvdv1.Piece, err error) ([]*kvdv1.Piece, error) {
 	return pieces, err
 }
 
-// Needs reports whether a write that has yet to reach the origin uses chunks of the given client
-// upload.
+// Needs reports whether a change uses chunks of the given client upload.
 func (q Queue) Needs(uploadID []byte) bool { return q.shard.usage.isQueued(uploadID) }
 
-// Change returns the queued put or delete with the given Raft log index, or nil.
+// Change returns the change with the given log index, or nil.
 func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)
 }
 
-// ChangesOf returns a key's puts and deletes that await upload to the origin, oldest first. It
-// scans the whole queue instead of following the links between the key's writes, because a recovery
-// from quorum loss may have broken those links, and an operator must still find every write.
+// ChangesOf returns a key's changes, oldest first. It scans the whole queue instead of following
+// the links between the key's changes, because a recovery from quorum loss may have broken those
+// links, and an operator must still find every change.
 func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
 	err = q.Scan(0, func(c *kvdv1.Change) bool {
 		if bytes.Equal(c.Key, key) {
@@ -261,8 +257,8 @@ func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
 	return changes, err
 }
 
-// changesOf returns a key's puts and deletes that await upload, oldest first. It follows the key's
-// list, which starts in its auxKeyChanges record and continues through Change.Next.
+// changesOf returns a key's changes, oldest first. It follows the key's list, which starts in its
+// auxKeyChanges record and continues through Change.Next.
 func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Change, err error) {
 	ends, err := loadKeyChanges(r, key)
 	if err != nil {
@@ -290,7 +286,7 @@ func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 	return loadOriginState(q.shard.Store, key)
 }
 
-// ErrValueLost means that the data of a queued write is missing. Either the write has just left the
+// ErrValueLost means that the data of a change is missing. Either the change has just left the
 // queue, or a recovery from quorum loss could not read the data.
 var ErrValueLost = errors.New("the value was lost")
 
@@ -298,8 +294,8 @@ var ErrValueLost = errors.New("the value was lost")
 // is set, a later put of the key can replace that value at any time.
 //
 // If a file was appended to while c was queued, c may have no stored bytes of its own (IsPrefix),
-// because a later value of the key begins with them. Data then finds the next queued write of the
-// key that has stored bytes, and returns the first c.Size of them.
+// because a later value of the key begins with them. Data then finds the next change of the key
+// that has stored bytes, and returns the first c.Size of them.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	for container := c; ; {
 		index := container.Next
@@ -315,9 +311,9 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 			case ok:
 				return data, nil
 			}
-			// The queued write's bytes are no longer stored. A concurrent append to the file may
-			// have replaced them with a longer value that begins with them. The write's record
-			// would then point to that value (IsPrefix and Next), so read the record again.
+			// The change's bytes are no longer stored. A concurrent append to the file may have
+			// replaced them with a longer value that begins with them. The change's record would
+			// then point to that value (IsPrefix and Next), so read the record again.
 			index = container.Index
 		}
 		current, err := q.Change(index)
@@ -331,9 +327,8 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	}
 }
 
-// storedData returns the data that the queued write c is to upload. It reads the data from the key
-// or, if the key has been overwritten, from an auxSuperseded record. It returns false if neither
-// has the data.
+// storedData returns the data that c is to upload. It reads the data from the key or, if the key
+// has been overwritten, from an auxSuperseded record. It returns false if neither has the data.
 func (q Queue) storedData(c *kvdv1.Change) (data []byte, ok bool, err error) {
 	// An overwrite moves the data from the key to an auxSuperseded record. Read the key first and
 	// that record second. In the opposite order, an overwrite between the reads would make both

@@ -20,10 +20,10 @@ func (s *Shard) Get(namespace uint32, key []byte) (v Value, ok bool, err error) 
 	return v, ok, err
 }
 
-// Readmit returns where a value that Get found lies in the arena, the memory that clients read
-// directly. It first copies the value there if it was evicted. It returns false if the arena
-// declines the value, if the value may have changed since Get, or if the shard is busy applying
-// entries. It does no disk I/O, which would stall writes.
+// Readmit returns where a value that Get found lies in the arena. It first copies the value there
+// if it was evicted. It returns false if the arena declines the value, if the value may have
+// changed since Get, or if the shard is busy applying entries. It does no disk I/O, which would
+// stall writes.
 func (s *Shard) Readmit(namespace uint32, key []byte, v Value) (loc arena.Location, ok bool) {
 	if sp := s.Space(namespace); sp != nil {
 		if loc, ok := sp.Lookup(key); ok && loc.Version == v.Version {

@@ -14,10 +14,10 @@ import (
 
 // Server-side copies
 //
-// A client may copy or rename a key whose bytes only the origin (the namespace's bucket) has.
-// Reading the object and writing it back would take minutes for a checkpoint. Instead, the
-// destination key gets a stub that names the source's object and its version, and the origin is
-// later asked for a server-side copy. writeback.go defines stubs and changes.
+// A client may copy or rename a key whose bytes only the origin has. Reading the object and writing
+// it back would take minutes for a checkpoint. Instead, the destination key gets a stub that names
+// the source's object and its version, and the origin is later asked for a server-side copy.
+// writeback.go defines stubs and changes.
 //
 //  1. putFromSource checks that the source still has the version that the client saw, and stores
 //     the stub. The destination is readable at once. It can never yield other bytes, because the
@@ -43,7 +43,7 @@ import (
 // putFromSource applies a put that copies op's source key, whose bytes only the origin has. If the
 // source is the destination itself, the put only sets the modification time and uploads nothing.
 // The outcome NOT_SHARED means that the source has changed since the client looked it up, or that
-// the cluster stores the source's bytes rather than just a pointer to the origin's object.
+// the cluster stores the source's bytes rather than just a stub.
 func (s *Shard) putFromSource(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	source, stored, err := b.Get(op.GetNamespaceId(), op.GetSourceKey())
 	if err != nil {
@@ -77,8 +77,8 @@ func originStateOf(source *kvdv1.CopySource) *kvdv1.OriginState {
 	return &kvdv1.OriginState{Version: source.GetOriginVersion(), Size: source.GetSize()}
 }
 
-// withSourceStub returns a clone of op whose value is a stub, a pointer to an object in the origin.
-// It names the same object as source, and has the same ETag.
+// withSourceStub returns a clone of op whose value is a stub. It names the same object as source,
+// and has the same ETag.
 func withSourceStub(op *kvdv1.PutOp, source engine.Value) *kvdv1.PutOp {
 	m, _ := manifestOf(source)
 	m.OriginKey = cmp.Or(m.OriginKey, string(layout.WriteBackName(op.GetSourceKey())))
@@ -108,10 +108,10 @@ func (s *Shard) rewrite(b *engine.Batch, index uint64, namespace uint32, key []b
 	return err
 }
 
-// addStub stores under op's key a stub, a pointer to an object that exists only in the origin.
-// Clients regard a value as uploaded once the upload queue's watermark has reached its version. A
-// stub needs no upload that would advance the watermark later, so addStub advances it now, as far
-// as older queued writes allow.
+// addStub stores under op's key a stub for an object that exists only in the origin. Clients regard
+// a value as uploaded once the upload queue's watermark has reached its version. A stub needs no
+// upload that would advance the watermark later, so addStub advances it now, as far as older
+// changes allow.
 func (s *Shard) addStub(b *engine.Batch, op *kvdv1.PutOp, stub engine.Value) error {
 	if _, err := s.store(b, stub.Version, op.GetNamespaceId(), op.GetKey(), stub); err != nil {
 		return err
@@ -133,9 +133,9 @@ func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1
 	c.SourceKey = op.GetSourceKey()
 	c.SourceIndex = op.GetSource().GetVersion()
 	// Find out whether the source key is itself waiting for the origin to copy an object. The
-	// upload queue is keyed by Raft log index, but only the source's version is known. A queued
-	// write's version equals its index unless a later put was merged into it, and puts are never
-	// merged into server-side copies, so the version serves as the index.
+	// upload queue is keyed by Raft log index, but only the source's version is known. A change's
+	// version equals its index unless a later put was merged into it, and puts are never merged
+	// into server-side copies, so the version serves as the index.
 	source, err := loadChange(b, auxChange, op.GetNamespaceId(), c.SourceIndex)
 	if err != nil {
 		return err
@@ -149,10 +149,10 @@ func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1
 	return s.enqueue(b, op, c, c.Stub)
 }
 
-// finishServerSideCopy is called when the origin has made the server-side copy that the queued
-// write c asked for. Until now, c's key and all queued copies of that key, direct or indirect, have
-// pointed to the source object. It points them to the new object, so that they stay readable once
-// the source object is deleted.
+// finishServerSideCopy is called when the origin has made the server-side copy that c asked for.
+// Until now, c's key and all queued copies of that key, direct or indirect, have pointed to the
+// source object. It points them to the new object, so that they stay readable once the source
+// object is deleted.
 func (s *Shard) finishServerSideCopy(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -184,8 +184,8 @@ func (s *Shard) finishServerSideCopy(
 	return nil
 }
 
-// setStub replaces the value of the queued write c's key with manifest, a pointer to an object in
-// the origin. It does nothing if the key has been written again since c.
+// setStub replaces the value of c's key with manifest, which is a stub. It does nothing if the key
+// has been written again since c.
 func (s *Shard) setStub(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, manifest []byte) error {
 	v, _, _, err := b.Stat(namespace, c.Key)
 	if err != nil || v.Version != c.Version {
@@ -195,11 +195,11 @@ func (s *Shard) setStub(b *engine.Batch, index uint64, namespace uint32, c *kvdv
 	return s.rewrite(b, index, namespace, c.Key, v)
 }
 
-// guardSourceDelete is called when the queued write c is dropped without reaching the origin. A
-// rename queues a server-side copy and then a delete of the source. If c is such a copy, it may
-// have failed because another program replaced the source object. guardSourceDelete therefore makes
-// the delete conditional on the version that the cluster knew, so that it cannot destroy the other
-// program's object.
+// guardSourceDelete is called when c is dropped without reaching the origin. A rename queues a
+// server-side copy and then a delete of the source. If c is such a copy, it may have failed because
+// another program replaced the source object. guardSourceDelete therefore makes the delete
+// conditional on the version that the cluster knew, so that it cannot destroy the other program's
+// object.
 func (s *Shard) guardSourceDelete(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if len(c.Stub) == 0 {
 		return nil

@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Kinds of auxiliary records (metadata stored beside the shard's keys). The comments show each
-// record as key -> value, where | means concatenation.
+// Kinds of auxiliary records. The comments show each record as key -> value, where | means
+// concatenation.
 const (
 	auxExpiry = 'x' // expiry time | namespace ID | key -> version
 	auxWriter = 'w' // writer ID -> time of last use | acknowledged sequence number | OpenedAt | owner
@@ -148,8 +148,8 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 			l.Abort()
 		}
 	}()
-	// Start a reload of every namespace that is already in memory (the arena). Otherwise a
-	// namespace that no longer has any keys on disk would keep its old keys in memory.
+	// Start a reload of every namespace that is already in the arena. Otherwise a namespace that no
+	// longer has any keys on disk would keep its old keys in memory.
 	for id, sp := range s.Spaces() {
 		loads[id] = sp.StartLoad()
 	}

@@ -22,9 +22,7 @@ type StateMachine struct {
 	ID      uint64
 	Store   *engine.Group
 	applier Applier
-	// Record is the control record, the block of memory in which clients that read values directly
-	// check the replica's term and applied index. It is nil for the group of the cluster's
-	// metadata.
+	// Record is the replica's control record. It is nil for the meta group.
 	Record *arena.Record
 	// onChange is called when the group's leader or Raft membership changes. It must not block.
 	onChange func()
@@ -257,7 +255,7 @@ func (m *StateMachine) AppliedIndex() uint64 { return m.applied.Load() }
 func (m *StateMachine) MaxVisibleIndex() uint64 { return m.maxVisible.Load() }
 
 // ServedTerm returns the term in which this replica serves as leader, or 0. It must be called only
-// for shards, because m.Record is nil for the group of the cluster's metadata.
+// for shards, because m.Record is nil for the meta group.
 func (m *StateMachine) ServedTerm() uint64 { return m.Record.Load().ServedTerm }
 
 // WaitApplied blocks until reads of Store see all entries up to the given index, or until ctx is

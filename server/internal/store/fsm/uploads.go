@@ -83,8 +83,8 @@ import (
 // after an abort. A transaction across shards would make a rename atomic, but every read would have
 // to check its locks.
 
-// Kinds of auxiliary records (metadata stored beside the shard's keys) for large values. The
-// comments show each record as key -> value, where | means concatenation.
+// Kinds of auxiliary records for large values. The comments show each record as key -> value, where
+// | means concatenation.
 const (
 	auxUpload    = 'u' // upload ID -> UploadRecord
 	auxChunk     = 'c' // upload ID | namespace ID | chunk index -> size of the chunk's key and value

@@ -22,10 +22,10 @@ type Usage struct {
 	// LogicalBytes is like Bytes, but counts the whole size of each large value instead of chunks.
 	LogicalBytes int64
 	Chunks       int64 // number of chunks that this shard holds; Keys excludes them
-	Pieces       int64 // number of files of chunks (pieces) that this shard has the records of
-	// ChunkBytes is the total size of the chunks, in the shard or in files, whether or not a value
-	// needs them. A file that is still being written counts with its maximum size. Unlike Bytes,
-	// ChunkBytes does not depend on the sizes that a client has stated in a manifest.
+	Pieces       int64 // number of pieces that this shard has the records of
+	// ChunkBytes is the total size of the chunks, in the shard or in pieces, whether or not a value
+	// needs them. An unsealed piece counts with its maximum size. Unlike Bytes, ChunkBytes does not
+	// depend on the sizes that a client has stated in a manifest.
 	ChunkBytes int64
 	// OpenBytes is the space that clients' unfinished uploads have reserved under the namespace's
 	// limit on data that has yet to reach the origin.
@@ -42,9 +42,8 @@ type Usage struct {
 type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
-	copies      map[uint64]uint64 // number of files of chunks that each node stores, by node ID
-	// queuedChunks counts, for each client upload, the writes that use its chunks and have yet to
-	// reach the origin.
+	copies      map[uint64]uint64 // number of copies that each node stores, by node ID
+	// queuedChunks counts, for each client upload, the changes that use its chunks.
 	queuedChunks map[string]int64
 }
 
@@ -135,9 +134,9 @@ func (t *usageTable) addChange(namespace uint32, kind byte, c *kvdv1.Change, sig
 	t.update(namespace, u, sign)
 }
 
-// countChunks counts the queued writes whose values include chunks from the client upload with the
-// given ID. It adds sign (+1 or -1) to the count, and reports whether the count rose from zero or
-// fell to zero, so that the caller counts the bytes of shared chunks only once.
+// countChunks counts the changes whose values include chunks from the client upload with the given
+// ID. It adds sign (+1 or -1) to the count, and reports whether the count rose from zero or fell to
+// zero, so that the caller counts the bytes of shared chunks only once.
 func (t *usageTable) countChunks(id string, sign int64) (only bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -153,7 +152,7 @@ func (t *usageTable) countChunks(id string, sign int64) (only bool) {
 	return before == 0 || after == 0
 }
 
-// isQueued reports whether a queued write uses chunks of the client upload with the given ID.
+// isQueued reports whether a change uses chunks of the client upload with the given ID.
 func (t *usageTable) isQueued(id []byte) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -219,7 +218,7 @@ func (s *Shard) Usage(namespace uint32) Usage {
 }
 
 // NamespacesWithPieces returns, in order, the IDs of the namespaces for which this shard tracks
-// pieces, the files that hold large values outside the Raft log.
+// pieces.
 func (s *Shard) NamespacesWithPieces() (ids []uint32) {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()
@@ -232,8 +231,8 @@ func (s *Shard) NamespacesWithPieces() (ids []uint32) {
 	return ids
 }
 
-// CopiesByNode returns, by node ID, how many files of chunks (copies of pieces) each node stores
-// for this shard. It omits nodes that have none.
+// CopiesByNode returns, by node ID, how many copies each node stores for this shard. It omits nodes
+// that have none.
 func (s *Shard) CopiesByNode() map[uint64]uint64 {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()

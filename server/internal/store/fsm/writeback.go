@@ -54,7 +54,7 @@ import (
 //
 // # Invariants
 //
-//  1. A queued write keeps its data, whatever happens to its key, because the origin may need that
+//  1. A change keeps its data, whatever happens to its key, because the origin may need that
 //     version before a later change. Inline data moves to an auxSuperseded record or is a prefix of
 //     the next change's data, and the upload of a large value does not retire.
 //  2. A key that has a queued change or an origin state has a record, if only a tombstone. Reads
@@ -135,9 +135,9 @@ type queuedWrite interface {
 	GetDirectory() []byte
 }
 
-// enqueue adds c, the record of the put or delete op, to the queue of writes that await upload to
-// the origin. data is the value that the key is about to store. enqueue reads the key's previous
-// value, so it must be called before that value is replaced.
+// enqueue adds c, the change that op makes, to the upload queue. data is the value that the key is
+// about to store. enqueue reads the key's previous value, so it must be called before that value is
+// replaced.
 func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data []byte) error {
 	namespace := op.GetNamespaceId()
 	c.Version = c.Index
@@ -203,15 +203,15 @@ func conditionOf(p *kvdv1.Precondition, log bool) kvdv1.Change_Condition {
 	return kvdv1.Change_CONDITION_UNTIL_STALE
 }
 
-// saveChange creates or updates c, the record of a write that is queued for upload to the origin,
-// and adjusts the namespace's counts of queued writes and bytes.
+// saveChange creates or updates the record of c, and adjusts the namespace's counts of queued
+// changes and bytes.
 func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	old, err := loadChange(b, auxChange, namespace, c.Index)
 	if err != nil {
 		return err
 	}
 	// Add the new record to the namespace's usage before subtracting the old one. In the other
-	// order, a concurrent reader of the usage could briefly miss this queued write.
+	// order, a concurrent reader of the usage could briefly miss this change.
 	s.usage.addChange(namespace, auxChange, c, +1)
 	if old != nil {
 		s.usage.addChange(namespace, auxChange, old, -1)
@@ -220,17 +220,17 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 	return putRecord(b, auxChange, changeKey(namespace, c.Index), c)
 }
 
-// deleteChange deletes the record of the queued write c and subtracts it from the namespace's
-// usage. c must equal the stored record, or the wrong amount would be subtracted.
+// deleteChange deletes the record of c and subtracts it from the namespace's usage. c must equal
+// the stored record, or the wrong amount would be subtracted.
 func (s *Shard) deleteChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	s.usage.addChange(namespace, auxChange, c, -1)
 	s.outline.delete(namespace, c, s.AppliedIndex())
 	return b.DeleteAux(auxChange, changeKey(namespace, c.Index))
 }
 
-// dequeue removes the write c from the queue of uploads to the origin, and frees the data that was
-// kept for its upload. c must be the oldest queued write of its key, because dequeue makes c's
-// successor the head of the key's list of queued writes.
+// dequeue removes c from the upload queue, and frees the data that was kept for its upload. c must
+// be the oldest change of its key, because dequeue makes c's successor the head of the key's list
+// of changes.
 func (s *Shard) dequeue(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if err := errors.Join(s.deleteChange(b, namespace, c), s.releaseData(b, namespace, c)); err != nil {
 		return err
@@ -320,9 +320,9 @@ func (s *Shard) applyWriteBack(b *engine.Batch, index uint64, op *kvdv1.WriteBac
 	return applied, s.advanceWatermark(b, index, op.GetNamespaceId())
 }
 
-// applyStep applies one progress report from the leader's task that uploads queued writes to the
-// origin. A report about a write that has left the queue does nothing, so the task can repeat a
-// report whose outcome it does not know.
+// applyStep applies one progress report from the leader's task that uploads changes to the origin.
+// A report about a change that has left the queue does nothing, so the task can repeat a report
+// whose outcome it does not know.
 func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, step *kvdv1.WriteBackOp_Step) error {
 	namespace := op.GetNamespaceId()
 	switch step.GetAction() {
@@ -421,9 +421,9 @@ func setPartTags(c *kvdv1.Change, parts []*kvdv1.WriteBackOp_Part) {
 }
 
 // hasOutstandingRequests reports whether the origin may still apply a request that was sent to
-// upload the queued write c. applied is the number of those requests that are known to have taken
-// effect. The result is false if c was sent as a multipart upload, because such an upload is
-// completed or aborted before c leaves the queue, after which a delayed request has no effect.
+// upload c. applied is the number of those requests that are known to have taken effect. The result
+// is false if c was sent as a multipart upload, because such an upload is completed or aborted
+// before c leaves the queue, after which a delayed request has no effect.
 func hasOutstandingRequests(c *kvdv1.Change, applied uint32) bool {
 	return c.Attempts > applied && c.UploadId == ""
 }
@@ -511,8 +511,8 @@ func (s *Shard) placeholder(namespace uint32, key []byte, state *kvdv1.OriginSta
 	return engine.Value{Data: m.Encode(), Flags: layout.FlagManifest}
 }
 
-// evictClean frees a value that the origin has too. It leaves a stub, a pointer to the origin's
-// object, with the same version, time, attributes and ETag.
+// evictClean frees a value that the origin has too. It leaves a stub with the same version, time,
+// attributes and ETag.
 func (s *Shard) evictClean(b *engine.Batch, index uint64, namespace uint32, version uint64) error {
 	c, err := loadChange(b, auxClean, namespace, version)
 	if c == nil {
@@ -539,7 +539,7 @@ func (s *Shard) evictClean(b *engine.Batch, index uint64, namespace uint32, vers
 }
 
 // forget removes the cluster's record of a key, so that reads of the key go to the origin again. It
-// does nothing if the key no longer has the given version or has writes that await upload.
+// does nothing if the key no longer has the given version or has changes.
 func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []byte, version uint64) error {
 	v, _, stored, err := b.Stat(namespace, key)
 	if !stored || v.Version != version || !layout.IsWriteBackKey(key) {

@@ -82,18 +82,18 @@ func (s *Shards) LedIndexes(namespace uint32) ([]uint64, error) {
 	return ids, nil
 }
 
-// isCatalogItem reports whether an item of a backup is a cache namespace's catalog, the record of
-// its dataset versions, or the separately stored head of that catalog.
+// isCatalogItem reports whether an item of a backup is a cache namespace's catalog or its
+// separately stored head.
 func isCatalogItem(ns *kvdv1.NamespaceInfo, it *kvdv1.BackupItem) bool {
 	key := it.GetKey()
 	id := ns.GetId()
 	return ns.GetOrigin() != "" && (bytes.Equal(key, layout.CatalogKey(id)) || bytes.Equal(key, layout.HeadKey(id)))
 }
 
-// importCatalog restores a namespace's catalog, the record of its dataset versions, from a backup,
-// and adds the outcome to counts. It does not overwrite a catalog that has already recorded a job,
-// such as a refresh from the origin. It ignores the item that holds the separately stored head of
-// the catalog, because restoring the catalog writes that key too.
+// importCatalog restores a namespace's catalog from a backup, and adds the outcome to counts. It
+// does not overwrite a catalog that has already recorded a job, such as a refresh from the origin.
+// It ignores the item that holds the separately stored head of the catalog, because restoring the
+// catalog writes that key too.
 func (s *Service) importCatalog(ctx context.Context, it *kvdv1.BackupItem, counts *kvdv1.ImportResponse) error {
 	if !bytes.Equal(it.GetKey(), layout.CatalogKey(it.GetNamespaceId())) {
 		return nil

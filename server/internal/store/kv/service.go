@@ -103,8 +103,8 @@ type Ownership interface {
 // Pieces knows which nodes have the large values of writable namespaces. pieces.Directory
 // implements it.
 type Pieces interface {
-	// CheckCopies returns a status error unless a write that needs the given pieces, the files with
-	// the parts of a large value, may be committed to a shard that this node leads.
+	// CheckCopies returns a status error unless a write that needs the given pieces may be
+	// committed to a shard that this node leads.
 	CheckCopies(shard uint32, needed []*kvdv1.Piece) error
 	// AnyUnavailable reports whether one of the given pieces is on no node that answers.
 	AnyUnavailable([]*kvdv1.Piece) bool

@@ -22,9 +22,8 @@ const (
 	inventoryFormat = 1
 )
 
-// state is the state of a replica in the inventory, the file that lists this node's replicas. A
-// replica is added to it before its Raft log and applied state are created, and stays in it until
-// they are durably deleted.
+// state is the state of a replica in the inventory. A replica is added to the inventory before its
+// Raft log and applied state are created, and stays in it until they are durably deleted.
 type state string
 
 const (

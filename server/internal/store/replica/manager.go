@@ -42,7 +42,7 @@ type Disk interface {
 
 // Config configures a Manager.
 type Config struct {
-	// FS and Dir locate the inventory, the file that lists this node's replicas.
+	// FS and Dir locate the inventory.
 	FS  vfs.FS
 	Dir string
 
@@ -82,10 +82,10 @@ type Manager struct {
 	}
 }
 
-// Open adds the Raft group of the cluster's metadata and all stored shard replicas to cfg.Host. It
-// returns datadir.ErrInvalid if a replica's Raft log or applied state is missing. If a shard's
-// replica is present but too corrupt to open, Open leaves it closed and succeeds, because other
-// shards may need this node for their quorums.
+// Open adds the meta group and all stored shard replicas to cfg.Host. It returns datadir.ErrInvalid
+// if a replica's Raft log or applied state is missing. If a shard's replica is present but too
+// corrupt to open, Open leaves it closed and succeeds, because other shards may need this node for
+// their quorums.
 func Open(cfg Config) (*Manager, error) {
 	m := &Manager{cfg: cfg, unreadable: map[uint32]bool{}}
 	m.replicas.Store(&map[uint32]*Replica{})
@@ -172,8 +172,7 @@ func (m *Manager) Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 	return nil, nil
 }
 
-// groups iterates over all of this node's Raft groups, including the one for the cluster's
-// metadata.
+// groups iterates over all of this node's Raft groups, including the meta group.
 func (m *Manager) groups(yield func(*raft.Group, *fsm.StateMachine) bool) {
 	if m.cfg.Meta != nil && !yield(m.Group(0)) {
 		return

@@ -18,8 +18,8 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// stepsPerEntry limits the size of the Raft log entries that assign the recovered files of large
-// values to the new node.
+// stepsPerEntry limits the size of the Raft log entries that assign the recovered pieces to the new
+// node.
 const stepsPerEntry = 256
 
 // A LostValue is an acknowledged write that had not reached the origin, and part of whose data is
@@ -29,15 +29,14 @@ type LostValue struct {
 	Key       string
 }
 
-// A copyFile is an intact file in a surviving directory that holds a piece, a run of a large
-// value's chunks.
+// A copyFile is an intact copy in a surviving directory.
 type copyFile struct {
 	piece.File
 	path string
 }
 
-// pieceImport is the plan for bringing pieces, the files that hold large values, into the new
-// cluster: the files to install on the new node, and the log entries that update their records.
+// pieceImport is the plan for bringing pieces into the new cluster: the copies to install on the
+// new node, and the log entries that update the pieces' records.
 type pieceImport struct {
 	found map[piece.ID]copyFile
 
@@ -45,8 +44,8 @@ type pieceImport struct {
 	commands map[uint32][]*kvdv1.Command // by shard
 }
 
-// findCopies returns a cluster's intact files of chunks (copies of pieces) in dirs, which are data
-// directories or separate directories for written data.
+// findCopies returns a cluster's intact copies in dirs, which are data directories or write
+// directories.
 func findCopies(ctx context.Context, dirs []string, clusterID string, report *Report) (map[piece.ID]copyFile, error) {
 	found := map[piece.ID]copyFile{}
 	for _, parent := range dirs {
@@ -65,9 +64,8 @@ func findCopies(ctx context.Context, dirs []string, clusterID string, report *Re
 	return found, nil
 }
 
-// verifyCopies checks the completely written files of chunks in dir, and returns the intact ones
-// and the number of damaged ones. It ignores unfinished files, because no acknowledged write
-// depends on them.
+// verifyCopies checks the sealed copies in dir, and returns the intact ones and the number of
+// damaged ones. It ignores unsealed copies, because no acknowledged write depends on them.
 func verifyCopies(ctx context.Context, dir string) (intact []piece.File, damaged int, err error) {
 	files, err := piece.List(vfs.Default, dir)
 	if err != nil || len(files) == 0 {
@@ -111,14 +109,14 @@ type unsyncedDir struct{ vfs.File }
 
 func (unsyncedDir) Sync() error { return nil }
 
-// hasPieces reports whether a directory has any cluster's pieces, the files that hold large values.
+// hasPieces reports whether a directory has any cluster's pieces.
 func hasPieces(dir string) bool {
 	_, err := os.Stat(piece.Dir(dir, ""))
 	return err == nil
 }
 
-// planPieces chooses one surviving file for each piece (a run of a large value's chunks) to give to
-// the new node. It adds the values that lack a file to the report.
+// planPieces chooses one surviving copy of each piece to give to the new node. It adds the values
+// that lack a piece to the report.
 func planPieces(ctx context.Context, dirs []string, chosen []*replica, report *Report) (*pieceImport, error) {
 	found, err := findCopies(ctx, dirs, chosen[0].id.Spec.GetClusterId(), report)
 	if err != nil {
@@ -143,16 +141,15 @@ func planPieces(ctx context.Context, dirs []string, chosen []*replica, report *R
 	return p, ctx.Err()
 }
 
-// addShard plans the import of one shard's pieces, the replicated files that hold large values. It
-// assigns one intact replica of each piece to the new node, and adds the writes that cannot be
-// uploaded to the origin for lack of a piece to the report. No other replica may stay recorded as
-// being on disk: the new cluster reuses node IDs, so the record would name a node that lacks the
-// file.
+// addShard plans the import of one shard's pieces. It assigns one intact copy of each piece to the
+// new node, and adds the writes that cannot be uploaded to the origin for lack of a piece to the
+// report. No other copy may stay recorded as being on disk: the new cluster reuses node IDs, so the
+// record would name a node that lacks the file.
 func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica, report *Report) error {
 	var steps []*kvdv1.PieceOp_Step
 	var files []copyFile
-	// missing holds the pieces (replicated files of large values) of which no intact replica
-	// survives. Its keys identify a piece rather than one replica, so their Copy field is zero.
+	// missing holds the pieces of which no intact copy survives. Its keys identify a piece rather
+	// than one copy, so their Copy field is zero.
 	missing := map[piece.ID]bool{}
 	var affected []uint32 // IDs of the namespaces that have missing pieces
 	err := shard.ScanPieces(func(record *kvdv1.Piece) bool {
@@ -200,10 +197,10 @@ func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica,
 	return nil
 }
 
-// addUnchecked plans to import every surviving file of large values that belongs to the given
-// shard. It is for a shard whose records of those files could not be read, so that it is unknown
-// which ones are needed. The shard's new leader will register the files that it needs, and the
-// others will be garbage collected.
+// addUnchecked plans to import every surviving copy that belongs to the given shard. It is for a
+// shard whose records of pieces could not be read, so that it is unknown which copies are needed.
+// The shard's new leader will register those that it needs, and the others will be garbage
+// collected.
 func (p *pieceImport) addUnchecked(shard uint32) {
 	for _, f := range p.found {
 		if f.Upload.Shard() == shard {
@@ -221,7 +218,7 @@ func idOf(record *kvdv1.Piece, copyID uint64) piece.ID {
 	}
 }
 
-// copyOf returns a surviving file whose size and checksum match the record of a piece.
+// copyOf returns a surviving copy whose size and checksum match the record of a piece.
 func (p *pieceImport) copyOf(record *kvdv1.Piece) (copyFile, bool) {
 	for _, c := range record.GetCopies() {
 		f, ok := p.found[idOf(record, c.GetId())]
@@ -252,8 +249,8 @@ func lostKeys(shard *fsm.Shard, namespace uint32, missing map[piece.ID]bool) (ke
 	return keys, errors.Join(err, failure)
 }
 
-// install puts the chosen files into the new data directory. It uses hard links where it can, which
-// is safe because the files never change once they are complete.
+// install puts the chosen copies into the new data directory. It uses hard links where it can,
+// which is safe because sealed copies never change.
 func (p *pieceImport) install(ctx context.Context, dataDir, clusterID string) error {
 	if len(p.files) == 0 {
 		return nil

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
-// replayArenaBytes is the memory for values while a shard's Raft log is replayed. It can be small,
+// replayArenaBytes is the size of the arena while a shard's Raft log is replayed. It can be small,
 // because no client reads values from it.
 const replayArenaBytes = 8 << 20
 
@@ -120,8 +120,7 @@ func (r *replica) unappliedCommands(f func(*kvdv1.Command)) error {
 	})
 }
 
-// mayHavePieces reports whether r's applied state or Raft log mentions a piece, a file that holds
-// chunks of a large value.
+// mayHavePieces reports whether r's applied state or Raft log mentions a piece.
 func (r *replica) mayHavePieces() (bool, error) {
 	found, err := fsm.HasPieces(r.engine.Group(r.group))
 	if found || err != nil {

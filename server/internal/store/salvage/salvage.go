@@ -6,6 +6,10 @@
 // as possible, and says which shards may have lost acknowledged writes. It runs offline, and the
 // operator then adds nodes to the new cluster.
 //
+// The large values of writable namespaces are stored outside the Raft log. A piece is up to 64
+// consecutive chunks of such a value, and a copy is one node's file of a piece. A copy is sealed
+// once it is completely written.
+//
 // # Steps
 //
 // [Run] does the following. A dry run stops after step 3.
@@ -16,8 +20,8 @@
 //     uncertain otherwise. If all replicas are corrupt, the readable keys of the newest are used.
 //     If there is none, the shard starts empty. The meta group, which has the namespaces and
 //     tokens, must be readable.
-//  3. It finds one intact copy of each piece, the files that hold the large values of writable
-//     namespaces, and lists the queued writes that lack one (planPieces).
+//  3. It finds one intact copy of each piece, and lists the queued writes that lack one
+//     (planPieces).
 //  4. It prepares log entries that repair what spans shards. They add the references between large
 //     values that were lost (restoreReferences), move the pieces to the new node, and record that
 //     upload queues may be incomplete (lossCommand).
