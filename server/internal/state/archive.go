@@ -12,9 +12,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Archive reads listing indexes, the sorted lists of an origin's objects, directly from the state
-// in the bucket, for when their replicas in the cluster are unavailable. It needs neither a quorum
-// nor the lease, and is safe for concurrent use.
+// Archive reads indexes directly from the state, for when their replicas in the cluster are
+// unavailable. It needs neither a quorum nor the lease, and is safe for concurrent use.
 type Archive struct {
 	stores []origin.Store
 	name   func() string
@@ -41,9 +40,8 @@ func (a *Archive) Close() {
 	}
 }
 
-// OpenIndex returns a listing index from the state in the bucket, or nil if the cluster saves no
-// state. It performs no I/O. If the state lacks the index or has it damaged, the file's errors wrap
-// index.ErrDamaged.
+// OpenIndex returns an index from the state, or nil if the cluster saves no state. It performs no
+// I/O. If the state lacks the index or has it damaged, the file's errors wrap index.ErrDamaged.
 func (a *Archive) OpenIndex(namespace uint32, id uint64) index.File {
 	segments := a.open()
 	if segments == nil {
@@ -68,7 +66,7 @@ func (a *Archive) open() *segmentCache {
 	return a.segments
 }
 
-// find returns where a listing index is stored in the bucket.
+// find returns where an index is stored in the bucket.
 func (a *Archive) find(ctx context.Context, s *store, namespace uint32, id uint64) (*kvdv1.StateBlob, error) {
 	for {
 		if blob := indexBlob(a.snapshot.Load(), namespace, id); blob != nil {
@@ -103,8 +101,7 @@ func indexBlob(snapshot *kvdv1.StateSnapshot, namespace uint32, id uint64) *kvdv
 	return nil
 }
 
-// archivedIndex is an index.File that reads a listing index (a list of a namespace's objects) from
-// the backup copy that the cluster saved in the bucket.
+// archivedIndex is an index.File that reads an index from the state.
 type archivedIndex struct {
 	archive   *Archive
 	segments  *segmentCache
@@ -129,8 +126,8 @@ func (x archivedIndex) classify(err error) error {
 	if !errors.Is(err, ErrInvalid) {
 		return err
 	}
-	// The listing index is damaged or missing in the bucket. The leader may upload it again under
-	// new object names, so clear the cached names to make the next read look them up.
+	// The index is damaged or missing in the bucket. The leader may upload it again under new
+	// object names, so clear the cached names to make the next read look them up.
 	x.archive.snapshot.Store(nil)
 	return fmt.Errorf("%w: %v", index.ErrDamaged, err)
 }

@@ -21,11 +21,10 @@ import (
 )
 
 const (
-	// segmentSize is the size of the segments, the objects in the bucket into which a blob (a saved
-	// snapshot or listing index) is split. They are read and verified as a whole.
+	// segmentSize is the size of the segments into which a blob is split. They are read and
+	// verified as a whole.
 	segmentSize = 4 << 20
-	// writeWindow is the number of objects (segments) of one saved file that are written to the
-	// bucket at once.
+	// writeWindow is the number of segments of one blob that are written at once.
 	writeWindow = 4
 	// writeAttempts is how many times a segment is sent if the outcome of the request stays
 	// unknown.
@@ -52,8 +51,7 @@ func segmentKey(b *kvdv1.StateBlob, i int) string {
 	return fmt.Sprintf("%s%s.%d", blobDir, b.GetName(), i)
 }
 
-// blobNameOf returns the name of the blob, a saved snapshot or listing index, that an object
-// belongs to.
+// blobNameOf returns the name of the blob that an object belongs to.
 func blobNameOf(key string) (name string, ok bool) {
 	rest, inDir := strings.CutPrefix(key, blobDir)
 	name, _, isSegment := strings.Cut(rest, ".")
@@ -156,8 +154,8 @@ func (s *store) findMissing(ctx context.Context, blobs []*kvdv1.StateBlob) (map[
 	return missing, nil
 }
 
-// segmentCache reads saved snapshots and listing indexes (blobs) from the bucket, and keeps the
-// objects (segments) that it has read last. It is safe for concurrent use.
+// segmentCache reads blobs, and keeps the segments that it has read last. It is safe for concurrent
+// use.
 type segmentCache struct {
 	store *store
 	// loading is held while a segment is read, so that concurrent readers of one segment share a

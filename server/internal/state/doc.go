@@ -16,6 +16,9 @@
 // read record N appends by creating the object N+1, which fails if that exists. All writers are
 // thus ordered by the store's atomic create, and a store without one is refused.
 //
+// A blob is either a snapshot of the namespaces, tokens and catalogs, or an index (see package
+// catalog). It is stored as a series of objects called segments.
+//
 // In each cluster, only the leader of the meta group (the Raft group for cluster metadata) appends.
 // With a lease duration of L, 15 seconds by default, the steps are:
 //

@@ -57,9 +57,9 @@ func (s Settings) checkNoOverlap(ns *kvdv1.NamespaceInfo) error {
 }
 
 // Inherit prepares the spec of a cluster that is about to be created. It copies the hash seed and
-// the number of shards from the state in the bucket, which makes the cluster a successor of those
-// that used the state before. It creates the state if there is none. An error wraps ErrInvalid if
-// retrying cannot help.
+// the number of shards from the state, which makes the cluster a successor of those that used the
+// state before. It creates the state if there is none. An error wraps ErrInvalid if retrying cannot
+// help.
 func (s Settings) Inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	err := errSuperseded
 	for errors.Is(err, errSuperseded) && ctx.Err() == nil {

@@ -25,14 +25,12 @@ import (
 const (
 	// leaderPollInterval is how often a node checks whether it leads the meta group.
 	leaderPollInterval = 50 * time.Millisecond
-	// minStoreTimeout is the shortest timeout for reading or writing a lease record, an object in
-	// the bucket that says which cluster may upload.
+	// minStoreTimeout is the shortest timeout for reading or writing a record.
 	minStoreTimeout = 3 * time.Second
 )
 
-// A leaseManager runs a leaderTerm whenever this node leads the Raft group for cluster metadata,
-// and passes requests to it. The leaderTerm renews the cluster's lease on uploading, which keeps
-// other clusters from uploading at the same time, and saves the cluster's metadata in the bucket.
+// A leaseManager runs a leaderTerm whenever this node leads the meta group, and passes requests to
+// it. The leaderTerm renews the lease and saves the state.
 type leaseManager struct {
 	cfg      *Config
 	giveBack giveBackFunc
@@ -129,24 +127,22 @@ func (m *leaseManager) status() *kvdv1.StateStatus {
 	}
 }
 
-// A leaderTerm acquires and renews the cluster's lease on uploading, grants nodes their permits to
-// upload, and saves snapshots of the cluster's metadata in the bucket. It ends when this node's
-// Raft term as the meta group's leader ends, or when it finds that the state was rolled back. The
-// next leaderTerm reads everything from the state again.
+// A leaderTerm acquires and renews the lease, grants permits, and saves snapshots. It ends when
+// this node's Raft term as the meta group's leader ends, or when it finds that the state was rolled
+// back. The next leaderTerm reads everything from the state again.
 type leaderTerm struct {
 	cfg      *Config
 	giveBack giveBackFunc
-	// id is a random string that this leaderTerm puts in each record that it writes to the bucket
-	// to renew the cluster's lease on uploading, so that it can recognize its own records.
+	// id is a random string that this leaderTerm puts in each record that it appends, so that it
+	// can recognize its own records.
 	id string
 	// term is the Raft term of the meta group.
 	term uint64
 	// began is when this leaderTerm started. Permits to write that earlier leaders granted are
 	// unknown to it, but were all requested before this time, which bounds when they expire.
 	began time.Time
-	// store accesses the bucket prefix that holds the cluster's saved metadata and its lease on
-	// uploading. It is nil if the prefix cannot be opened, or if the cluster saves nothing and only
-	// loads the metadata that another cluster saved (--state-from).
+	// store accesses the state. It is nil if the state cannot be opened, or if the cluster saves
+	// nothing and only loads the metadata that another cluster saved (--state-from).
 	store *store
 
 	// ctx is done once the term has ended.
@@ -155,8 +151,7 @@ type leaderTerm struct {
 
 	renewals *rounds[error]
 	saves    *rounds[saveResult]
-	// appending lets one goroutine at a time write a record of the cluster's lease on uploading to
-	// the bucket. It also guards stoppingAt.
+	// appending lets one goroutine at a time append a record. It also guards stoppingAt.
 	appending *semaphore.Weighted
 	// stoppingAt is when the cluster was last known to be stopping.
 	stoppingAt time.Time
@@ -173,8 +168,7 @@ type leaderTerm struct {
 
 	mu struct {
 		sync.Mutex
-		// record is the latest record of the cluster's lease on uploading that this leaderTerm has
-		// written to the bucket, or nil.
+		// record is the latest record that this leaderTerm has appended, or nil.
 		record *kvdv1.StateRecord
 		// first is the first record that this leaderTerm has written, and firstAt is when that write
 		// returned. The record's waits are counted down from then.
@@ -186,27 +180,27 @@ type leaderTerm struct {
 		snapshotName string
 		// lease is when the cluster's right to upload ends unless it is renewed.
 		lease deadline
-		// listed has the namespaces that the newest lease record in the bucket is certain to list
-		// as having writes to upload. Only these may get permits to write. A failed append may or
-		// may not have reached the bucket, so after one, listed has only the namespaces that are in
-		// both the old record and the new one.
+		// listed has the namespaces that the newest record is certain to list as dirty. Only these
+		// may get permits to write. A failed append may or may not have reached the bucket, so
+		// after one, listed has only the namespaces that are in both the old record and the new
+		// one.
 		listed []uint32
-		// requested has the requests for permits, by namespace ID. The next record in the bucket
-		// lists all of these namespaces as dirty.
+		// requested has the requests for permits, by namespace ID. The next record lists all of
+		// these namespaces as dirty.
 		requested map[uint32]permitRequests
 		// lastSerial is the serial number of the latest request for a permit.
 		lastSerial uint64
 		// stopping counts the Stop requests in flight, by node ID.
 		stopping map[uint64]int
-		// fault is the error of the latest attempt to renew the cluster's lease on uploading. Until
-		// faultEnd, a node whose request for permission to write or upload needs a renewal gets
-		// this error instead of waiting for the next attempt.
+		// fault is the error of the latest attempt to renew the lease. Until faultEnd, a node whose
+		// request for a permit needs a renewal gets this error instead of waiting for the next
+		// attempt.
 		fault    error
 		faultEnd deadline
-		// saveFault is the error of the latest attempt to save the cluster's state in the bucket.
+		// saveFault is the error of the latest attempt to save the state.
 		saveFault error
-		// contested is set if, while this cluster waits for another cluster's lease on uploading to
-		// expire, the other cluster renews it and so proves to be still running.
+		// contested is set if, while this cluster waits for another cluster's lease to expire, the
+		// other cluster renews it and so proves to be still running.
 		contested bool
 	}
 }
@@ -230,8 +224,7 @@ func newLeaderTerm(cfg *Config, giveBack giveBackFunc, term uint64) *leaderTerm 
 	return t
 }
 
-// run renews the cluster's lease on uploading and saves the cluster's metadata in the bucket, until
-// this leaderTerm ends.
+// run renews the lease and saves the state until this leaderTerm ends.
 func (t *leaderTerm) run(ctx context.Context) {
 	var openErr error
 	if name := t.cfg.name(); name != "" {
@@ -328,10 +321,9 @@ func (t *leaderTerm) endIfRestored() {
 	}
 }
 
-// recordRenewal stores the outcome of an attempt to acquire or renew the cluster's lease on
-// uploading, so that a failure can be reported to health checks and to nodes that ask for
-// permission to write. It stops this node if the cluster is new and can never load the metadata
-// that is saved in the bucket.
+// recordRenewal stores the outcome of an attempt to acquire or renew the lease, so that a failure
+// can be reported to health checks and to nodes that ask for a permit. It stops this node if the
+// cluster is new and can never load the metadata that is saved in the bucket.
 func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 	if t.ctx.Err() != nil || errors.Is(err, errSuperseded) {
 		return
@@ -355,15 +347,15 @@ func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 
 func (c *Config) storeTimeout() time.Duration { return max(c.LeaseDuration/2, minStoreTimeout) }
 
-// newest returns the newest lease record in the bucket, after checking that the state there is this
-// cluster's and has lost no record that the cluster knows of. It returns nil if the state does not
-// exist and the cluster may create it.
+// newest returns the newest record, after checking that the state is this cluster's and has lost no
+// record that the cluster knows of. It returns nil if the state does not exist and the cluster may
+// create it.
 func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, error) {
 	ctx, cancel := context.WithTimeout(ctx, cfg.storeTimeout())
 	defer cancel()
-	// Lease records in the bucket are numbered consecutively. The variable known is the number of
-	// one that this cluster knows was written, or 0. If the newest record has a lower number,
-	// records were deleted or this node reads the wrong location.
+	// Records are numbered consecutively. The variable known is the number of one that this cluster
+	// knows was written, or 0. If the newest record has a lower number, records were deleted or
+	// this node reads the wrong location.
 	var known uint64
 	if lease := cfg.StateLease.Get(); lease.GetName() == s.name {
 		known = lease.GetNumber()
@@ -432,9 +424,9 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 		return t.markReplaced(ctx, last)
 	}
 	if own := t.appended(); own != nil && (last.GetTermId() != t.id || last.GetNumber() < own.GetNumber()) {
-		// The newest lease record in the bucket is neither the one that this leader last appended
-		// nor a later one of its own, so the bucket's contents were rolled back. End this
-		// leaderTerm, so that the next one reads again what the bucket has.
+		// The newest record is neither the one that this leader last appended nor a later one of
+		// its own, so the bucket's contents were rolled back. End this leaderTerm, so that the next
+		// one reads again what the bucket has.
 		t.end()
 		return errSuperseded
 	}
@@ -456,9 +448,9 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 	return t.recordProgress(ctx, next)
 }
 
-// nextRecord builds the record that renews the lease after last. It lists as dirty (possibly having
-// writes to upload) every namespace for which a permit was requested, and releases the lease if the
-// cluster is stopping with nothing dirty.
+// nextRecord builds the record that renews the lease after last. It lists as dirty every namespace
+// for which a permit was requested, and releases the lease if the cluster is stopping with nothing
+// dirty.
 func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
 	next := t.recordAfter(last)
 	t.mu.Lock()
@@ -471,10 +463,10 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	next.Dirty = slices.AppendSeq(next.Dirty, maps.Keys(t.mu.requested))
 	slices.Sort(next.Dirty)
 	next.Dirty = slices.Compact(next.Dirty)
-	// A node may accept writes to a namespace only while the newest lease record in the bucket
-	// lists that namespace in Dirty, because a cluster that takes over uses the list to report
-	// possibly lost writes. The new record may reach the bucket even if the request to write it
-	// fails, so stop granting permission for the namespaces that it omits before sending it.
+	// A node may accept writes to a namespace only while the newest record lists that namespace in
+	// Dirty, because a cluster that takes over uses the list to report possibly lost writes. The
+	// new record may reach the bucket even if the request to write it fails, so stop granting
+	// permits for the namespaces that it omits before sending it.
 	t.mu.listed = slices.DeleteFunc(t.mu.listed, func(id uint32) bool { return !slices.Contains(next.Dirty, id) })
 
 	losingQuorum := t.losingQuorumLocked()
@@ -504,9 +496,8 @@ func (t *leaderTerm) countDownLocked(r *kvdv1.StateRecord) {
 	}
 }
 
-// recordAfter returns the lease record to write to the bucket after last. It is a copy of last with
-// the next sequence number, and names this cluster and leaderTerm as holding the lease on
-// uploading.
+// recordAfter returns the record to append after last. It is a copy of last with the next sequence
+// number, and names this cluster and leaderTerm as the lease holder.
 func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	next := proto.CloneOf(last)
 	next.Number++
@@ -518,9 +509,9 @@ func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	return next
 }
 
-// write stores r in the bucket as the newest lease record, which extends the cluster's lease on
-// uploading. The extension is measured from when the request was sent, because a cluster that is
-// waiting to take over may see r, and start timing its expiry, at any moment after that.
+// write stores r as the newest record, which extends the lease. The extension is measured from when
+// the request was sent, because a cluster that is waiting to take over may see r, and start timing
+// its expiry, at any moment after that.
 func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.storeTimeout())
 	defer cancel()
@@ -547,8 +538,7 @@ func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	return nil
 }
 
-// appended returns the latest record of the cluster's lease on uploading that this leaderTerm is
-// known to have written to the bucket, or nil.
+// appended returns the latest record that this leaderTerm is known to have appended, or nil.
 func (t *leaderTerm) appended() *kvdv1.StateRecord {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -568,9 +558,8 @@ func (t *leaderTerm) losingQuorumLocked() bool {
 	return len(t.mu.stopping) > 0 && remaining <= len(voters)/2
 }
 
-// markReplaced records in the cluster's Raft-replicated metadata that another cluster, the one that
-// wrote r to the bucket, has taken over the lease on uploading. It always returns an error, which
-// is REASON_REPLACED once the takeover is recorded.
+// markReplaced records in the meta group that the cluster that wrote r has taken over the lease. It
+// always returns an error, which is REASON_REPLACED once the takeover is recorded.
 func (t *leaderTerm) markReplaced(ctx context.Context, r *kvdv1.StateRecord) error {
 	op := &kvdv1.StateOp{Lease: t.newStateLease(replaced, r)}
 	if err := t.proposeLease(ctx, t.cfg.StateLease.Get(), op); err != nil {
@@ -597,9 +586,8 @@ func (t *leaderTerm) newStateLease(status kvdv1.StateLease_Status, r *kvdv1.Stat
 	return lease
 }
 
-// proposeLease commits op, which updates the status of the cluster's lease on uploading, to the
-// Raft group for cluster metadata. If the status stored there no longer equals previous, op has no
-// effect and proposeLease returns errSuperseded.
+// proposeLease commits op, which updates the status of the lease, to the meta group. If the status
+// stored there no longer equals previous, op has no effect and proposeLease returns errSuperseded.
 func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLease, op *kvdv1.StateOp) error {
 	op.Previous = previous
 	applied, err := t.cfg.Meta.ProposeState(ctx, op)
@@ -659,10 +647,9 @@ func (t *leaderTerm) grant(namespace uint32, node uint64) (duration time.Duratio
 	return min(t.cfg.permitDuration(), t.mu.lease.remaining()).Truncate(time.Millisecond), recentFault
 }
 
-// stop handles a node's announcement that it is shutting down, and saves the cluster's metadata in
-// the bucket. If too few nodes will remain for a quorum and no writes are waiting for upload, the
-// save also releases the cluster's lease on uploading, so that another cluster can take over at
-// once.
+// stop handles a node's announcement that it is shutting down, and saves the state. If too few
+// nodes will remain for a quorum and no writes are waiting for upload, the save also releases the
+// lease, so that another cluster can take over at once.
 func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 	t.listUnreported(ctx)
 	t.mu.Lock()

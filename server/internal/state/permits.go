@@ -13,13 +13,12 @@ import (
 
 const (
 	// permitTimeout is how long a node waits for the leader to answer a request for a permit to
-	// write or upload, and directReadTimeout is how long it then tries to read the state in the
-	// bucket itself.
+	// write or upload, and directReadTimeout is how long it then tries to read the state itself.
 	permitTimeout     = 2 * time.Second
 	directReadTimeout = time.Second
-	// Once a node has found the state in the bucket unreachable, it acknowledges writes without a
-	// permit for outageDuration. While writes arrive, it requests a permit every outageInterval to
-	// learn whether the outage has ended.
+	// Once a node has found the state unreachable, it acknowledges writes without a permit for
+	// outageDuration. While writes arrive, it requests a permit every outageInterval to learn
+	// whether the outage has ended.
 	outageDuration = 2 * (permitTimeout + directReadTimeout)
 	outageInterval = 250 * time.Millisecond
 )
@@ -40,8 +39,8 @@ type permitResult struct {
 	// deleteWait is how much longer deletes in the origin must wait, as of when the permit was
 	// granted.
 	deleteWait time.Duration
-	// outage is set if the saved state in the bucket was found unreachable. Until this deadline,
-	// the node acknowledges writes without a permit, but does not upload them.
+	// outage is set if the state was found unreachable. Until this deadline, the node acknowledges
+	// writes without a permit, but does not upload them.
 	outage deadline
 	// err says why there is no permit.
 	err error
@@ -56,11 +55,11 @@ func (s *Service) mayAcknowledge(namespace uint32) bool {
 	return a.end.remaining() > 0 || (a.outage.remaining() > 0 && s.cfg.leaseStatus() == held)
 }
 
-// AwaitWritable returns nil once this node may acknowledge writes to the namespace. The lease
-// record in the bucket then says that the namespace may have writes to upload, so that if this
-// cluster fails, its replacement reports that writes may be lost. AwaitWritable also returns nil if
-// requests for the record fail, because accepting writes during an outage matters more than that
-// report. If they time out, it returns an error that can be retried.
+// AwaitWritable returns nil once this node may acknowledge writes to the namespace. The newest
+// record then lists the namespace as dirty, so that if this cluster fails, its replacement reports
+// that writes may be lost. AwaitWritable also returns nil if requests for the record fail, because
+// accepting writes during an outage matters more than that report. If they time out, it returns an
+// error that can be retried.
 func (s *Service) AwaitWritable(ctx context.Context, namespace uint32) error {
 	for !s.mayAcknowledge(namespace) {
 		if err := s.cfg.checkLeaseHeld(); err != nil {
@@ -142,8 +141,8 @@ func isLeaseError(err error) bool {
 }
 
 // current returns the result of the latest request for a permit to write to or upload a namespace.
-// If that permit ends soon, or the state in the bucket was unreachable, it starts another request
-// in the background.
+// If that permit ends soon, or the state was unreachable, it starts another request in the
+// background.
 func (s *Service) current(namespace uint32) permitResult {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -250,11 +249,11 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	case ctx.Err() != nil:
 		return permitResult{err: rpcerr.ErrShuttingDown}
 	}
-	// The leader did not answer, or reports an outage of the bucket, which is also how a pause looks
-	// to a process with requests in flight. So read directly from the bucket which cluster holds the
-	// lease on uploading. If the bucket fails the read, keep accepting writes, so that jobs can still
-	// save. If another cluster holds the lease, it has taken over while this one was paused or had no
-	// quorum. This cluster can then never upload again, so writes must fail.
+	// The leader did not answer, or reports an outage of the bucket, which is also how a pause
+	// looks to a process with requests in flight. So read directly from the bucket which cluster
+	// holds the lease. If the bucket fails the read, keep accepting writes, so that jobs can still
+	// save. If another cluster holds the lease, it has taken over while this one was paused or had
+	// no quorum. This cluster can then never upload again, so writes must fail.
 	r, timedOut := s.readNewest(ctx)
 	if timedOut {
 		r = s.readNewestThroughPeers(ctx)
@@ -284,8 +283,8 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 		s.cfg.name(), rpcerr.Item(err).GetMessage())}
 }
 
-// readNewest returns the newest record in the bucket of which cluster holds the lease on uploading,
-// or nil if this node cannot read it promptly. timedOut means that the bucket did not fail either.
+// readNewest returns the newest record, or nil if this node cannot read it promptly. timedOut means
+// that the bucket did not fail either.
 func (s *Service) readNewest(ctx context.Context) (_ *kvdv1.StateRecord, timedOut bool) {
 	st, err := openStore(s.cfg.Settings.Stores, s.cfg.name())
 	if err != nil {

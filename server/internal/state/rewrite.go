@@ -115,9 +115,9 @@ func (t *leaderTerm) missingEverywhere(ctx context.Context) bool {
 	return missing > len(voters)/2
 }
 
-// transferIfFailing makes another voter the leader of the Raft group for cluster metadata if this
-// node cannot access the cluster's lease records in the bucket but that voter can. Only the leader
-// renews the lease on uploading, so uploads would otherwise stop on every node.
+// transferIfFailing makes another voter the leader of the meta group if this node cannot access the
+// state but that voter can. Only the leader renews the lease, so uploads would otherwise stop on
+// every node.
 func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 	t.mu.Lock()
 	fault := t.mu.fault

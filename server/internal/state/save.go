@@ -21,21 +21,20 @@ import (
 )
 
 const (
-	// shardTimeout limits each read of a namespace's catalog (its revisions and tags) or upload
-	// queue, so that a shard without a leader does not keep everything else from being saved.
+	// shardTimeout limits each read of a namespace's catalog or upload queue, so that a shard
+	// without a leader does not keep everything else from being saved.
 	shardTimeout = 2 * time.Second
 	// parallelRequests limits how many namespaces' catalogs are read at once, and how many objects
 	// are deleted from the bucket at once.
 	parallelRequests = 16
-	// parallelUploads limits the listing indexes that are written to the bucket at once.
+	// parallelUploads limits the indexes that are written to the bucket at once.
 	parallelUploads = 2
-	// checkedIndexes is the number of saved listing indexes whose presence is checked with each
-	// collection, as long as none is missing.
+	// checkedIndexes is the number of saved indexes whose presence is checked with each collection,
+	// as long as none is missing.
 	checkedIndexes = 16
 )
 
-// A saver holds what the leader knows to be saved in the bucket: the snapshot of the cluster's
-// metadata, and the listing indexes.
+// A saver holds what the leader knows to be saved in the bucket: the snapshot and the indexes.
 type saver struct {
 	// saved is the latest snapshot of the metadata that was read from the bucket or saved there. It
 	// is nil at first.
@@ -43,8 +42,7 @@ type saver struct {
 	// blob is where that snapshot is stored in the bucket. It is nil if the snapshot must be
 	// written again.
 	blob *kvdv1.StateBlob
-	// uploads has the listing indexes that are in the bucket or are being written there, by index
-	// ID.
+	// uploads has the indexes that are in the bucket or are being written there, by index ID.
 	uploads   map[uint64]*upload
 	uploading sync.WaitGroup
 	// collected is when the latest deletion of unused objects from the bucket began.
@@ -54,9 +52,8 @@ type saver struct {
 	incomplete bool
 }
 
-// An upload is a background task that copies the index of a namespace's listing to the cluster's
-// saved state in the bucket. It runs in the background so that a large index does not delay the
-// saving of other metadata.
+// An upload is a background task that copies the index of a namespace's listing to the state. It
+// runs in the background so that a large index does not delay the saving of other metadata.
 type upload struct {
 	name string
 	done chan struct{}
@@ -76,16 +73,14 @@ func (u *upload) finished() bool {
 	}
 }
 
-// A saveResult describes what one attempt to save the cluster's state in the bucket has left
-// unsaved.
+// A saveResult describes what one attempt to save the state has left unsaved.
 type saveResult struct {
 	// err is set if the whole attempt to save failed.
 	err error
-	// failed has the error of each catalog (a namespace's revisions and tags) that could not be
-	// saved, by namespace ID.
+	// failed has the error of each catalog that could not be saved, by namespace ID.
 	failed map[uint32]error
 	// pending maps the ID of each namespace whose revisions could not be saved yet to the
-	// unfinished upload of a listing index that they wait for. An entry with ID zero means that no
+	// unfinished upload of an index that they wait for. An entry with ID zero means that no
 	// snapshot was saved at all, so callers for every namespace must wait.
 	pending map[uint32]*upload
 }
@@ -113,8 +108,8 @@ func (t *leaderTerm) awaitSaved(ctx context.Context, namespace uint32) error {
 	}
 }
 
-// save makes one attempt to save the cluster's state in the bucket, and records its outcome for
-// health checks. The argument demanded says whether a caller is waiting for the result.
+// save makes one attempt to save the state, and records its outcome for health checks. The argument
+// demanded says whether a caller is waiting for the result.
 func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	if t.store == nil {
 		return saveResult{err: errors.New("this node does not have the state's store")}
@@ -150,9 +145,9 @@ func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 }
 
 // saveChanges writes a new snapshot to the bucket if the cluster's metadata has changed. It then
-// appends a lease record that names the snapshot, and whose list of namespaces with writes to
-// upload omits those that are now fully uploaded. Every two lease durations, it also deletes unused
-// objects. It reports in result the namespaces whose revisions and tags it could not save.
+// appends a lease record that names the snapshot, and whose dirty list omits those that are now
+// fully uploaded. Every two lease durations, it also deletes unused objects. It reports in result
+// the namespaces whose revisions and tags it could not save.
 func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result saveResult) error {
 	s := &t.saver
 	if err := t.readSaved(ctx); err != nil {
@@ -168,11 +163,10 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// The newest record in the bucket lists the namespaces that may have writes left to upload, and
-	// findClean picks those to remove from the list. If this cluster replaced a failed one, the
-	// list may be the bucket's only evidence that the failed cluster lost writes. Take the metadata
-	// snapshot after findClean, so that it has the PossibleLoss field of each such namespace before
-	// the namespace leaves the list.
+	// The newest record lists the dirty namespaces, and findClean picks those to remove from the
+	// list. If this cluster replaced a failed one, the list may be the bucket's only evidence that
+	// the failed cluster lost writes. Take the metadata snapshot after findClean, so that it has
+	// the PossibleLoss field of each such namespace before the namespace leaves the list.
 	clean := t.findClean(ctx)
 	snapshot, err := t.takeSnapshot(ctx, demanded, result)
 	if err != nil {
@@ -196,9 +190,9 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// If a caller is waiting for this save (demanded), append a record to the bucket even if the
-	// metadata is unchanged. The append fails if another cluster has taken over the lease on
-	// uploading, and without it the save would wrongly report success.
+	// If a caller is waiting for this save (demanded), append a record even if the metadata is
+	// unchanged. The append fails if another cluster has taken over the lease, and without it the
+	// save would wrongly report success.
 	if blob == s.blob && len(clean) == 0 && garbage == nil && !demanded {
 		return nil
 	}
@@ -246,9 +240,8 @@ func supersededBlobs(blob *kvdv1.StateBlob, previous, next *kvdv1.StateSnapshot)
 }
 
 // readSaved reads the current snapshot of the metadata from the bucket into t.saver, once per term.
-// It first renews the lease by creating the next numbered record in the bucket. That makes a
-// delayed save by an earlier leader fail, which could otherwise replace the snapshot after it was
-// read.
+// It first renews the lease by creating the next numbered record. That makes a delayed save by an
+// earlier leader fail, which could otherwise replace the snapshot after it was read.
 func (t *leaderTerm) readSaved(ctx context.Context) error {
 	s := &t.saver
 	if s.saved != nil {
@@ -278,9 +271,9 @@ func (t *leaderTerm) readSaved(ctx context.Context) error {
 	return nil
 }
 
-// forgetMissing forgets the saved snapshot and listing indexes that have disappeared, for example
-// through a bucket's lifecycle rule, so that they are written again. Each blob costs a request, so
-// it checks the indexes in turn, and all of them only if something is missing.
+// forgetMissing forgets the saved snapshot and indexes that have disappeared, for example through a
+// bucket's lifecycle rule, so that they are written again. Each blob costs a request, so it checks
+// the indexes in turn, and all of them only if something is missing.
 func (t *leaderTerm) forgetMissing(ctx context.Context) error {
 	s := &t.saver
 	complete := slices.DeleteFunc(slices.Collect(maps.Values(s.uploads)), func(u *upload) bool {
@@ -311,9 +304,9 @@ func (t *leaderTerm) forgetMissing(ctx context.Context) error {
 	return nil
 }
 
-// takeSnapshot returns a snapshot of the cluster's cache namespaces, tokens and catalogs (revisions
-// and tags). If a catalog cannot be read, or its listing indexes are not in the bucket yet, the
-// snapshot keeps the previously saved catalog, and result records why.
+// takeSnapshot returns a snapshot of the cluster's cache namespaces, tokens and catalogs. If a
+// catalog cannot be read, or its indexes are not in the bucket yet, the snapshot keeps the
+// previously saved catalog, and result records why.
 func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result saveResult) (*kvdv1.StateSnapshot, error) {
 	s := &t.saver
 	all, err := t.cfg.Meta.Export(ctx)
@@ -369,8 +362,7 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 	return snapshot, nil
 }
 
-// keepSaved copies a namespace's previously saved revisions and tags (its catalog), if any, to a
-// new snapshot.
+// keepSaved copies a namespace's previously saved catalog, if any, to a new snapshot.
 func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
 	c := s.saved.GetCatalogs()[namespace]
 	if c == nil {
@@ -382,10 +374,10 @@ func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
 	}
 }
 
-// readCatalog reads a namespace's catalog (its revisions, tags and jobs) and returns the part that
-// belongs in a snapshot. A linearizable read would wake an idle Raft group. Unless a caller is
-// waiting for the save (demanded), readCatalog therefore tries a possibly stale read first, and
-// stops there if the result equals the saved catalog.
+// readCatalog reads a namespace's catalog and returns the part that belongs in a snapshot. A
+// linearizable read would wake an idle Raft group. Unless a caller is waiting for the save
+// (demanded), readCatalog therefore tries a possibly stale read first, and stops there if the
+// result equals the saved catalog.
 func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded bool) (*kvdv1.Catalog, error) {
 	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
 	defer cancel()
@@ -401,9 +393,8 @@ func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded
 	return c.Portable(), nil
 }
 
-// uploadIndexes starts to upload those of a namespace's listing indexes that the state in the
-// bucket lacks. It returns an unfinished upload to wait for, or nil if the state has all of the
-// indexes.
+// uploadIndexes starts to upload those of a namespace's indexes that the state lacks. It returns an
+// unfinished upload to wait for, or nil if the state has all of the indexes.
 func (t *leaderTerm) uploadIndexes(namespace uint32, c *kvdv1.Catalog) (pending *upload, err error) {
 	s := &t.saver
 	for _, p := range c.GetParts() {

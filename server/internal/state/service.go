@@ -128,9 +128,9 @@ func (c *Config) checkSetting() error {
 		c.Settings.Name, ErrInvalid, c.name())
 }
 
-// leaseStatus returns whether this cluster waits for the lease on uploading, holds it or has lost
-// it to another cluster, as far as this node knows. It returns zero if the meta group has recorded
-// no status for this cluster and state.
+// leaseStatus returns whether this cluster waits for the lease, holds it or has lost it to another
+// cluster, as far as this node knows. It returns zero if the meta group has recorded no status for
+// this cluster and state.
 func (c *Config) leaseStatus() kvdv1.StateLease_Status {
 	lease := c.StateLease.Get()
 	if lease.GetName() != c.name() || lease.GetClusterId() != c.Spec.GetClusterId() {
@@ -147,9 +147,9 @@ func (c *Config) renewInterval() time.Duration { return c.LeaseDuration / 4 }
 
 func (c *Config) permitDuration() time.Duration { return c.LeaseDuration / 8 }
 
-// checkLeaseHeld returns a status error unless the cluster has taken the lease on uploading and is
-// not known to have lost it to another cluster. It does not check that the lease is still valid;
-// only a permit shows that.
+// checkLeaseHeld returns a status error unless the cluster has taken the lease and is not known to
+// have lost it to another cluster. It does not check that the lease is still valid; only a permit
+// shows that.
 func (c *Config) checkLeaseHeld() error {
 	switch c.leaseStatus() {
 	case held:
@@ -191,8 +191,8 @@ func New(cfg Config) *Service {
 	return s
 }
 
-// Run acquires and renews the cluster's lease on uploading, and saves the cluster's metadata in the
-// bucket, whenever this node leads the meta group. It returns when ctx is done.
+// Run acquires and renews the lease, and saves the state, whenever this node leads the meta group.
+// It returns when ctx is done.
 func (s *Service) Run(ctx context.Context) { s.manager.run(ctx) }
 
 // CheckSetting returns an error that wraps ErrInvalid if this node was given another state than the
@@ -307,7 +307,7 @@ func timeLimit(ctx context.Context, limit time.Duration) time.Duration {
 }
 
 // Leave tells the meta group's leader that this server is about to stop, and waits briefly for the
-// leader to save the cluster's state in the bucket.
+// leader to save the state.
 func (s *Service) Leave(ctx context.Context) {
 	if !s.cfg.hasState() || s.cfg.leaseStatus() != held || s.cfg.Meta.Group.Status().Leader == 0 {
 		return
@@ -329,8 +329,8 @@ func callLeader[Req, Resp any](
 	return router.Call(ctx, cfg.Meta.Router, router.Route{Timeout: limit, Unrepeatable: true}, method, req, handler)
 }
 
-// Status describes the cluster's saved state in the bucket and its lease on uploading, for health
-// checks. It returns nil if the cluster is not configured to save its state.
+// Status describes the state and the lease, for health checks. It returns nil if the cluster is not
+// configured to save its state.
 func (s *Service) Status() *kvdv1.StateStatus {
 	if s.cfg.name() == "" {
 		return nil
@@ -382,8 +382,8 @@ func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeStateRequest) (*kvd
 }
 
 // toStatus converts the error of a save to a status error. The caller may retry after a change of
-// leader or a lost race to append a record in the bucket. Any other error becomes REASON_NOT_SAVED,
-// which is final.
+// leader or a lost race to append a record. Any other error becomes REASON_NOT_SAVED, which is
+// final.
 func toStatus(err error) error {
 	switch {
 	case err == nil, rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_LEADER:

@@ -47,8 +47,7 @@ var hintIntervals = [...]uint64{hintInterval * hintInterval * hintInterval, hint
 // its store cannot hold one. Retrying does not help.
 var ErrInvalid = errors.New("cannot be used")
 
-// errSuperseded means that another node has written a record of the lease on uploading to the
-// bucket since the caller last read one.
+// errSuperseded means that another node has appended a record since the caller last read one.
 var errSuperseded = errors.New("another node has changed the state")
 
 // store reads and writes the objects of one saved cluster state in a bucket or directory. It is
@@ -174,8 +173,7 @@ func (s *store) lastNumber(ctx context.Context, guess uint64) (uint64, error) {
 	return last, nil
 }
 
-// newest returns the newest record of the cluster's lease on uploading, or nil if the bucket has
-// none.
+// newest returns the newest record, or nil if there is none.
 func (s *store) newest(ctx context.Context) (*kvdv1.StateRecord, error) {
 	guess, err := s.guessNumber(ctx)
 	if err != nil {
@@ -209,9 +207,8 @@ func (s *store) read(ctx context.Context, key string, limit int) ([]byte, error)
 	return data, err
 }
 
-// append adds r to the numbered records in the bucket that say which cluster holds the lease on
-// uploading. It returns errSuperseded if a record with the same or a higher number exists. After
-// any error, r may nevertheless have been written.
+// append adds r to the log. It returns errSuperseded if a record with the same or a higher number
+// exists. After any error, r may nevertheless have been written.
 func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 	if err := s.checkAtomic(ctx); err != nil {
 		return err
@@ -240,8 +237,8 @@ func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 }
 
 // checkAtomic returns an error unless the bucket or directory refuses to create an object that
-// already exists. Without that refusal, two clusters could both acquire the lease on uploading.
-// After one success, the check is skipped.
+// already exists. Without that refusal, two clusters could both acquire the lease. After one
+// success, the check is skipped.
 func (s *store) checkAtomic(ctx context.Context) error {
 	if s.checked.Load() {
 		return nil
@@ -285,8 +282,7 @@ func (s *store) newestOrPrepare(ctx context.Context) (*kvdv1.StateRecord, error)
 	return nil, nil
 }
 
-// snapshot returns the saved snapshot of the cluster's metadata that r names, which is empty if it
-// names none.
+// snapshot returns the saved snapshot that r names, which is empty if it names none.
 func (s *store) snapshot(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.StateSnapshot, error) {
 	blob := r.GetSnapshot()
 	var encoded []byte
@@ -321,8 +317,8 @@ func (s *store) supersededIfCollected(ctx context.Context, r *kvdv1.StateRecord,
 	return err
 }
 
-// verify checks that the saved snapshot that r names is intact, and that no object of its listing
-// indexes is missing from the bucket.
+// verify checks that the saved snapshot that r names is intact, and that no object of its indexes
+// is missing from the bucket.
 func (s *store) verify(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.StateSnapshot, error) {
 	snapshot, err := s.snapshot(ctx, r)
 	if err != nil {

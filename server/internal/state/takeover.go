@@ -36,8 +36,8 @@ type successor struct {
 }
 
 // acquireLease makes one attempt to get the lease that lets this cluster upload. It loads the
-// newest record in the bucket, and takes the lease over if that record is released or has been the
-// newest for the whole lease duration that it states.
+// newest record, and takes the lease over if that record is released or has been the newest for the
+// whole lease duration that it states.
 func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	asked := time.Now()
 	r, err := newest(ctx, t.cfg, t.store)
@@ -52,9 +52,9 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	switch {
 	case r == nil:
 		return t.createState(ctx, lease)
-	// The bucket already says that this cluster holds the lease on uploading. An earlier attempt
-	// wrote that record but failed before it committed the same fact through Raft, so only the
-	// commit remains to be done.
+	// The bucket already says that this cluster holds the lease. An earlier attempt wrote that
+	// record but failed before it committed the same fact through Raft, so only the commit remains
+	// to be done.
 	case r.GetClusterId() == t.cfg.Spec.GetClusterId():
 		return t.markHeld(ctx, lease, r)
 	case recordedByThisCluster && t.cfg.leaseStatus() != waiting:
@@ -64,9 +64,8 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	t.watch(r)
 	left := milliseconds(r.GetLeaseMs()) - asked.Sub(t.successor.since)
 	if !r.GetReleased() && left > 0 {
-		// Another cluster still holds the lease on uploading, so try again as soon as that lease
-		// ends. The timer only sends a wake-up, so it is harmless if this node is no longer the
-		// leader by then.
+		// Another cluster still holds the lease, so try again as soon as that lease ends. The timer
+		// only sends a wake-up, so it is harmless if this node is no longer the leader by then.
 		time.AfterFunc(left, t.renewals.wake.Notify)
 		return t.load(ctx, lease, r, false)
 	}
@@ -76,9 +75,9 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	return t.takeOver(ctx, r)
 }
 
-// watch notes that r is the newest record of another cluster's lease on uploading. A record that
-// this leader has not seen before means that the lease may just have been renewed, so the wait for
-// it to expire starts again.
+// watch notes that r, which another cluster wrote, is the newest record. A record that this leader
+// has not seen before means that the lease may just have been renewed, so the wait for it to expire
+// starts again.
 func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 	s := &t.successor
 	if r.GetNumber() == s.watched {
@@ -92,7 +91,7 @@ func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 }
 
 // createState starts a saved cluster state in a bucket that has none. It writes the first record,
-// which gives this cluster the lease on uploading.
+// which gives this cluster the lease.
 func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) error {
 	if err := t.checkNoOverlap(t.cfg.Meta.Namespaces.List()); err != nil {
 		return err
@@ -125,9 +124,8 @@ func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 func (t *leaderTerm) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
 
 // takeOver takes the lease from the cluster that wrote the record last, by appending this cluster's
-// first record to the bucket. The new record keeps last's list of namespaces with writes to upload.
-// Until this cluster saves a snapshot, that list is the bucket's only evidence that those writes
-// may be lost.
+// first record. The new record keeps last's dirty list. Until this cluster saves a snapshot, that
+// list is the bucket's only evidence that those writes may be lost.
 func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
 	r := t.recordAfter(last)
 	r.Generation = max(last.GetGeneration()+1, t.cfg.Spec.GetGeneration())
@@ -199,8 +197,8 @@ func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1
 	return nil
 }
 
-// loadSnapshot reads the snapshot of a cluster that the record r names from the bucket. It writes the
-// dataset versions and tags of each namespace straight into the shards. The namespaces and tokens
+// loadSnapshot reads the snapshot of a cluster that the record r names from the bucket. It writes
+// the revisions and tags of each namespace straight into the shards. The namespaces and tokens
 // belong in the meta group, so it adds them to op, which the caller commits there in one log entry.
 func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final bool, op *kvdv1.StateOp) error {
 	snapshot, err := t.store.snapshot(ctx, r)
