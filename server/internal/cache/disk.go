@@ -79,9 +79,9 @@ func (cfg DiskConfig) ownDirs() []string {
 	return slices.Compact(dirs)
 }
 
-// OwnedChunks returns a function that reports whether this node is assigned to cache the chunk with
-// a given placement hash. The assignment considers only live nodes, so while another node is
-// down, some of its chunks are assigned to this node.
+// OwnedChunks returns a function that reports whether this node owns the chunk with a given
+// placement hash. Only live nodes count, so while another node is down, this node owns some of its
+// chunks.
 func OwnedChunks(members *membership.Manager) func(layout.KeyHash) bool {
 	nodes, _ := members.Nodes()
 	shares := meta.CacheShares(nodes)

@@ -22,8 +22,7 @@ const (
 	// prefix keep asking the origin.
 	MaxRoots = 512
 
-	// Retention is how long a revision (a version of a dataset) is kept after it has stopped being
-	// the current one.
+	// Retention is how long a revision is kept after it has stopped being the current one.
 	Retention = 30 * 24 * time.Hour
 	// Each prefix may keep maxRetained old revisions without a tag or lease. The total size of their
 	// indexes is limited to retainedFactor times that of its newest revision's, or to
@@ -38,8 +37,8 @@ const (
 	LeaseDuration = 24 * time.Hour
 )
 
-// Catalog is the record of one cache namespace's revisions (dataset versions), tags and jobs. Its
-// methods return status errors.
+// Catalog is the record of one cache namespace's revisions, tags and jobs. Its methods return
+// status errors.
 type Catalog struct {
 	*kvdv1.Catalog
 }

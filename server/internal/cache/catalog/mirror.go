@@ -102,9 +102,9 @@ type MirrorConfig struct {
 	Logger     *slog.Logger
 }
 
-// A Mirror is this node's read-only duplicate of all catalogs (the records of each namespace's
-// dataset versions), which lets clients read without a quorum. Each of its catalogs is a committed
-// state without jobs or leases, and may be outdated. A Mirror is safe for concurrent use.
+// A Mirror is this node's read-only duplicate of all catalogs, which lets clients read without a
+// quorum. Each of its catalogs is a committed state without jobs or leases, and may be outdated. A
+// Mirror is safe for concurrent use.
 type Mirror struct {
 	cfg MirrorConfig
 
@@ -115,8 +115,8 @@ type Mirror struct {
 
 // savedMirror is the content of mirrorFile.
 type savedMirror struct {
-	// ClusterID identifies the cluster that wrote the file. The catalog editions (version counters)
-	// of different clusters cannot be compared.
+	// ClusterID identifies the cluster that wrote the file. The catalog editions of different
+	// clusters cannot be compared.
 	ClusterID string `json:"cluster_id"`
 	Catalogs  []byte `json:"copies"` // a kvdv1.CatalogExchange
 }
@@ -142,8 +142,7 @@ func OpenMirror(cfg MirrorConfig) *Mirror {
 func (m *Mirror) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, mirrorFile) }
 
 // forReaders returns a deep clone of the part of the catalog that readers need, which excludes jobs
-// and leases. Mirrors hold this part, and the catalog's edition, a version counter, grows whenever
-// it changes.
+// and leases. Mirrors hold this part, and the catalog's edition grows whenever it changes.
 func (c Catalog) forReaders() *kvdv1.Catalog {
 	part := proto.CloneOf(&kvdv1.Catalog{
 		Head:      c.Head,
@@ -177,8 +176,8 @@ func (m *Mirror) adopt(namespace uint32, c Catalog) {
 	}
 }
 
-// wantedLocked returns the lowest edition (version counter) of a namespace's catalog that would be
-// newer than the one on this node.
+// wantedLocked returns the lowest edition of a namespace's catalog that would be newer than the one
+// on this node.
 func (m *Mirror) wantedLocked(namespace uint32) uint64 {
 	if c, ok := m.catalogs[namespace]; ok {
 		return c.GetHead().GetEdition() + 1

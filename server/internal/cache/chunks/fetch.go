@@ -27,7 +27,7 @@ type Read struct {
 	Namespace *kvdv1.NamespaceInfo
 	Chunks    []*Chunk
 	// ReadAhead means that no caller is waiting for the chunks yet. Revision is the ID of the
-	// dataset version that the client has opened, if any.
+	// revision that the client has opened, if any.
 	ReadAhead bool
 	Revision  string
 	// Use receives each chunk that arrives, after it has been verified, and takes over the buffer,
@@ -35,10 +35,10 @@ type Read struct {
 	Use func(c *Chunk, data *[]byte)
 }
 
-// FromOwners reads the chunks whose Used field is false from their owners, the nodes assigned to
-// cache them, which load them from the origin if necessary. If an owner fails, the next node in the
-// chunk's rendezvous hashing order takes its place. When the choice falls on this node, the chunk
-// is left with neither Used nor Err set, and the caller must load it itself.
+// FromOwners reads the chunks whose Used field is false from their owners, which load them from the
+// origin if necessary. If an owner fails, the next node in the chunk's rendezvous hashing order
+// takes its place. When the choice falls on this node, the chunk is left with neither Used nor Err
+// set, and the caller must load it itself.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
 	// The error can be ignored, because CallOwners also stores it in the Err field of each chunk
@@ -61,9 +61,8 @@ func (r *Reader) joinedLater(node uint64, ns *kvdv1.NamespaceInfo) bool {
 	return joined != 0 && joined >= ns.GetCreatedUnixMs()
 }
 
-// FromPreviousOwners reads chunks from the nodes that were assigned to cache them before this node
-// joined, if those still have them. It never waits for the origin, and asks no node twice for a
-// chunk.
+// FromPreviousOwners reads chunks from the nodes that owned them before this node joined, if those
+// still have them. It never waits for the origin, and asks no node twice for a chunk.
 //
 // Node IDs grow in the order in which nodes join, so a chunk's previous owner is the node that
 // rendezvous hashing picks among those with a lower ID. If that node lacks the chunk and also

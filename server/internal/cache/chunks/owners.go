@@ -90,8 +90,7 @@ func (r *Reader) placementOf(namespace uint32, c *Chunk) layout.KeyHash {
 	return r.placement(namespace, c.Object.Key, c.Index)
 }
 
-// Owner returns the ID of the node that is assigned to cache a chunk, or zero if there are no
-// nodes.
+// Owner returns the ID of a chunk's owner, or zero if there are no nodes.
 func (r *Reader) Owner(nodes []Node, namespace uint32, key string, index int64) uint64 {
 	return ownerOf(nodes, r.placement(namespace, key, index))
 }
@@ -100,10 +99,10 @@ func ownerOf(nodes []Node, placement layout.KeyHash) uint64 {
 	return failover.Best(nodes, func(n Node) float64 { return n.score(placement) }).ID
 }
 
-// CallOwners groups chunks by their owners, the nodes assigned to cache them, and calls attempt for
-// each group, concurrently. attempt must set the Err of each chunk that fails. CallOwners retries
-// such chunks, if necessary at the next node in their rendezvous hashing order, but does not wait
-// for an unavailable origin to recover. It returns an error only if ctx is done.
+// CallOwners groups chunks by owner, and calls attempt for each group, concurrently. attempt must
+// set the Err of each chunk that fails. CallOwners retries such chunks, if necessary at the next
+// node in their rendezvous hashing order, but does not wait for an unavailable origin to recover.
+// It returns an error only if ctx is done.
 func (r *Reader) CallOwners(
 	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk),
 ) error {
@@ -181,9 +180,8 @@ func (r *Reader) MaintainAt(
 	return resp, err
 }
 
-// Describe gets the size and version of an object that no listing covers, from the owner, the node
-// assigned to cache its first chunk. It returns false if this node is the owner, or if the owner
-// fails.
+// Describe gets the size and version of an object that no listing covers, from the owner of its
+// first chunk. It returns false if this node is the owner, or if the owner fails.
 func (r *Reader) Describe(
 	ctx context.Context, namespace uint32, key string, invalidations uint64,
 ) (layout.Description, bool) {

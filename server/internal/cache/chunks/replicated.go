@@ -23,10 +23,10 @@ type Replicas interface {
 	ReadRecord(context.Context, *kvdv1.GetRequest) (*kvdv1.GetResponse, error)
 }
 
-// ReadImmutable reads a replicated key whose value never changes, such as a chunk or the header
-// (manifest) of a listing index. Any replica that has the value is right, so only a key that seems
-// to be missing needs a linearizable read. If no replica answers, it returns REASON_NOT_READY without
-// retrying, because the caller or its client may have another source.
+// ReadImmutable reads a replicated key whose value never changes, such as a chunk or the manifest
+// of an index. Any replica that has the value is right, so only a key that seems to be missing
+// needs a linearizable read. If no replica answers, it returns REASON_NOT_READY without retrying,
+// because the caller or its client may have another source.
 func (r *Reader) ReadImmutable(ctx context.Context, namespace uint32, key []byte) (*kvdv1.GetResponse, error) {
 	shard := r.cfg.Replicas.ShardOf(key)
 	req := &kvdv1.GetRequest{NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE}

@@ -16,17 +16,14 @@ import (
 )
 
 const (
-	// connectTimeout limits each step of opening a session for reading another node's memory.
+	// connectTimeout limits each step of opening a session.
 	connectTimeout = 10 * time.Second
-	// maxOpenWait is how long reads wait for direct access to another node's memory (a session) to
-	// open before they use gRPC instead. They do not wait at all if the previous attempt to open it
-	// failed.
+	// maxOpenWait is how long reads wait for a session to open before they use gRPC instead. They
+	// do not wait at all if the previous attempt to open it failed.
 	maxOpenWait = 2 * time.Second
-	// reopenDelay is how long reads use gRPC after a session for reading another node's memory has
-	// failed.
+	// reopenDelay is how long reads use gRPC after a session has failed.
 	reopenDelay = 5 * time.Second
-	// sessionIdleTime is how long an unused session for reading another node's memory stays open,
-	// at least.
+	// sessionIdleTime is how long an unused session stays open, at least.
 	sessionIdleTime = time.Minute
 	// maxReadSilence is how long a one-sided read of another node's memory may deliver nothing
 	// before its connection is closed, even though the other node still answers pings.

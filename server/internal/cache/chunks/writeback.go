@@ -15,20 +15,19 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// OwnCopyTimeout is how long a node waits to read written data from its own drive before it asks
-// the other nodes that store the data.
+// OwnCopyTimeout is how long a node waits to read its own copy of a piece before it asks the other
+// holders.
 const OwnCopyTimeout = 2 * time.Second
 
-// WriteBackChunk returns a request for a chunk of the given size in bytes that is part of a large
-// value written to a writable namespace.
+// WriteBackChunk returns a request for a write-back chunk of the given size in bytes.
 func WriteBackChunk(upload layout.ValueID, index int64, size int) *Chunk {
 	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
 }
 
-// RankHolders returns the nodes from which to read a chunk that a client wrote, in the order in
-// which to ask them. synced has an entry for each node that stores the chunk, which is true if that
-// node's data is known to be complete. Nodes with complete data come first. The result omits this
-// node and nodes that are not cluster members.
+// RankHolders returns the nodes from which to read a write-back chunk, in the order in which to ask
+// them. synced has an entry for each holder, which is true if its copy is known to be complete.
+// Nodes with complete data come first. The result omits this node and nodes that are not cluster
+// members.
 func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool) (ids []uint64) {
 	// Nodes that have the complete data are ranked by a hash that differs for each group of
 	// neighboring chunks. A sequential reader therefore spreads its reads over the network links of
@@ -53,8 +52,8 @@ func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool)
 	}
 }
 
-// FromHolder makes one attempt at reading a batch of chunks that a client wrote, from another node
-// that stores them. A chunk that the node does not have is left with neither data nor an error.
+// FromHolder makes one attempt at reading a batch of write-back chunks from another holder. A chunk
+// that the node does not have is left with neither data nor an error.
 func (r *Reader) FromHolder(ctx context.Context, node uint64, read Read, batch []*Chunk) {
 	r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ_CACHED, read, batch)
 }

@@ -24,8 +24,8 @@ const (
 	bytesPerEntry = 64
 )
 
-// An attributeCache holds the encoded attributes (object metadata) that came with the origin's
-// responses, by layout.CacheScope.AttributesID. It is cleared when it is full.
+// An attributeCache holds the encoded attributes that came with the origin's responses, by
+// layout.CacheScope.AttributesID. It is cleared when it is full.
 type attributeCache struct {
 	mu   sync.Mutex
 	byID map[layout.ValueID]string
@@ -60,8 +60,8 @@ func (n *attributeCache) get(id layout.ValueID) (attributes string, ok bool) {
 	return attributes, ok
 }
 
-// rememberAttributes caches the attributes (object metadata) that came with a response from the
-// origin, unless they are incomplete.
+// rememberAttributes caches the attributes that came with a response from the origin, unless they
+// are incomplete.
 func (st *store) rememberAttributes(o origin.Object) {
 	if !o.Partial {
 		m := st.scope.Manifest([]byte(o.Key), o.Version, o.Size)

@@ -46,9 +46,9 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	}
 	shared := &sharedStream{Cache_BrowseServer: stream}
 	WithHeartbeats(shared, nil, func() {
-		// A listing may wait a long time for the origin (the bucket). Charge its buffers to that
-		// origin's own memory limit instead of the node-wide one, so that a slow origin cannot use
-		// up the memory that unrelated requests need.
+		// A listing may wait a long time for the origin. Charge its buffers to that origin's own
+		// memory limit instead of the node-wide one, so that a slow origin cannot use up the memory
+		// that unrelated requests need.
 		var release func()
 		if release, err = st.origin.reserve(ctx, 2*browseBytes); err == nil {
 			defer release()

@@ -10,6 +10,10 @@
 // A node has two tiers: the arena, which is memory that clients read with one-sided RDMA READs, and
 // the disk tier. A client calls Fetch when it cannot read a chunk from the arena by itself.
 //
+// A write-back chunk belongs to a value that a client has written to the cluster. It comes from its
+// holders, the nodes that have it on their drives, instead of the origin. Package catalog defines
+// revisions, tags and indexes.
+//
 // # Serving a fetch
 //
 //  1. Server.fetch authorizes the request and chooses a role from its mode (roles.go). parseChunks

@@ -29,9 +29,9 @@ type chunk struct {
 	object origin.Object
 	// indexID is set if object stands for the index of a listing; see indexes.go.
 	indexID uint64
-	// upload is set instead of object if the chunk is part of a large value that a client wrote.
+	// upload is set instead of object for a write-back chunk.
 	upload layout.ValueID
-	// revision is the ID of the dataset version that the client has opened, if any.
+	// revision is the ID of the revision that the client has opened, if any.
 	revision string
 	index    int64
 	size     int
@@ -45,7 +45,7 @@ type chunk struct {
 	// chunk's owner is running; see ranges.go.
 	substitute bool
 	// copyTried means that the node has already looked for the chunk on its own drives. It applies
-	// only to chunks of values that clients wrote.
+	// only to write-back chunks.
 	copyTried bool
 
 	result kvdv1.FetchResponse_Result
@@ -181,8 +181,8 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	return serve(f)
 }
 
-// backingOf returns where a request's chunks come from on a miss: the origin, or the nodes that
-// store a written value. A request never mixes the two.
+// backingOf returns where a request's chunks come from on a miss: the origin, or their holders. A
+// request never mixes the two.
 func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
 	if wanted := req.GetChunks(); len(wanted) > 0 && len(wanted[0].GetUploadId()) > 0 {
 		return writeBackChunks{store: st, pieces: s.pieces}
@@ -190,10 +190,10 @@ func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
 	return st
 }
 
-// expectSlots prepares slots, the temporary buffers that clients read directly, for cache misses
-// that total size bytes, plus those of other waiting requests. It faults in the slots' pages, so
-// that this cost overlaps with the wait for the origin. Only nodes that prefault their arena have
-// done that at startup. Call done when the misses have been answered.
+// expectSlots prepares slots for cache misses that total size bytes, plus those of other waiting
+// requests. It faults in the slots' pages, so that this cost overlaps with the wait for the origin.
+// Only nodes that prefault their arena have done that at startup. Call done when the misses have
+// been answered.
 func (st *store) expectSlots(memory *arena.Namespace, size int) (done func()) {
 	memory.PrepareSlots(int(st.awaitedBytes.Add(int64(size))))
 	return func() { st.awaitedBytes.Add(-int64(size)) }

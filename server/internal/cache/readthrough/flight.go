@@ -40,9 +40,8 @@ type flight struct {
 	published, ended bool
 }
 
-// join returns the flight (read in progress) for a key, and starts one if there is none. A caller
-// that has started the flight must perform the read and call end. Every caller must finally call
-// leave.
+// join returns the flight for a key, and starts one if there is none. A caller that has started the
+// flight must perform the read and call end. Every caller must finally call leave.
 func (g *flights) join(ctx context.Context, key layout.CacheKey) (f *flight, started bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -73,9 +72,9 @@ func (f *flight) publish(ctx context.Context, chunk blocks, err error) {
 	close(f.done)
 }
 
-// end removes a flight (read in progress), so that later callers start a new one. If no outcome was
-// published, the waiting callers try again. Calling end again does nothing, so it can also be
-// deferred in case of a panic.
+// end removes a flight, so that later callers start a new one. If no outcome was published, the
+// waiting callers try again. Calling end again does nothing, so it can also be deferred in case of
+// a panic.
 func (g *flights) end(key layout.CacheKey, f *flight) {
 	if f.ended {
 		return

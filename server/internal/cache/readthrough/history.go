@@ -108,10 +108,10 @@ func (st *store) readVersion(
 	return err
 }
 
-// requireTagged checks that an old version of an object may be read: the revision (dataset version)
-// must have a tag, and must list exactly obj. If not, it returns the origin's error, changed, with
-// advice added. Clients choose obj, so if a tag alone sufficed, they could read any overwritten or
-// deleted object in the bucket.
+// requireTagged checks that an old version of an object may be read: the revision must have a tag,
+// and must list exactly obj. If not, it returns the origin's error, changed, with advice added.
+// Clients choose obj, so if a tag alone sufficed, they could read any overwritten or deleted object
+// in the bucket.
 func (st *store) requireTagged(ctx context.Context, revision string, obj origin.Object, changed error) error {
 	entry, tagged, err := st.findTagged(ctx, revision, obj.Key)
 	switch {
@@ -130,8 +130,8 @@ func (st *store) requireTagged(ctx context.Context, revision string, obj origin.
 	return nil
 }
 
-// findTagged reports whether a revision (dataset version) has a tag. If so, it also returns the
-// revision's entry for a key, or the zero Entry if the key is not listed.
+// findTagged reports whether a revision has a tag. If so, it also returns the revision's entry for
+// a key, or the zero Entry if the key is not listed.
 func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.Entry, tagged bool, _ error) {
 	url := st.info.GetOrigin() + key
 	if view, ok := st.tagged.get(revision); ok {

@@ -126,10 +126,9 @@ func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDestina
 	st.load(ctx, misses, dest, done)
 }
 
-// load gets chunks that this node is assigned to cache but does not have, from the nodes that
-// cached them before it joined or else from the origin. It sets each chunk's result and calls done
-// for it, possibly concurrently. Neighboring chunks share one request to the origin, and so do
-// concurrent callers.
+// load gets chunks that this node owns but does not have, from their previous owners or else from
+// the origin. It sets each chunk's result and calls done for it, possibly concurrently. Neighboring
+// chunks share one request to the origin, and so do concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done func(*chunk)) {
 	partial := make(chan []*chunk, len(chunks))
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
@@ -268,9 +267,9 @@ func (l loader) loadRun(
 	for _, c := range shared {
 		b, err := l.flights.wait(ctx, c.key, flights[c])
 		// This request waited for another request's read, which fails if the object has changed in
-		// the origin. If this request names a revision (dataset version), it may be entitled to the
-		// object's old version, which the other request may not have looked for. It therefore tries
-		// again instead of sharing the failure.
+		// the origin. If this request names a revision, it may be entitled to the object's old
+		// version, which the other request may not have looked for. It therefore tries again
+		// instead of sharing the failure.
 		changed := err != nil && rpcerr.ReasonOf(ToStatus(err)) == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED
 		abandoned := b.buf == nil && err == nil
 		if abandoned || (changed && c.revision != "") {
@@ -292,9 +291,9 @@ const (
 )
 
 // prefetchedChunks holds the first chunks of objects, which the node read from the origin while it
-// looked up the objects' sizes and versions. Each chunk stays registered as a read in progress (a
-// flight), which the client's fetch then joins. The client thus gets the chunk without a second
-// request to the origin even if the caches are full, and the metrics count a cache miss.
+// looked up the objects' sizes and versions. Each chunk stays registered as a flight, which the
+// client's fetch then joins. The client thus gets the chunk without a second request to the origin
+// even if the caches are full, and the metrics count a cache miss.
 type prefetchedChunks struct {
 	mu     sync.Mutex
 	chunks map[layout.CacheKey]prefetchedChunk

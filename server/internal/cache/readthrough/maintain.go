@@ -148,10 +148,9 @@ func (s *Service) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchR
 	return s.cfg.Chunks.MaintainAt(ctx, node, req)
 }
 
-// MaintainAtOwners makes the nodes assigned to cache a batch of chunks (their owners) load or
-// locate them, and sets each chunk's Tier and Err. It returns an error only if ctx is done. If
-// revision is the ID of a tagged revision, the owners may load versions that are no longer current.
-// It may be empty.
+// MaintainAtOwners makes the owners of a batch of chunks load or locate them, and sets each chunk's
+// Tier and Err. It returns an error only if ctx is done. If revision is the ID of a tagged
+// revision, the owners may load versions that are no longer current. It may be empty.
 func (s *Service) MaintainAtOwners(
 	ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
 ) error {
@@ -162,8 +161,8 @@ func (s *Service) MaintainAtOwners(
 	})
 }
 
-// askOwner sends a request to load or locate some chunks to the node assigned to cache them, and
-// sets each chunk's Tier and Err.
+// askOwner asks the owner of some chunks to load or locate them, and sets each chunk's Tier and
+// Err.
 func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchRequest, owned []*chunks.Chunk) {
 	resp, err := s.maintainAt(ctx, node, req)
 	results := resp.GetResults()

@@ -10,10 +10,9 @@ import (
 )
 
 // DescribeAtOwner returns the same size and version that clients get for an object that no listing
-// covers, by asking its owner, the node assigned to cache it. If the owner fails, this node looks
-// the key up itself. The version is empty if the key does not exist. invalidations is the count in
-// the namespace's catalog that the description must reflect. DescribeAtOwner performs no
-// authorization.
+// covers, by asking its owner. If the owner fails, this node looks the key up itself. The version
+// is empty if the key does not exist. invalidations is the count in the namespace's catalog that
+// the description must reflect. DescribeAtOwner performs no authorization.
 func (s *Service) DescribeAtOwner(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
 ) (layout.Description, error) {

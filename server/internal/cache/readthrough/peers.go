@@ -104,8 +104,8 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 	return r
 }
 
-// askPreviousOwners tries to read chunks from the nodes that cached them before this node joined.
-// It calls finish for the chunks that it gets, and returns the others.
+// askPreviousOwners tries to read chunks from their previous owners. It calls finish for the chunks
+// that it gets, and returns the others.
 func (st *store) askPreviousOwners(ctx context.Context, wanted []*chunk, finish finishFunc) (missing []*chunk) {
 	if !st.hasPreviousOwners || len(wanted) == 0 || !st.previousOwners.allow() {
 		return wanted
@@ -164,15 +164,14 @@ func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDes
 	})
 }
 
-// loadAsRelay is the loadFunc for chunks for which this node is the relay, the node that forwards
-// them to other hosts. It gets them directly from the nodes assigned to cache them.
+// loadAsRelay is the loadFunc for chunks for which this node is the relay. It gets them directly
+// from their owners.
 func (st *store) loadAsRelay(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st.loadLocalCopies(ctx, &st.relayFlights, st.cluster.FromOwners, wanted, d, done)
 }
 
-// loadThroughRelays is the loadFunc for chunks for which another node is the relay, the node that
-// forwards them to other hosts. It asks the relay first, and gets whatever the relay does not
-// supply from the nodes assigned to cache the chunks.
+// loadThroughRelays is the loadFunc for chunks for which another node is the relay. It asks the
+// relay first, and gets whatever the relay does not supply from the owners.
 func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	fromPeers := func(ctx context.Context, read chunks.Read) {
 		st.cluster.FromRelays(ctx, read)
@@ -195,8 +194,8 @@ func (st *store) loadLocalCopies(
 			return
 		}
 		r := st.newPeerRead(wanted, func(c *chunk, b blocks, err error) {
-			// Put the chunk in this node's memory cache before waking the waiting requests, so that
-			// they can answer with its address there instead of each needing a temporary buffer.
+			// Put the chunk in this node's arena before waking the waiting requests, so that they
+			// can answer with its address there instead of each needing a slot.
 			st.keepLocalCopy(c, b)
 			finish(c, b, err)
 		})
@@ -217,9 +216,9 @@ func (st *store) loadLocalCopies(
 	l.load(ctx, st, wanted, residentDestination{d}, done)
 }
 
-// keepLocalCopy offers a chunk that was fetched for this host's clients to the arena, the memory
-// cache. If the arena has no memory to spare, it rejects the chunk or soon replaces it, so the
-// overflow cache on the heap gets the chunk too.
+// keepLocalCopy offers a chunk that was fetched for this host's clients to the arena. If the arena
+// has no memory to spare, it rejects the chunk or soon replaces it, so the overflow cache on the
+// heap gets the chunk too.
 func (st *store) keepLocalCopy(c *chunk, b blocks) {
 	resident := st.admitLocalCopy(c, b)
 	if !resident || !st.memory.HasSpareMemory() {
@@ -227,8 +226,8 @@ func (st *store) keepLocalCopy(c *chunk, b blocks) {
 	}
 }
 
-// admitLocalCopy offers a chunk that is kept only for this host's clients to the memory cache, and
-// reports whether the chunk is now there.
+// admitLocalCopy offers a chunk that is kept only for this host's clients to the arena, and reports
+// whether the chunk is now there.
 func (st *store) admitLocalCopy(c *chunk, b blocks) (resident bool) {
 	return st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
 }
@@ -284,9 +283,8 @@ func (r *hostReads) expects(c *chunk) bool {
 const overflowTTL = 30 * time.Second
 
 // An overflowCache keeps on the heap the latest chunks that a node has fetched for its own host,
-// and evicts the oldest first. It lets the clients on a host share transfers even if the memory
-// cache is full of chunks that are assigned to the node, as long as they read each chunk at about
-// the same time.
+// and evicts the oldest first. It lets the clients on a host share transfers even if the arena is
+// full of chunks that the node owns, as long as they read each chunk at about the same time.
 type overflowCache struct {
 	limit int // in bytes
 

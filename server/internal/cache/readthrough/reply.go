@@ -25,9 +25,8 @@ const (
 	peerHoldTime = 30 * time.Second
 )
 
-// slotQuotas limits the total size of the slots (buffers that clients read directly) that are kept
-// for each access token, so that one tenant cannot take them all. Callers without a token have no
-// limit.
+// slotQuotas limits the total size of the slots that are kept for each access token, so that one
+// tenant cannot take them all. Callers without a token have no limit.
 type slotQuotas struct {
 	limit int // in bytes
 
@@ -56,8 +55,8 @@ func (s *slotQuotas) add(token string, bytes int) {
 	}
 }
 
-// heldSlots keeps the slots (temporary buffers of chunks) whose addresses were sent on one Fetch
-// stream from being reused, until the client has read them or a timer expires.
+// heldSlots keeps the slots whose addresses were sent on one Fetch stream from being reused, until
+// the client has read them or a timer expires.
 type heldSlots struct {
 	quotas *slotQuotas
 	token  string
@@ -137,8 +136,8 @@ func (r *reply) newSlot(size int) *buffer {
 // receiving them over gRPC.
 func (r *reply) mayStage() bool { return r.oneSided && !r.held.quotas.exceeded(r.held.token) }
 
-// deliverObject answers with the address of the chunk's entry in the memory cache (an arena
-// object). Such an entry has a header with which the client verifies it.
+// deliverObject answers with the chunk's address in the arena. The chunk has a header there, with
+// which the client verifies it.
 func (*reply) deliverObject(c *chunk, at layout.Place) {
 	c.result.Delivery = kvdv1.FetchResponse_DELIVERY_OBJECT
 	c.result.Region = at.Region
@@ -152,9 +151,8 @@ func (*reply) deliverAddress(c *chunk, at layout.Place) {
 	c.result.Offset = at.Offset
 }
 
-// deliverSlot answers with the address of blocks that are in a slot, a temporary buffer that the
-// client reads directly. The client verifies them, so the caller need not. deliverSlot takes over
-// the caller's reference to the slot.
+// deliverSlot answers with the address of blocks that are in a slot. The client verifies them, so
+// the caller need not. deliverSlot takes over the caller's reference to the slot.
 func (r *reply) deliverSlot(c *chunk, b blocks) {
 	// The whole buffer stays allocated while the client reads any part of it. The client's quota is
 	// therefore charged for all of b, not only for the requested range.

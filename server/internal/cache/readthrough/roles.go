@@ -37,9 +37,9 @@ type backingStore interface {
 	locate(c *chunk) kvdv1.Tier
 	// readLocal sets the results of the chunks that are in this node's memory or on its drives.
 	readLocal(ctx context.Context, chunks []*chunk, r *reply)
-	// loadAsOwner is the [loadFunc] of the node that is assigned to cache the chunks. It gets them
-	// from the origin or, for data that a client wrote, from the nodes that store it. Chunks of an
-	// origin may also come from the nodes that cached them before this node joined.
+	// loadAsOwner is the [loadFunc] of the chunks' owner. It gets them from the origin or, for
+	// write-back chunks, from their holders. Chunks of an origin may also come from their previous
+	// owners.
 	loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 }
 
@@ -61,8 +61,8 @@ type fetch struct {
 	release func()
 }
 
-// serveAsOwner completes a fetch by loading its misses from the origin or, for data that a client
-// wrote, from the nodes that store it.
+// serveAsOwner completes a fetch by loading its misses from the origin or, for write-back chunks,
+// from their holders.
 func serveAsOwner(f *fetch) error {
 	d := f.dest
 	misses := f.misses()
@@ -116,8 +116,8 @@ func serveAsRelay(f *fetch) error {
 }
 
 // serveStored completes a fetch with only the chunks that this node already has, and declines the
-// rest. Such requests come from a node that is now assigned chunks that this node used to cache, or
-// from one that wants client-written data that is stored on this node's drives.
+// rest. Such requests come from a node that now owns chunks that this node used to cache, or from
+// one that wants write-back chunks of which this node is a holder.
 func serveStored(f *fetch) error {
 	for _, c := range f.misses() {
 		c.decline()

@@ -64,7 +64,7 @@ type Config struct {
 	// ReadRequests is the number of runs of chunks that the node can read from one origin at a time.
 	ReadRequests int
 	// OverflowBytes limits the chunks that are kept on the heap for this host's clients when the
-	// memory cache is full.
+	// arena is full.
 	OverflowBytes uint64
 	// FollowsOrigins lets a client make the node ask the origin about a key even though the
 	// object's size and version are cached.
@@ -154,9 +154,8 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	return st, nil
 }
 
-// Open opens a cache namespace's chunk store ahead of the first request, so that the node's memory
-// manager (the arena) counts the namespace as in use until it is dropped. It ignores errors, which
-// requests will report.
+// Open opens a cache namespace's chunk store ahead of the first request, so that the arena counts
+// the namespace as in use until it is dropped. It ignores errors, which requests will report.
 func (s *Service) Open(ns *kvdv1.NamespaceInfo) { _, _ = s.store(ns) }
 
 // Table returns the location of the hash index in which clients look up a namespace's chunks in
@@ -220,8 +219,8 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 		}
 	}
 	for _, st := range s.closeDropped(namespaces) {
-		// This call may have to grow the memory cache, which is slow. It therefore runs without
-		// s.mu, which every request needs.
+		// This call may have to grow the arena, which is slow. It therefore runs without s.mu,
+		// which every request needs.
 		st.cacheExpiredPrefetches()
 	}
 }

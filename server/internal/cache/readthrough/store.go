@@ -134,7 +134,7 @@ func (st *store) readLocal(ctx context.Context, chunks []*chunk, r *reply) {
 	parallel(reads, maxDiskReads, func(read func()) { read() })
 }
 
-// readMemory delivers a chunk from the memory cache, and reports whether the chunk was there.
+// readMemory delivers a chunk from the arena, and reports whether the chunk was there.
 func (st *store) readMemory(c *chunk, r *reply) bool {
 	switch {
 	case !r.oneSided:
@@ -163,7 +163,7 @@ func (st *store) readMemory(c *chunk, r *reply) bool {
 }
 
 // copyFromMemory fills dst with a chunk's bytes at offset off. It returns false if the chunk is not
-// in the memory cache or is damaged.
+// in the arena or is damaged.
 func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
 	found, err := st.memory.ReadAt(c.key[:], c.size, dst, off)
 	if err != nil {
@@ -175,17 +175,15 @@ func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
 	return found
 }
 
-// A stagedRead is a chunk that is to be read from the disk tier into a slot, a temporary buffer
-// that the client reads directly.
+// A stagedRead is a chunk that is to be read from the disk tier into a slot.
 type stagedRead struct {
 	chunk *chunk
 	key   diskcache.Key
 	slot  *buffer
 }
 
-// stage reads chunks from the disk tier into their slots, the temporary buffers that the client
-// reads directly, and answers with the slots' addresses. It leaves verification to the client. It
-// takes over the references to the slots.
+// stage reads chunks from the disk tier into their slots and answers with the slots' addresses. It
+// leaves verification to the client. It takes over the references to the slots.
 func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
 	reads := make([]diskcache.Read, len(staged))
 	for i, s := range staged {
@@ -220,8 +218,8 @@ func (st *store) readInline(ctx context.Context, c *chunk, r *reply) {
 	}
 }
 
-// promote reads a whole chunk from the disk tier and offers it to the memory cache. It must verify
-// the chunk first, or that cache would give damaged bytes a valid checksum.
+// promote reads a whole chunk from the disk tier and offers it to the arena. It must verify the
+// chunk first, or the arena would give damaged bytes a valid checksum.
 func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 	buf := newHeapBuffer(c.size)
 	if !st.disk.ReadAt(ctx, st.diskKey(c), buf.data, 0) {

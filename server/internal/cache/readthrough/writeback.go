@@ -18,8 +18,8 @@ type Pieces interface {
 	// Copy gives access to a written chunk on this node's own drives. The node may not have the
 	// chunk; see Copy.Exists.
 	Copy(namespace uint32, c *chunks.Chunk) Copy
-	// FromHolders reads chunks that clients wrote from the nodes that store them. Afterwards, each
-	// chunk has been passed to Read.Use or has a status error.
+	// FromHolders reads write-back chunks from their holders. Afterwards, each chunk has been
+	// passed to Read.Use or has a status error.
 	FromHolders(context.Context, chunks.Read)
 }
 
@@ -62,9 +62,9 @@ type writeBackChunks struct {
 
 func (c *chunk) written() bool { return c.upload.InPieces() }
 
-// identify sets the size and cache key of a chunk that a client wrote, and returns false if the
-// request is invalid. It need not check the size and index against the value, because wrong ones
-// match no stored chunk.
+// identify sets the size and cache key of a write-back chunk, and returns false if the request is
+// invalid. It need not check the size and index against the value, because wrong ones match no
+// stored chunk.
 func (w writeBackChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) != len(c.upload) || wanted.GetSize() <= 0 || wanted.GetSize() > layout.ChunkSize {
 		return false
@@ -100,15 +100,15 @@ func (w writeBackChunks) readLocal(ctx context.Context, wanted []*chunk, r *repl
 	parallel(onDisk, maxDiskReads, func(c *chunk) { w.readCopy(ctx, c, r) })
 }
 
-// readCopy sets the result of a chunk that a client wrote, if this node stores it on its drives.
+// readCopy sets the result of a write-back chunk, if this node stores it on its drives.
 func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	if c.copyTried {
 		return
 	}
 	c.copyTried = true
-	// Limit the wait for this node's drive, because the chunk can be fetched from another node that
-	// stores it. There is no limit if the request comes from a node that wants only what is stored
-	// locally, because that node chooses for itself when to try elsewhere.
+	// Limit the wait for this node's drive, because the chunk can be fetched from another holder.
+	// There is no limit if the request comes from a node that wants only what is stored locally,
+	// because that node chooses for itself when to try elsewhere.
 	if !r.cachedOnly || !r.peer {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, chunks.OwnCopyTimeout)
@@ -133,15 +133,15 @@ func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	if !found {
 		buf.release()
 		// The read failed, but this node may still store the chunk. Answer with a retryable error
-		// instead of "not present". If every node that stores the chunk answered "not present", the
-		// requester would conclude that the value is lost.
+		// instead of "not present". If every holder answered "not present", the requester would
+		// conclude that the value is lost.
 		if err != nil && r.cachedOnly {
 			c.fail(rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "%v", err))
 		}
 		return
 	}
 	b := blocks{buf: buf, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums}
-	// A chunk is added to the memory cache on its second read, and MarkRead records the first. A
+	// A chunk is added to the arena on its second read, and MarkRead records the first. A
 	// sequential reader asks for a chunk in several ranges, so only the range that reaches the
 	// chunk's end counts as a read. Otherwise a single pass would look like repeated reads.
 	reachesEnd := c.skip+c.length == c.size
@@ -154,8 +154,8 @@ func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	r.deliver(c, b)
 }
 
-// loadAsOwner implements backingStore. It reads the chunks from the nodes that store them, and
-// caches them in spare memory.
+// loadAsOwner implements backingStore. It reads the chunks from their holders, and caches them in
+// spare memory.
 func (w writeBackChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st := w.store
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {

@@ -158,9 +158,9 @@ func (b *batch) add(c *chunk) {
 	b.keyBytes += len(c.object.Key) + len(c.object.Version)
 }
 
-// sendToOwners sends a request for every chunk of the listed objects to the node assigned to cache
-// it, in key order and in batches within the limits. It passes the finished batches to done,
-// concurrently, and stops if that fails.
+// sendToOwners sends a request for every chunk of the listed objects to its owner, in key order and
+// in batches within the limits. It passes the finished batches to done, concurrently, and stops if
+// that fails.
 func (d *dispatcher) sendToOwners(
 	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, limits batchLimits,
 	done func(context.Context, []*chunk) error,

@@ -23,8 +23,8 @@ func originUnavailable(c *chunk) bool {
 	return rpcerr.ReasonOf(c.Err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
 }
 
-// send asks the nodes that are assigned to cache the given chunks either to load them or to report
-// whether they are cached, depending on mode. It stores each result in its chunk.
+// send asks the owners of the given chunks either to load them or to report whether they are
+// cached, depending on mode. It stores each result in its chunk.
 //
 // send retries the chunks that fail because the origin is unavailable. While the origin serves
 // other chunks of the job, send stops after maxRounds and leaves the errors in the chunks. While
