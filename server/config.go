@@ -111,16 +111,14 @@ type Config struct {
 	// ReplaceAfter is how long a node may be unreachable before its replicas are recreated on other
 	// nodes. The default is 10 minutes.
 	ReplaceAfter time.Duration
-	// DisableBalancing stops this node, while it leads the Raft group of cluster metadata, from
-	// moving replicas and leaders to even out load. Repairs, drains and Rebalance requests still
-	// take effect.
+	// DisableBalancing stops this node, while it leads the meta group, from moving replicas and
+	// leaders to even out load. Repairs, drains and Rebalance requests still take effect.
 	DisableBalancing bool
 
 	// Memory sizes the node's caches and queues. If it is zero, each has an independent default.
 	// Limiting the Go heap is left to the program that embeds the node; see Node.ShedLoad.
 	Memory MemoryBudget
-	// ArenaBytes limits the node's arena, the memory that clients read directly. The default is
-	// Memory.Arena, or else 1 GiB.
+	// ArenaBytes limits the size of the arena. The default is Memory.Arena, or else 1 GiB.
 	ArenaBytes uint64
 	// ArenaLimit, if set, returns a further limit on the arena, which may change while the node runs. See
 	// arena.Config.Limit.
@@ -130,7 +128,7 @@ type Config struct {
 	Prefault bool
 	// MaxRegionBytes limits the size of one memory region. The default is 64 MiB.
 	MaxRegionBytes uint64
-	// HugePages requests huge pages for the memory that clients read directly.
+	// HugePages requests huge pages for the arena.
 	HugePages bool
 	// MemoryReuseDelay is how long freed memory stays unused, so that clients' direct reads of it
 	// can finish. The default is 10 seconds.
@@ -157,8 +155,7 @@ type Config struct {
 	// disk before the write is acknowledged: 2, which is the default, or 3. A smaller cluster keeps
 	// a copy on each node.
 	Copies int
-	// PieceChunks limits the number of chunks in a piece, the unit in which nodes store the large
-	// values of writable cache namespaces. The default is the maximum, 64.
+	// PieceChunks limits the number of chunks in a piece. The default is the maximum, 64.
 	PieceChunks int
 	// FlushTimeout is how long [Node.Flush] waits for uploads that make no progress, and for
 	// connected clients that do not write. The default is 30 seconds.

@@ -44,8 +44,8 @@ type CoreConfig struct {
 	SendHeartbeat func(to raft.NodeID, hb raft.NodeHeartbeat)
 	// Dial connects to another node's services, for snapshots and replica moves.
 	Dial func(to raft.NodeID) (grpc.ClientConnInterface, error)
-	// OnStore is called between the node's individual writes to the memory that clients read
-	// directly, so that the simulator can run a read in the middle of an update; see arena.Config.
+	// OnStore is called between the node's individual writes to the arena, so that the simulator
+	// can run a read in the middle of an update; see arena.Config.
 	OnStore func(inRecord bool)
 	// BeforeProposal is called before each Raft proposal and may delay it; see lifecycle.State.
 	BeforeProposal func(ctx context.Context, cmd proto.Message)
@@ -175,23 +175,21 @@ func (c *Core) Expire(ctx context.Context) { c.n.store.KV.Expire(ctx) }
 // Sweep deletes unused chunks from the shards that this node leads. Calls must not overlap.
 func (c *Core) Sweep(ctx context.Context) error { return c.n.store.Sweeper.Sweep(ctx) }
 
-// RepairPieces checks once that each piece (a part of a large written value) has enough intact
-// copies, and restores missing ones, in the shards that this node leads. Calls must not overlap.
+// RepairPieces checks once that each piece has enough intact copies, and restores missing ones, in
+// the shards that this node leads. Calls must not overlap.
 func (c *Core) RepairPieces(ctx context.Context) error { return c.n.checkpoint.Manager.Repair(ctx) }
 
-// SweepCopies deletes the node's copies of pieces (parts of large written values) that the cluster
-// no longer records. Calls must not overlap.
+// SweepCopies deletes the node's copies of pieces that the cluster no longer records. Calls must
+// not overlap.
 func (c *Core) SweepCopies(ctx context.Context) error { return c.n.checkpoint.Holder.Sweep(ctx) }
 
-// ScrubCopies verifies the node's copies of pieces (parts of large written values). RepairPieces
-// then replaces the damaged ones.
+// ScrubCopies verifies the node's copies of pieces. RepairPieces then replaces the damaged ones.
 func (c *Core) ScrubCopies(ctx context.Context) error {
 	_, err := c.n.drives.Scrub(ctx)
 	return err
 }
 
-// Pieces returns the records of all pieces (parts of large written values) in the local replica of
-// a shard, which must exist.
+// Pieces returns the records of all pieces in the local replica of a shard, which must exist.
 func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 	err = c.n.store.Replicas.Get(shard).ScanPieces(func(p *kvdv1.Piece) bool {
 		pieces = append(pieces, p)
@@ -207,15 +205,15 @@ func (c *Core) Upload(context.Context) error {
 	return nil
 }
 
-// Place proposes changes of a shard's replica placement to the Raft group of cluster metadata,
-// which this node must lead.
+// Place proposes changes of a shard's replica placement to the meta group, which this node must
+// lead.
 func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 	cmd := &kvdv1.Command{LeaderUnixMs: c.n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}}
 	_, _, err := proposal.Submit(ctx, c.n.life, 0, c.n.store.Host.Group(0), cmd)
 	return err
 }
 
-// Join proposes a new member to the Raft group of cluster metadata, which this node must lead.
+// Join proposes a new member to the meta group, which this node must lead.
 func (c *Core) Join(ctx context.Context, r *kvdv1.NodeRecord) error {
 	_, err := c.n.cluster.Meta.ProposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: r}})
 	return err
@@ -259,7 +257,7 @@ func (c *Core) StoredKeys(shard uint32) (uint64, error) {
 	return stored.Keys, err
 }
 
-// Evictions returns the number of values evicted from the memory that clients read directly.
+// Evictions returns the number of values evicted from the arena.
 func (c *Core) Evictions() uint64 { return c.n.store.Arena.Stats().Evictions }
 
 // Fatal returns a channel that delivers an unrecoverable error.

@@ -11,6 +11,9 @@
 //   - checkpoint: large writes, from the drives of nodes to the bucket.
 //   - grpcapi: the gRPC server, and the access rule of each method.
 //
+// The arena is the memory that clients read directly. A piece is up to 64 consecutive chunks of a
+// large write, and a copy is one node's file of a piece.
+//
 // components.go connects the groups, and node.go has the order of startup and shutdown. See
 // DESIGN.md for how they work together.
 //

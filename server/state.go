@@ -45,7 +45,7 @@ func (n *Node) checkStateSetting() error {
 }
 
 // loadState starts the task that manages the cluster's state in the bucket whenever this node leads
-// the Raft group of cluster metadata. It then waits until a new cluster has loaded that state.
+// the meta group. It then waits until a new cluster has loaded that state.
 func (n *Node) loadState(ctx context.Context) error {
 	// A server that has just joined has only now received the cluster's metadata.
 	if err := n.checkStateSetting(); err != nil {

@@ -2,6 +2,8 @@
 // while the process that serves it is replaced. docs/reference/semantics.md states the behavior that
 // programs see.
 //
+// A mount shows either the current files or a revision, which is a fixed version of a dataset.
+//
 // The mount consists of three packages, each of which imports only those after it:
 //
 //   - This package mounts the file system on a [Point], supervises the serving process, and

@@ -48,9 +48,8 @@ type Config struct {
 
 	// Source names the mount in the mount table.
 	Source string
-	// Snapshot adds the ID of the Client's revision (its fixed dataset version) to the mount's
-	// entry in the mount table, so that a later mount on the same directory can keep that revision.
-	// See [Point.Snapshot].
+	// Snapshot adds the ID of the Client's revision to the mount's entry in the mount table, so
+	// that a later mount on the same directory can keep that revision. See [Point.Snapshot].
 	Snapshot bool
 	// Name is the job name under which the status page shows the programs that read from the mount.
 	Name string

@@ -81,9 +81,9 @@ func (p Point) checkEmpty(dir *os.File) error {
 	return nil
 }
 
-// Snapshot returns the ID of the revision (fixed dataset version) that a stopped or crashed mount
-// on p was showing, if that mount was a snapshot of source. Otherwise it returns "". The ID is kept
-// in the mount table, so it is remembered exactly until the user unmounts.
+// Snapshot returns the ID of the revision that a stopped or crashed mount on p was showing, if that
+// mount was a snapshot of source. Otherwise it returns "". The ID is kept in the mount table, so it
+// is remembered exactly until the user unmounts.
 func (p Point) Snapshot(source string) string {
 	revision, ok := strings.CutPrefix(p.stopped, tableSource(source)+"@")
 	if !ok {

@@ -104,8 +104,8 @@ func (s *Session) send(r message, rights []byte) {
 // Resumed reports whether an earlier process has served the mount.
 func (s *Session) Resumed() bool { return s.resumed }
 
-// Revision returns the ID of the revision (fixed dataset version) that the mount has shown since it
-// was created, or "" if the mount is new or does not show a fixed revision.
+// Revision returns the ID of the revision that the mount has shown since it was created, or "" if
+// the mount is new or does not show a revision.
 func (s *Session) Revision() string { return unix.ByteSliceToString(s.state.revision[:]) }
 
 // Timeline returns the timeline of the mount's first client, or "" if the mount is new. A later

@@ -105,9 +105,9 @@ func New(cfg Config) *Cluster {
 // IsCacheNode reports whether this node is a cache node, which takes part in no Raft group.
 func (c *Cluster) IsCacheNode() bool { return c.cfg.Membership.Role == kvdv1.Role_ROLE_CACHE }
 
-// OpenMetadata creates this node's in-memory view of the meta group, the Raft group that stores the
-// cluster's metadata. A cache node fills the view by polling the servers. On a server, the caller
-// must apply the meta group's log to MetaState. The node must have an identity.
+// OpenMetadata creates this node's in-memory view of the meta group. A cache node fills the view by
+// polling the servers. On a server, the caller must apply the meta group's log to MetaState. The
+// node must have an identity.
 func (c *Cluster) OpenMetadata(memory *arena.Arena) {
 	c.PlacementChanged = syncutil.NewSignal()
 	c.Namespaces = meta.NewNamespaces(memory)
@@ -219,8 +219,7 @@ func (c *Cluster) Start() {
 	}
 }
 
-// MetaLeader returns the leader of the Raft group that stores the cluster's metadata, as far as
-// this node knows, or 0.
+// MetaLeader returns the leader of the meta group, as far as this node knows, or 0.
 func (c *Cluster) MetaLeader() raft.NodeID { return c.Meta.Group.Status().Leader }
 
 // TransferMetaLeader transfers the leadership of the meta group from this node to another voter.

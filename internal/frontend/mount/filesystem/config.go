@@ -11,8 +11,8 @@ import (
 
 // Config configures an [FS]. All fields are required unless they say otherwise.
 type Config struct {
-	// Client selects the namespace. If Client is a view of a revision (a fixed version of the
-	// dataset), the files never change, and the kernel may cache them indefinitely.
+	// Client selects the namespace. If Client is a view of a revision, the files never change, and
+	// the kernel may cache them indefinitely.
 	Client *client.Client
 	// Prefix selects the keys to show. It is empty or ends in a slash.
 	Prefix string

@@ -2,6 +2,8 @@
 // public API. An [FS] answers the requests that package fuseconn delivers. docs/reference/semantics.md
 // states the behavior that programs see.
 //
+// A revision is a fixed version of a dataset. A log is a file that is open for appending.
+//
 // # Structure
 //
 // From the cluster to the kernel, the parts are:

@@ -88,8 +88,8 @@ type file struct {
 	// base reads the committed contents of the file. It is nil for a new file, and until the
 	// contents are needed.
 	base *client.Reader
-	// The uncommitted changes are in appendBuf if they are only appends to a log (a file opened
-	// with O_APPEND), and otherwise in writeBuf. At most one of the two is set.
+	// The uncommitted changes are in appendBuf if they are only appends to a log, and otherwise in
+	// writeBuf. At most one of the two is set.
 	writeBuf  *writeBuffer
 	appendBuf *appendBuffer
 	// reservation keeps other hosts from creating the file with O_EXCL too. It is set from such an open
@@ -158,10 +158,10 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 	return true
 }
 
-// loadLocked opens f.base, the Reader of the committed contents, unless it is already open or the
-// file has uncommitted changes. It returns errReplaced if the file was replaced or removed in the
-// cluster. As an exception, it accepts a longer version that starts with the contents that were
-// hashed before a restart of the mount. It leaves updating the inode's size to file.follow.
+// loadLocked opens f.base unless it is already open or the file has uncommitted changes. It returns
+// errReplaced if the file was replaced or removed in the cluster. As an exception, it accepts a
+// longer version that starts with the contents that were hashed before a restart of the mount. It
+// leaves updating the inode's size to file.follow.
 func (f *file) loadLocked() error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err
@@ -515,8 +515,7 @@ type fileTable struct {
 	mu   sync.Mutex
 	open map[*inode]*countedFile
 	// recent is a ring of references that keep recently read files open. It serves reads that have
-	// no handle, as on a mount of a fixed dataset version, where the kernel does not report open
-	// and close.
+	// no handle, as on a mount of a revision, where the kernel does not report open and close.
 	recent [1024]*file
 	oldest int // the index of the element of recent that is replaced next
 }

@@ -64,9 +64,8 @@ func (f *file) growLocked(r *client.Reader) (bool, error) {
 	f.mu.RLock()
 	base := f.base
 	// To decide whether the file has grown, compare r's size with the inode's, which is the size
-	// that the kernel knows. f.base, the Reader of the committed contents, is not a safe reference:
-	// after a restart of the mount, it may already include other hosts' appends, and the kernel
-	// would then never be told about them.
+	// that the kernel knows. f.base is not a safe reference: after a restart of the mount, it may
+	// already include other hosts' appends, and the kernel would then never be told about them.
 	size := f.inodes.copyOf(f.node).size
 	var ok bool
 	var err error

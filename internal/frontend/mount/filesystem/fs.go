@@ -24,9 +24,8 @@ const (
 	defaultFileMode = 0o644
 	// forever is the cache timeout for names and attributes that cannot change.
 	forever = 365 * 24 * time.Hour
-	// revisionUseInterval is how often a mount of a revision (a fixed version of the dataset) tells
-	// the cluster that the revision is in use. It is well below the hours after which the cluster
-	// may delete an unused revision.
+	// revisionUseInterval is how often a mount of a revision tells the cluster that the revision is
+	// in use. It is well below the hours after which the cluster may delete an unused revision.
 	revisionUseInterval = 10 * time.Minute
 	// largeDirEntries is the size from which a directory is not listed to look up one name.
 	largeDirEntries = 4096
@@ -42,7 +41,7 @@ type FS struct {
 	*fileEnv
 
 	cfg        Config
-	immutable  bool   // the mount shows a fixed version of the dataset
+	immutable  bool   // the mount shows a revision
 	baseID     uint64 // inodes with lower IDs predate the mount's latest restart
 	kernel     Kernel
 	logLimiter *rate.Limiter

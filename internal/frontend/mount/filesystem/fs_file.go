@@ -26,8 +26,8 @@ var errLookUpAgain = fmt.Errorf("%w: the name refers to another file now", sysca
 
 func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	if fs.immutable {
-		// The files of a fixed dataset version never change. After ENOSYS, the kernel opens all
-		// files without asking the mount, and sends reads without a handle.
+		// The files of a revision never change. After ENOSYS, the kernel opens all files without
+		// asking the mount, and sends reads without a handle.
 		return fuse.ENOSYS
 	}
 	if wantsWrite(in.Flags) {
@@ -87,10 +87,9 @@ func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	// Keep the page cache across opens. The mount invalidates it explicitly when an inode changes.
 	out.OpenFlags = fuse.FOPEN_KEEP_CACHE
 	if h.log {
-		// Use direct I/O for a file that is open for appending. The page cache would split a write
-		// at page boundaries, letting another host's append land in the middle. It would also cache
-		// the bytes at this host's end of file, which is the wrong offset if another host appends
-		// first.
+		// Use direct I/O for a log. The page cache would split a write at page boundaries, letting
+		// another host's append land in the middle. It would also cache the bytes at this host's
+		// end of file, which is the wrong offset if another host appends first.
 		out.OpenFlags |= fuse.FOPEN_DIRECT_IO
 	}
 	if !h.writable {

@@ -242,8 +242,7 @@ func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 
 // commitBeforeUnlock is called before a lock of mode held on n is released or downgraded. For an
 // exclusive lock, it commits what the lock's next owner expects to see: the locked file and all
-// files that are open for appending. It does not commit other open files, because they may be half
-// written.
+// logs. It does not commit other open files, because they may be half written.
 func (fs *FS) commitBeforeUnlock(n *inode, held frontend.LockMode) error {
 	if held != frontend.Exclusive || !sharesLocks(fs.cfg) {
 		return nil

@@ -38,8 +38,7 @@ func (fs *FS) Symlink(
 }
 
 // Readlink fetches the current target of a symbolic link, so that opening a file through a link is
-// as up to date as opening it by name. The kernel caches targets only on a mount of a fixed dataset
-// version.
+// as up to date as opening it by name. The kernel caches targets only on a mount of a revision.
 func (fs *FS) Readlink(_ <-chan struct{}, in *fuse.InHeader) ([]byte, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
 	target, err := fs.tree.readSymlink(fs.inodes.key(n))

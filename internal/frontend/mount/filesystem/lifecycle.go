@@ -14,8 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// commitTimeout bounds the wait for committing the files that are open for appending when the mount
-// stops or restarts.
+// commitTimeout bounds the wait for committing the logs when the mount stops or restarts.
 const commitTimeout = 10 * time.Second
 
 // digestTimeout bounds the time that FS.SaveDigests spends hashing open files before a planned
@@ -23,7 +22,7 @@ const commitTimeout = 10 * time.Second
 const digestTimeout = 5 * time.Second
 
 // maxDigested is the size in bytes of the largest open file that FS.SaveDigests hashes before a
-// planned restart of the mount. Files that are open for appending are exempt from the limit.
+// planned restart of the mount. Logs are exempt from the limit.
 const maxDigested = 64 << 20
 
 // CheckRead lists the root directory once. A new mount calls it to report a problem that programs
@@ -99,8 +98,8 @@ func (fs *FS) CommitLogs() error {
 // hash lets that process verify that the old bytes are unchanged and keep serving the open file.
 // Without a hash, programs that have such a file open get ESTALE.
 //
-// SaveDigests first hashes the files that this mount has open for appending, and then the other
-// open files of up to maxDigested bytes. It returns after digestTimeout at the latest.
+// SaveDigests first hashes this mount's logs, and then the other open files of up to maxDigested
+// bytes. It returns after digestTimeout at the latest.
 func (fs *FS) SaveDigests() {
 	if !fs.isWritten(fs.inodes.get(fuse.FUSE_ROOT_ID)) {
 		return
@@ -151,14 +150,14 @@ func (fs *FS) DirtyKeys() (keys []string) {
 	return keys
 }
 
-// keepRevision lists the mounted revision (a fixed version of the dataset) periodically until ctx
-// is done. The cluster deletes a revision that has no tag and appears unused, and it cannot see the
-// reads that the kernel answers from its cache.
+// keepRevision lists the mounted revision periodically until ctx is done. The cluster deletes a
+// revision that has no tag and appears unused, and it cannot see the reads that the kernel answers
+// from its cache.
 func (fs *FS) keepRevision(ctx context.Context) {
 	for syncutil.Sleep(ctx, revisionUseInterval) {
-		// The listing only tells the cluster that the mounted dataset version is still in use. An
-		// error is ignored, because the next attempt comes hours before the cluster could delete
-		// that version.
+		// The listing only tells the cluster that the mounted revision is still in use. An error is
+		// ignored, because the next attempt comes hours before the cluster could delete that
+		// revision.
 		_, _ = fs.tree.list(fs.cfg.Prefix, "", 1)
 	}
 }

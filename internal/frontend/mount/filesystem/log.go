@@ -15,11 +15,10 @@ import (
 
 // Logs
 //
-// A log is a file that is open for appending. Logs need other rules than the files that are
-// committed at close. A job keeps its log open for days, and people want to read it meanwhile and
-// after a crash. Several hosts may append to one log, and none may overwrite the lines of another.
-// Readers such as tail -f expect their open file to grow, although each version of a file normally
-// has an inode of its own.
+// Logs need other rules than the files that are committed at close. A job keeps its log open for
+// days, and people want to read it meanwhile and after a crash. Several hosts may append to one
+// log, and none may overwrite the lines of another. Readers such as tail -f expect their open file
+// to grow, although each version of a file normally has an inode of its own.
 //
 // One version extends another if it starts with all the bytes of that other version. Committing
 // appended bytes only ever extends the key's value, and an open inode may switch to a version that
@@ -76,10 +75,9 @@ const (
 	// logInterval is how long the bytes appended to a file normally stay in memory before they are
 	// committed.
 	logInterval = 2 * time.Second
-	// maxLogInterval is the longest interval between the periodic commits of a file that is open
-	// for appending. The interval grows from logInterval when commits are slow, because appends
-	// block during a commit. Commits can be slow if the mount waits for the bucket, since each one
-	// then uploads the whole file.
+	// maxLogInterval is the longest interval between the periodic commits of a log. The interval
+	// grows from logInterval when commits are slow, because appends block during a commit. Commits
+	// can be slow if the mount waits for the bucket, since each one then uploads the whole file.
 	maxLogInterval = 30 * time.Second
 	// maxAppendBuffer is the number of uncommitted appended bytes at which an open file is
 	// committed immediately.
@@ -89,9 +87,9 @@ const (
 	maxAppendDelay = 100 * time.Millisecond
 )
 
-// An appendBuffer holds the bytes that were appended to a log (a file opened with O_APPEND) since
-// its last commit. Their offset in the file is unknown until they are committed, because another
-// host may append first. A read therefore commits the buffer instead of reading from it.
+// An appendBuffer holds the bytes that were appended to a log since its last commit. Their offset
+// in the file is unknown until they are committed, because another host may append first. A read
+// therefore commits the buffer instead of reading from it.
 type appendBuffer struct {
 	data       []byte
 	lockLosses uint64 // how often the mount had lost its file locks when the buffer was created
@@ -189,9 +187,8 @@ func (f *file) commitAppends() error {
 	return err
 }
 
-// commitLog commits the changes to a log, a file that is open for appending. It does nothing if the
-// file has a write buffer and is also open for writing without O_APPEND, because that writer's
-// changes may be incomplete.
+// commitLog commits the changes to a log. It does nothing if the file has a write buffer and is
+// also open for writing without O_APPEND, because that writer's changes may be incomplete.
 func (f *file) commitLog() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()

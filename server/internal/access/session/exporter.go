@@ -36,9 +36,9 @@ type ExporterConfig struct {
 	Logger *slog.Logger
 }
 
-// Exporter lets clients read the arena, the node's memory for values, directly. It keeps an RDMA
-// protection domain for each namespace and transport, containing the control table (the state of
-// the local replicas) as region 0 and the namespace's own memory regions.
+// Exporter lets clients read the arena directly. It keeps an RDMA protection domain for each
+// namespace and transport, containing the control table as region 0 and the namespace's own memory
+// regions.
 type Exporter struct {
 	cfg             ExporterConfig
 	targets         []*target    // in order of preference; immutable after Open
@@ -120,9 +120,8 @@ func (e *Exporter) Open(nodeID uint64) error {
 	return e.checkRDMA(unsupported)
 }
 
-// checkRDMA checks that the memory that clients read can be pinned and, if RDMA is required, that
-// an RDMA transport is open. Its argument holds the errors of the transports that this host does
-// not support.
+// checkRDMA checks that the arena can be pinned and, if RDMA is required, that an RDMA transport is
+// open. Its argument holds the errors of the transports that this host does not support.
 func (e *Exporter) checkRDMA(unsupported []error) error {
 	cfg, hasRDMA := &e.cfg, false
 	for _, t := range e.targets {

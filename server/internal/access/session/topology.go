@@ -18,7 +18,7 @@ type Membership interface {
 	NodeID() uint64
 	Spec() *kvdv1.ClusterSpec
 	// Members returns the cluster's members and the version of that list, which is zero until the
-	// node has heard from the meta group, the Raft group that stores the list.
+	// node has heard from the meta group.
 	Members() (members []*kvdv1.Member, version uint64)
 }
 

@@ -64,9 +64,8 @@ func (c *Controller) measureSilences(previous map[uint64]time.Duration) map[uint
 
 // removeIfDue marks a decommissioning cache node as removed, or deletes the record of a cache node
 // that has been silent for too long. In both cases it first waits until the node's copies of pieces
-// (parts of large write-back values) have been recreated elsewhere, unless the node has been silent
-// for so long that it is presumed dead. The shards function polls the servers, so it is called only
-// when necessary.
+// have been recreated elsewhere, unless the node has been silent for so long that it is presumed
+// dead. The shards function polls the servers, so it is called only when necessary.
 func (c *Controller) removeIfDue(
 	ctx context.Context, node *kvdv1.NodeRecord, silence time.Duration, shards func() *view,
 ) {

@@ -6,6 +6,9 @@
 // stores the node registry and the shard map (see package meta). Every server runs the three loops
 // below, but they act only while it is that leader.
 //
+// Nodes also store copies of pieces, which are the files of large write-back values (see package
+// checkpoint).
+//
 // # The scheduler
 //
 //  1. It asks every server for its replicas, their Raft configurations and its free space

@@ -218,8 +218,8 @@ func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
 	for _, r := range v.nodes {
 		id := r.GetNodeId()
 		mayHaveReplica := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
-		// Ignore the copies of pieces (parts of large write-back values) on a dead node. They can
-		// no longer be read, and waiting for them to move would block the node's removal forever.
+		// Ignore the copies of pieces on a dead node. They can no longer be read, and waiting for
+		// them to move would block the node's removal forever.
 		hasCopies := v.copiesOn(id) > 0 && v.downFor(id) < health.DeadAfter
 		empty := !hasCopies && !slices.ContainsFunc(v.shards, mayHaveReplica)
 		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && empty {

@@ -175,8 +175,8 @@ func (v *view) bytesOn(node uint64) (bytes uint64) {
 	return bytes
 }
 
-// copiesOn returns how many copies of pieces (parts of large write-back values) a node stores. It
-// omits the shards whose leader did not respond, because only a shard's leader reports its pieces.
+// copiesOn returns how many copies of pieces a node stores. It omits the shards whose leader did
+// not respond, because only a shard's leader reports its pieces.
 func (v *view) copiesOn(node uint64) (copies uint64) {
 	for _, s := range v.shards {
 		copies += s.copies[node]
@@ -184,8 +184,8 @@ func (v *view) copiesOn(node uint64) (copies uint64) {
 	return copies
 }
 
-// hasNoCopies reports whether a node is certain to store no copy of any piece (part of a large
-// write-back value). That requires a response from every shard's leader.
+// hasNoCopies reports whether a node is certain to store no copy of any piece. That requires a
+// response from every shard's leader.
 func (v *view) hasNoCopies(node uint64) bool {
 	return !slices.ContainsFunc(v.shards, func(s *shard) bool { return s.leader == 0 || s.copies[node] > 0 })
 }

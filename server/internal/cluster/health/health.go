@@ -34,15 +34,14 @@ const (
 	penalty = 10 * time.Second
 )
 
-// HolderState says how fit a node is to store copies of the parts of large objects that have yet to
-// be uploaded to the bucket. A higher value is worse.
+// HolderState says how fit a node is to store copies of pieces. A higher value is worse.
 type HolderState int
 
 const (
 	// Healthy means that the node has had no recent failure.
 	Healthy HolderState = iota
-	// Penalized means that the node has recently failed to store or confirm a copy of write-back
-	// data. It gets new copies only if no healthy node can take them.
+	// Penalized means that the node has recently failed to store or confirm a copy. It gets new
+	// copies only if no healthy node can take them.
 	Penalized
 	// Departing means that the node is about to stop. It still takes the copies that no other node
 	// can take.
@@ -68,7 +67,7 @@ type Table struct {
 type holder struct {
 	departure HolderState // Healthy, Departing or Stopping, as the node has last said
 	announced time.Time   // when Announce last set departure, on the monotonic clock
-	failedAt  time.Time   // when the node last failed to store or confirm a copy of write-back data
+	failedAt  time.Time   // when the node last failed to store or confirm a copy
 	downSince time.Time   // zero if the node answered the latest poll
 }
 
@@ -164,8 +163,8 @@ func (t *Table) PollFailed(node uint64, now time.Time) {
 	})
 }
 
-// Penalize records that a node has failed to store or confirm a copy of write-back data, so that
-// other nodes are preferred for a while.
+// Penalize records that a node has failed to store or confirm a copy, so that other nodes are
+// preferred for a while.
 func (t *Table) Penalize(node uint64, now time.Time) {
 	t.update(node, func(h *holder) { h.failedAt = now })
 }

@@ -57,9 +57,8 @@ type bootLog struct {
 	save             func() error // writes bootsFile; nil until LoadBoots
 }
 
-// peerProgress is the latest known boot (process start) of a peer, and how far the peer's Raft log
-// has advanced during that boot. The progress is atomic because every batch of Raft messages may
-// raise it.
+// peerProgress is the latest known boot of a peer, and how far the peer's Raft log has advanced
+// during that boot. The progress is atomic because every batch of Raft messages may raise it.
 type peerProgress struct {
 	count, id uint64
 	progress  atomic.Uint64
@@ -141,8 +140,8 @@ func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.PeerProgress) {
 	}
 }
 
-// LoadBoots reads the recorded starts (boot IDs) of this node and its peers from the data directory
-// dir. It writes nothing.
+// LoadBoots reads the recorded boots of this node and its peers from the data directory dir. It
+// writes nothing.
 func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
 	b := &m.boots
 	path := fs.PathJoin(dir, bootsFile)

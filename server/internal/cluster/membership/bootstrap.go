@@ -128,9 +128,8 @@ func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int)
 	return founders, nil
 }
 
-// createCluster stores the spec (founding members and settings) of a new cluster. It takes
-// ownership of the nodes slice, which must include this node, identified by the given incarnation
-// (data directory ID).
+// createCluster stores the spec of a new cluster. It takes ownership of the nodes slice, which must
+// include this node, identified by the given incarnation.
 func (m *Manager) createCluster(ctx context.Context, nodes []*kvdv1.NodeRecord, incarnation uint64) error {
 	spec := NewSpec(m.cfg, nodes)
 	if m.cfg.Inherit != nil {
@@ -160,8 +159,8 @@ func (m *Manager) createCluster(ctx context.Context, nodes []*kvdv1.NodeRecord, 
 	return nil
 }
 
-// founderID returns the ID of the founding node with the given incarnation (data directory ID), or
-// zero if there is none.
+// founderID returns the ID of the founding node with the given incarnation, or zero if there is
+// none.
 func founderID(spec *kvdv1.ClusterSpec, incarnation uint64) uint64 {
 	for _, r := range spec.GetNodes() {
 		if r.GetIncarnation() == incarnation {
@@ -171,9 +170,9 @@ func founderID(spec *kvdv1.ClusterSpec, incarnation uint64) uint64 {
 	return 0
 }
 
-// NewSpec returns the spec (founding members and settings) of a new cluster and takes ownership of
-// the nodes slice. If there are fewer nodes than the configured replication factor, the factor
-// starts lower and grows as nodes join.
+// NewSpec returns the spec of a new cluster and takes ownership of the nodes slice. If there are
+// fewer nodes than the configured replication factor, the factor starts lower and grows as nodes
+// join.
 func NewSpec(cfg Config, nodes []*kvdv1.NodeRecord) *kvdv1.ClusterSpec {
 	for i, r := range nodes {
 		r.NodeId, r.State = uint64(i+1), meta.Active

@@ -16,6 +16,8 @@
 // An address identifies nothing, so a peer's message counts only if its cluster ID, node ID and
 // incarnation match the registry (CheckPeer, IsMember).
 //
+// A boot is one run of a node's process. A cluster's spec is its ID, founding members and settings.
+//
 // # Joining
 //
 //  1. A node with an empty directory stores a new incarnation and sends it to the seeds

@@ -250,7 +250,7 @@ func (g *Gossip) peerAddresses(ctx context.Context) []string {
 }
 
 // admit rejects a gossip member that the node registry lists as removed or with a different
-// incarnation (data directory ID).
+// incarnation.
 func (g *Gossip) admit(member gossip.Meta) error {
 	switch r := g.members.Node(member.NodeID); {
 	case r == nil:

@@ -43,7 +43,7 @@ func (m *Manager) IsMember(claimed *kvdv1.Identity, id uint64) bool {
 }
 
 // CheckPeer returns a status error unless a request comes from a compatible, current member and is
-// addressed to this node's incarnation (data directory ID).
+// addressed to this node's incarnation.
 func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	self := m.Identity()
 	if self == nil {

@@ -17,8 +17,7 @@ import (
 )
 
 const (
-	// joinFile holds the incarnation (random data directory ID) of a joining node until its
-	// identity file has been written.
+	// joinFile holds the incarnation of a joining node until its identity file has been written.
 	joinFile = "joining"
 	// joinTimeout bounds one Join RPC, including forwarding to the meta group's leader and that
 	// leader's check that the joining node is reachable.
@@ -109,8 +108,8 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 	return m.bootstrap(ctx, candidates)
 }
 
-// joinIncarnation returns the incarnation (random data directory ID) to send in join requests. It
-// survives restarts, so an interrupted join gets the same node ID again.
+// joinIncarnation returns the incarnation to send in join requests. It survives restarts, so an
+// interrupted join gets the same node ID again.
 func (m *Manager) joinIncarnation() (uint64, error) {
 	var incarnation uint64
 	if _, err := m.dir.ReadJSON(joinFile, &incarnation); err != nil {

@@ -95,8 +95,8 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case founder != 0:
 		return m.joinResponse(founder), nil
 	case node.GetNodeId() != 0 && previous != spec.GetClusterId() && !m.isCache():
-		// A cache node of another cluster is trying to rejoin. Return only this cluster's spec (its
-		// ID and founding members), from which Registrar.Rejoin decides whether to switch clusters.
+		// A cache node of another cluster is trying to rejoin. Return only this cluster's spec,
+		// from which Registrar.Rejoin decides whether to switch clusters.
 		return &kvdv1.JoinResponse{Spec: spec}, nil
 	case previous != "" && previous != spec.GetClusterId() && !rebuildsInRecovered:
 		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", spec.GetClusterId(), previous)

@@ -113,10 +113,9 @@ func appendError(errs, err error) error {
 	return fmt.Errorf("%w; %w", errs, err)
 }
 
-// refreshFromSeeds exchanges addresses with the seeds (the nodes in --join), in case every known
-// member has changed its address or left. It fails only if all seeds other than this node belong to
-// other clusters. On a cache node it never fails, because Registrar.Rejoin moves such a node to the
-// other cluster.
+// refreshFromSeeds exchanges addresses with the seeds, in case every known member has changed its
+// address or left. It fails only if all seeds other than this node belong to other clusters. On a
+// cache node it never fails, because Registrar.Rejoin moves such a node to the other cluster.
 func (m *Manager) refreshFromSeeds(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()

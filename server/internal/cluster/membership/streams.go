@@ -293,8 +293,7 @@ func (in *inboundStreams) forget(node uint64) {
 	}
 }
 
-// otherBoots returns the boot IDs (one per process) other than bootID under which the node is
-// connected.
+// otherBoots returns the boot IDs other than bootID under which the node is connected.
 func (in *inboundStreams) otherBoots(node, bootID uint64) []uint64 {
 	in.mu.Lock()
 	defer in.mu.Unlock()

@@ -20,8 +20,7 @@ import (
 )
 
 const (
-	// Timeout bounds an operation that waits for the meta group, the Raft group that stores the
-	// cluster's metadata.
+	// Timeout bounds an operation that waits for the meta group.
 	Timeout = 5 * time.Second
 	// ForwardedKey is the metadata key that marks a forwarded request. Such a request is never
 	// forwarded again, which could loop between two nodes that each consider the other the leader.

@@ -96,7 +96,7 @@ const MaxURLBytes = 2048
 var namespaceName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
 
 // Namespaces is the set of the cluster's namespaces. It also registers each namespace with this
-// node's arena, the memory that clients read directly.
+// node's arena.
 type Namespaces struct {
 	arena *arena.Arena
 	known atomic.Pointer[namespaceSet]

@@ -22,8 +22,7 @@ const (
 	auxLease     = 'k' // empty key -> StateLease
 )
 
-// State is the state of the meta group, the Raft group that stores the cluster's namespaces,
-// tokens, nodes and shard placement. It implements fsm.Applier.
+// State is the state of the meta group. It implements fsm.Applier.
 type State struct {
 	Namespaces *Namespaces
 	Tokens     *Tokens

@@ -143,8 +143,8 @@ func (r *Router) retries(route Route, err error) bool {
 // turn cycle through all such nodes.
 func (r *Router) candidate(shard uint32, turn uint64) uint64 {
 	if shard == 0 {
-		// Shard 0 is the Raft group for cluster metadata. Every node knows that group's leader, if
-		// there is one, so this node need not ask another.
+		// Shard 0 is the meta group. Every node knows that group's leader, if there is one, so this
+		// node need not ask another.
 		return r.NodeID
 	}
 	nodes := r.Shards.Voters(shard)
