@@ -17,6 +17,7 @@ shm-dir: /run/kvd
 
 #memory: 64GiB
 #store: ["s3://my-bucket"]
+#state: s3://my-bucket/kvd-state
 
 # Users on this host that may read over shared memory.
 #shm-uids: [1000]

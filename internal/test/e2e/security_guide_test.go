@@ -6,9 +6,6 @@ import (
 	"context"
 	"net"
 	"net/http"
-	"os"
-	"path/filepath"
-	"regexp"
 	"runtime"
 	"strings"
 	"syscall"
@@ -17,34 +14,49 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 
-// TestSecurityGuide runs every shell block of docs/operating/security.md in one shell. Environment
-// variables override only the node's ports and resource settings.
+// TestSecurityGuide runs the blocks of docs/operating/security.md against a single node.
 func TestSecurityGuide(t *testing.T) {
-	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/operating/security.md"))
-	require.NoError(t, err)
-	script := "trap 'kill $!; wait' EXIT\n"
-	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllSubmatch(guide, -1) {
-		script += string(block[1])
+	block := func(name string) string { return guideBlock(t, "operating/security.md", name) }
+	host := newDebianHosts(t, &s3test.Memory{}, "kvd-1")[0]
+	const operator = "export KVD_ENDPOINTS=localhost:7400 KVD_CA=certs/ca.crt KVD_TOKEN_FILE=certs/root.token\n"
+	const start = "kvd start --data-dir data --advertise localhost --credentials certs/node --store s3://my-bucket"
+	run := func(script string) string {
+		output, err := host.try(operator + script)
+		require.NoError(t, err)
+		return output
 	}
-	script = strings.ReplaceAll(script, "# denied", "&& exit 1; test $? = 6")
-	// Wait for a node started in the background to listen, as a person typing the commands would.
-	script = strings.ReplaceAll(script, " &\n",
-		" &\nuntil (: </dev/tcp/${KVD_LISTEN/://}); do kill -0 $!; sleep 0.1; done\n")
-	addrs, err := ports.TakeAddrs("127.0.0.1", 1)
-	require.NoError(t, err)
-	dir := tempDir(t)
-	r := command{bin: "env", args: []string{"-C", dir, "bash", "-exc", script}, env: []string{
-		"PATH=" + filepath.Dir(kvdBin) + ":" + os.Getenv("PATH"), "KVD_LISTEN=" + addrs[0], "KVD_ENDPOINTS=" + addrs[0],
-		"KVD_TCP_LISTEN=127.0.0.1:0", "KVD_GOSSIP_LISTEN=off", "KVD_HTTP_LISTEN=off", "KVD_SHARDS=2",
-	}}.run(t)
-	log, _ := os.ReadFile(filepath.Join(dir, "kvd.log"))
-	require.Zero(t, r.code, "%s\n%s", r.text(), log)
-	require.Equal(t, 2, strings.Count(r.stdout, "hello"))
-	require.Regexp(t, `action=CreateToken principal=root .*result=OK .*trainer`, r.stdout)
-	require.Regexp(t, `action=CreateNamespace principal=trainer .*result=PermissionDenied`, r.stdout)
+	awaitSuccess := func(script string) {
+		await(t, script, func() error {
+			_, err := host.try(operator + script)
+			return err
+		})
+	}
+	// denied makes a command succeed only if it exits with kvctl's status for a denial.
+	const denied = " && exit 1; test $? = 6"
+
+	run("kvctl cert node localhost")
+	kill := host.startNode(t, start+" 2>kvd.log")
+	awaitSuccess("kvctl cluster health")
+	require.NoError(t, host.follow(operator, block("create")))
+	run("kvctl --token-file alice.token put s3://my-bucket/runs/alice/note hello")
+	put := transcripts(block("denied"))[0]
+	require.NoError(t, put.match(run(put.command+denied)))
+
+	run("kvctl --token-file alice.token namespace create scratch" + denied)
+	audit := run("grep msg=audit kvd.log")
+	require.Regexp(t, `action=CreateToken principal=root .*result=OK .*alice`, audit)
+	require.Regexp(t, `action=CreateNamespace principal=alice .*result=PermissionDenied`, audit)
+
+	run(block("renew"))
+	kill()
+	host.startNode(t, start+" --tls-client-ca certs/node/ca.crt")
+	issue, list, _ := strings.Cut(block("client certificate"), "\n")
+	run(issue)
+	awaitSuccess(list)
+	require.Contains(t, run(list), "note")
 }
 
 // If a port is in use, the error names the flag that changes the port.

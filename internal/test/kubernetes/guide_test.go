@@ -12,8 +12,6 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/kvd-io/kvd/internal/test/minio"
 )
 
 // small makes the guide's helm commands ask for little.
@@ -60,7 +58,11 @@ func (s *story) install(t *testing.T) {
 		require.NoError(t, s.bucket.Put(t.Context(), "imagenet/train/"+name, contents(name, sampleBytes)))
 	}
 	s.write(t, "aws.env", s.bucket.env)
-	s.write(t, "values.yaml", strings.ReplaceAll(guide(t, "values"), "my-bucket", minio.Bucket))
+	s.write(t, "values.yaml", guide(t, "values"))
+	for _, transcript := range strings.Split(guide(t, "namespace"), "$ ")[1:] {
+		command, output, _ := strings.Cut(transcript, "\n")
+		require.Contains(t, s.run(t, command), strings.TrimSpace(output))
+	}
 	s.run(t, small+guide(t, "install"))
 
 	s.await(t, "kvctl cluster health", "healthy: 6 of 6 nodes")

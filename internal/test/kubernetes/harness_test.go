@@ -110,13 +110,13 @@ func (sh shell) logState(t *testing.T) {
 	t.Log(out)
 }
 
-// guide returns the block of the guide that has the given mark.
+// guide returns the block of the guide that has the given mark, with the name of the test's bucket.
 func guide(t *testing.T, mark string) string {
 	text, err := os.ReadFile(repo + "/docs/operating/kubernetes.md")
 	require.NoError(t, err)
 	block := regexp.MustCompile("(?s)<!-- test: " + mark + " -->\n```[a-z]+\n(.*?)```\n").FindSubmatch(text)
 	require.NotNil(t, block, "the guide has no block marked %q", mark)
-	return string(block[1])
+	return strings.ReplaceAll(string(block[1]), "my-bucket", minio.Bucket)
 }
 
 // onHost returns where this process finds a path of a host.
