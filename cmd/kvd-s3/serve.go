@@ -184,7 +184,7 @@ func (s *settings) checkCluster(ctx context.Context, cfg client.Config) error {
 	}
 	defer func() { _ = a.Close() }()
 	_, err = a.Namespaces(ctx)
-	if s.gatewayKeyFile != "" && errors.Is(err, client.ErrDenied) {
+	if s.gatewayKeyFile != "" && errors.Is(err, client.ErrUnauthenticated) {
 		return nil // callers bring their own tokens
 	}
 	return cliflags.WithRemedy(err, cfg.Namespace)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -13,6 +14,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"google.golang.org/grpc/credentials"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/pki"
@@ -65,6 +68,23 @@ func (p *KeyPair) Load() (*tls.Certificate, error) {
 		return nil, fmt.Errorf("%w: load certificate %s with key %s: %w", ErrInvalid, p.CertFile, p.KeyFile, err)
 	}
 	return p.mu.good, nil
+}
+
+// explainedTLS adds a remedy to the error of a handshake. Only here does that error still have its type:
+// gRPC passes on nothing but its text.
+type explainedTLS struct {
+	credentials.TransportCredentials
+}
+
+// ClientHandshake implements credentials.TransportCredentials.
+func (e explainedTLS) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	secured, info, err := e.TransportCredentials.ClientHandshake(ctx, authority, raw)
+	if _, untrusted := errors.AsType[x509.UnknownAuthorityError](err); untrusted {
+		err = fmt.Errorf("%w; the client's CA is missing or wrong: set KVD_CA to the cluster's ca.crt", err)
+	}
+	return secured, info, err
 }
 
 // tokenCheckInterval is how often the token file is checked for changes.
@@ -188,8 +208,8 @@ func (c Config) CheckPlaintext(addr string) error {
 	if (c.Token == "" && c.TokenFile == "") || c.TLS != nil || c.AllowPlaintextToken || isLoopback(addr) {
 		return nil
 	}
-	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; configure TLS or, "+
-		"on a trusted network, set AllowPlaintextToken (kvctl: --allow-plaintext-token)",
+	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; "+
+		"set KVD_CA to the cluster's ca.crt or, on a trusted network, set AllowPlaintextToken (kvctl: --allow-plaintext-token)",
 		ErrInvalid, addr)
 }
 

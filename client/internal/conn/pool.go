@@ -179,7 +179,7 @@ func (p *Pool) connect(addr string) (grpc.ClientConnInterface, error) {
 func (p *Pool) options() []grpc.DialOption {
 	creds := insecure.NewCredentials()
 	if p.cfg.TLS != nil {
-		creds = credentials.NewTLS(p.cfg.TLS)
+		creds = explainedTLS{credentials.NewTLS(p.cfg.TLS)}
 	}
 	opts := []grpc.DialOption{
 		grpc.WithTransportCredentials(creds),

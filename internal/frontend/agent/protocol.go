@@ -243,7 +243,7 @@ var exceptions = []struct {
 func remedyFor(err error) string {
 	switch {
 	case errors.Is(err, client.ErrUnauthenticated):
-		return "check token= or token_file=, and the client's certificate if it needs one"
+		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
 	case errors.Is(err, client.ErrMassRemoval):
 		return "if the removal is intended, refresh with force=True"
 	case errors.Is(err, client.ErrNotListed):

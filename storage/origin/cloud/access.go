@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
+	"fmt"
 	"net/http"
 	"net/url"
 	"os"
@@ -171,6 +172,24 @@ func (t *oauthTokens) token() (any, error) {
 		return nil, err
 	}
 	return source.Token()
+}
+
+const publicRemedy = "; for public data, add ?anonymous=true to the URL"
+
+var (
+	errNoAWSCredentials = noCredentials("AWS",
+		"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, set AWS_PROFILE, or run aws sso login"+publicRemedy)
+	errNoGoogleCredentials = noCredentials("Google Cloud",
+		"set GOOGLE_APPLICATION_CREDENTIALS, or run gcloud auth application-default login"+publicRemedy)
+	errNoAzureCredentials = noCredentials("Azure",
+		"set AZURE_STORAGE_CONNECTION_STRING, assign a managed identity, or run az login"+publicRemedy)
+	errNoHubCredentials = noCredentials("Hugging Face", "set HF_TOKEN, or run hf auth login")
+)
+
+// noCredentials returns the error for a provider that has supplied no credentials.
+func noCredentials(provider, remedy string) error {
+	return origin.BadCredentials(fmt.Errorf("%w: found no %s credentials; on this host, or on the nodes if you use "+
+		"a cluster, %s", origin.ErrDenied, provider, remedy))
 }
 
 // obtain returns a source's credentials. It replaces the source's error, which may contain secrets, with missing.

@@ -38,10 +38,6 @@ const (
 
 var validAccount = regexp.MustCompile(`^[a-z0-9]{3,24}$`)
 
-var errNoAzureCredentials = origin.BadCredentials(fmt.Errorf("%w: failed to obtain credentials; give the node a "+
-	"managed identity, run az login there, set AZURE_STORAGE_CONNECTION_STRING, or add ?anonymous=true to the URL of "+
-	"a public container", origin.ErrDenied))
-
 // normalizeAzure converts Hadoop's spelling, CONTAINER@ACCOUNT.dfs.core.windows.net/PREFIX.
 func normalizeAzure(u objecturl.URL, query url.Values) (objecturl.URL, url.Values, error) {
 	authority, prefix, _ := strings.Cut(u.Path, "/")

@@ -78,7 +78,7 @@ func (b *gcsBucket) authorize(req *http.Request) error {
 	if b.anonymous {
 		return nil
 	}
-	credentials, err := obtain(req.Context(), b.tokens, errNoCredentials)
+	credentials, err := obtain(req.Context(), b.tokens, errNoGoogleCredentials)
 	if err != nil {
 		return err
 	}

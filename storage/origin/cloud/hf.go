@@ -188,7 +188,7 @@ func (h *hub) authorize(req *http.Request) error {
 	if h.anonymous || !h.owns(req.URL) {
 		return nil
 	}
-	credentials, err := obtain(req.Context(), h.access.Credentials, errNoCredentials)
+	credentials, err := obtain(req.Context(), h.access.Credentials, errNoHubCredentials)
 	if credentials.Token != "" {
 		req.Header.Set("Authorization", "Bearer "+credentials.Token)
 		h.hadToken.Store(true)

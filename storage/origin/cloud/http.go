@@ -194,8 +194,6 @@ var (
 	errNoBucket = fmt.Errorf(
 		"%w: the bucket does not exist; check its spelling, and the endpoint",
 		origin.ErrMisconfigured)
-	errNoCredentials = origin.BadCredentials(fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
-		"environment, check their provider, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied))
 	// errNotPermitted is the case of origin.ErrDenied in which nothing is wrong with the credentials.
 	errNotPermitted = fmt.Errorf("%w", origin.ErrDenied)
 	// errBadSignature is the case of origin.ErrDenied that is due either to the secret, or to something

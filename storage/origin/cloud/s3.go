@@ -67,7 +67,7 @@ func (b *s3Bucket) close()             { b.http.close() }
 func (b *s3Bucket) reloadCredentials() { b.keys.Reload() }
 
 func (b *s3Bucket) credentials(ctx context.Context) (aws.Credentials, error) {
-	keys, err := obtain(ctx, b.keys, errNoCredentials)
+	keys, err := obtain(ctx, b.keys, errNoAWSCredentials)
 	return aws.Credentials{AccessKeyID: keys.ID, SecretAccessKey: keys.Secret, SessionToken: keys.Token}, err
 }
 

@@ -3,15 +3,20 @@ package cloud
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/url"
 	"os"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/aws/retry"
 	"github.com/aws/aws-sdk-go-v2/config"
+	"github.com/aws/aws-sdk-go-v2/credentials/ec2rolecreds"
+	"github.com/aws/aws-sdk-go-v2/feature/ec2/imds"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/smithy-go/logging"
+	smithyhttp "github.com/aws/smithy-go/transport/http"
 )
 
 // s3Settings are the options of the SDK's client that its configuration determines.
@@ -39,10 +44,7 @@ func resolveS3(query url.Values) (Settings, CredentialSource, error) {
 		return Settings{}, nil, err
 	}
 	chain := &awsChain{}
-	chain.load = func() (aws.Config, error) {
-		return config.LoadDefaultConfig(context.Background(), config.WithLogger(logging.Nop{}),
-			config.WithRegion(options.region), config.WithSharedConfigProfile(options.profile))
-	}
+	chain.load = func() (aws.Config, error) { return loadAWSConfig(options) }
 	cfg, err := chain.get()
 	if err != nil {
 		return Settings{}, nil, fmt.Errorf("load the AWS configuration: %w", err)
@@ -66,6 +68,33 @@ func resolveS3(query url.Values) (Settings, CredentialSource, error) {
 	return s, chain, nil
 }
 
+// loadAWSConfig loads the SDK's configuration, with an instance metadata client that gives up early.
+func loadAWSConfig(options s3Options) (aws.Config, error) {
+	settings := []func(*config.LoadOptions) error{
+		config.WithLogger(logging.Nop{}),
+		config.WithRegion(options.region),
+		config.WithSharedConfigProfile(options.profile),
+	}
+	// That client is itself configured by the environment and the profile, so they are loaded twice.
+	cfg, err := config.LoadDefaultConfig(context.Background(), settings...)
+	if err != nil {
+		return aws.Config{}, err
+	}
+	metadata := imds.NewFromConfig(cfg, func(o *imds.Options) { o.Retryer = metadataRetryer{retry.NewStandard()} })
+	useMetadata := config.WithEC2RoleCredentialOptions(func(o *ec2rolecreds.Options) { o.Client = metadata })
+	return config.LoadDefaultConfig(context.Background(), append(settings, useMetadata)...)
+}
+
+// A metadataRetryer repeats only requests that the instance metadata service has answered. That service
+// is the last provider in the chain, and exists only on EC2. Elsewhere, the SDK's retries would outlast
+// the caller's timeout, and missing credentials would look like a bucket that does not respond.
+type metadataRetryer struct{ aws.RetryerV2 }
+
+func (r metadataRetryer) IsErrorRetryable(err error) bool {
+	_, unanswered := errors.AsType[*smithyhttp.RequestSendError](err)
+	return !unanswered && r.RetryerV2.IsErrorRetryable(err)
+}
+
 // caBundle returns the file that AWS_CA_BUNDLE or the profile's ca_bundle names, or "".
 func caBundle(cfg aws.Config) (path string) {
 	for _, source := range cfg.ConfigSources {
@@ -85,7 +114,7 @@ type awsChain struct{ reloadable[aws.Config] }
 func (c *awsChain) Get(ctx context.Context) (Credentials, error) {
 	cfg, err := c.get()
 	if err != nil || cfg.Credentials == nil {
-		return Credentials{}, errNoCredentials
+		return Credentials{}, errNoAWSCredentials
 	}
 	keys, err := cfg.Credentials.Retrieve(ctx)
 	credentials := Credentials{ID: keys.AccessKeyID, Secret: keys.SecretAccessKey, Token: keys.SessionToken}

@@ -27,8 +27,8 @@ func (o s3Options) convertError(err error) error {
 	if err == nil {
 		return nil
 	}
-	if errors.Is(err, errNoCredentials) {
-		return errNoCredentials
+	if errors.Is(err, errNoAWSCredentials) {
+		return errNoAWSCredentials
 	}
 	response, ok := errors.AsType[*awshttp.ResponseError](err)
 	if !ok || response.HTTPStatusCode() < http.StatusMultipleChoices {

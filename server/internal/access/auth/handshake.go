@@ -85,7 +85,7 @@ func (b *peekedConn) Read(p []byte) (int, error) {
 const plainHTTP2 = "PRI"
 
 // tlsRequired is the error message that a plaintext gRPC client receives.
-const tlsRequired = "this port requires TLS; configure the client with the cluster's CA"
+const tlsRequired = "this port requires TLS; set KVD_CA to the cluster's ca.crt"
 
 // rejectPlaintext fails a plaintext client's first RPC with tlsRequired and repeats the message in
 // a GOAWAY frame. Otherwise the client would see only a closed connection. It is best effort.

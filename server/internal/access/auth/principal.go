@@ -185,7 +185,7 @@ func (p Principal) AuthorizeName(
 // CheckTLS fails with REASON_DENIED if ns requires TLS and p is not using it.
 func (p Principal) CheckTLS(ns *kvdv1.NamespaceInfo) error {
 	if ns.GetRequireTls() && !p.Secure {
-		return denied("%s requires TLS; configure the client with the cluster's CA", objecturl.Describe(ns.GetName()))
+		return denied("%s requires TLS; set KVD_CA to the cluster's ca.crt", objecturl.Describe(ns.GetName()))
 	}
 	return nil
 }
