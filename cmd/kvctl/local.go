@@ -25,9 +25,8 @@ var (
 
 // isLocal reports whether the command acts on a URL without a cluster. Only the configuration decides that.
 func (s *settings) isLocal() bool {
-	// Credentials without endpoints are for the node on this host, even while that is down.
-	configured := s.command.Flags().Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != "" ||
-		s.clusterID != "" || s.rdma || s.credentials.Given() || s.dialer != nil
+	configured := cliflags.NamesCluster(s.command.Flags(), &s.credentials) ||
+		s.clusterID != "" || s.rdma || s.dialer != nil
 	return client.IsURL(s.namespace) && !configured && !s.actsOnUploads()
 }
 

@@ -48,8 +48,7 @@ const (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal kills the process
-	root := newRoot()
-	err := execute(ctx, root)
+	err := runArgs(ctx, os.Args[1:])
 	if ctx.Err() != nil && errors.Is(err, context.Canceled) {
 		err = fmt.Errorf("%w: %w", errInterrupted, err)
 	}
@@ -58,6 +57,16 @@ func main() {
 		fmt.Fprintln(os.Stderr, "kvctl:", err)
 		os.Exit(exitCode(err))
 	}
+}
+
+// runArgs runs the command that args name.
+func runArgs(ctx context.Context, args []string) error {
+	root := newRoot()
+	if err := cliflags.CheckProgram(root, cliflags.KvdProgram, args); err != nil {
+		return usageError{err}
+	}
+	root.SetArgs(args)
+	return execute(ctx, root)
 }
 
 // execute runs the root command. It also fails if output could not be written, so that scripts do
@@ -154,6 +163,7 @@ func newRootWith(s *settings) *cobra.Command {
 		Short: "Read, write and inspect a kvd cluster",
 		Long: `kvctl caches datasets, reads and writes keys, and administers a kvd cluster. It discovers all nodes
 from any one endpoint. Without a cluster, the commands that are given a URL use the local cache; see kvd status.
+To mount data or to run a node, use kvd.
 
 Name data by its URL, such as s3://bucket/prefix, in which % and # stand for themselves. With -n URL or
 -n NAME, arguments are instead keys, relative to that URL or namespace.

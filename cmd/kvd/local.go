@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	// askTimeout limits a question to a local node, which may be starting.
+	// askTimeout limits a question to a node, which may be starting.
 	askTimeout = 10 * time.Second
 	// leaveTimeout is how long kvd clean waits for programs that are just ending, such as a mount after umount.
 	leaveTimeout = 3 * time.Second
@@ -40,26 +40,7 @@ func newCache() *cobra.Command {
 	}
 }
 
-func newStatus() *cobra.Command {
-	return &cobra.Command{
-		Use:   "status",
-		Short: "Show your mounts and local cache on this host",
-		Long: `Show your mounts on this host, and what the local cache holds and who uses it.
-For a cluster, see kvctl status.
-
-Without a cluster, your mounts, Python jobs and kvctl share the local cache. The first of them starts it,
-and it stops a minute after the last. It takes its settings from the program that starts it:
-
-  KVD_CACHE_DIR     a directory on a local disk (default: /var/tmp)
-  KVD_CACHE_SIZE    the limit on all of its files (default: a quarter of the volume, at most 100GiB)
-  KVD_CACHE_MEMORY  the limit on memory (default: a quarter of the cgroup's or the host's, from 512MiB to 2GiB,
-                    or to 128MiB per core if that is more)`,
-		Args: noArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return printStatus(cmd.Context(), cmd.OutOrStdout()) },
-	}
-}
-
-func printStatus(ctx context.Context, out io.Writer) error {
+func printHost(ctx context.Context, out io.Writer) error {
 	root, err := local.Root()
 	if err != nil {
 		return err

@@ -41,7 +41,7 @@ func main() {
 		signals = append(signals, syscall.SIGHUP) // lets "kvd dev" stop its nodes when the terminal closes
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), signals...)
-	err := newRoot().ExecuteContext(ctx)
+	err := runArgs(ctx, os.Args[1:])
 	stop()
 	if errors.Is(err, errRestart) {
 		err = restart()
@@ -50,6 +50,16 @@ func main() {
 		fmt.Fprintln(os.Stderr, "kvd:", err)
 		os.Exit(exitCode(err))
 	}
+}
+
+// runArgs runs the command that args name.
+func runArgs(ctx context.Context, args []string) error {
+	root := newRoot()
+	if err := cliflags.CheckProgram(root, cliflags.KvctlProgram, args); err != nil {
+		return usageError{err}
+	}
+	root.SetArgs(args)
+	return root.ExecuteContext(ctx)
 }
 
 // errRestart asks main to run the same command again.
@@ -95,6 +105,8 @@ func newRoot() *cobra.Command {
 		Short: "A replicated key-value store with one-sided RDMA reads",
 		Long: `kvd caches datasets for ML training jobs, and stores their checkpoints until a bucket has them.
 Clients read values directly from a node's memory, bypassing its CPU.
+
+This program runs nodes and mounts. To warm, list or flush data, or to administer a cluster, use kvctl.
 
 Exit codes:
   0  success

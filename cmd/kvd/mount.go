@@ -209,9 +209,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 
 // isLocal reports whether the source is served without a cluster. Only the configuration decides that.
 func (s *mountSettings) isLocal(fs *pflag.FlagSet, source string) bool {
-	// Credentials without endpoints are for the node on this host, even while that is down.
-	configured := fs.Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != "" ||
-		s.cluster.ClusterID != "" || s.cluster.RequireRDMA || s.credentials.Given()
+	configured := cliflags.NamesCluster(fs, &s.credentials) || s.cluster.ClusterID != "" || s.cluster.RequireRDMA
 	return client.IsURL(source) && !configured
 }
 

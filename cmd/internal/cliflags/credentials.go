@@ -63,6 +63,12 @@ func (c *Credentials) Define(fs *pflag.FlagSet) {
 	c.token = os.Getenv("KVD_TOKEN")
 }
 
+// NamesCluster reports whether the --endpoints flag in fs, its variable or c refer to a cluster.
+// Credentials without endpoints are for the node on this host, even while that is down.
+func NamesCluster(fs *pflag.FlagSet, c *Credentials) bool {
+	return fs.Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != "" || c.Given()
+}
+
 // Given reports whether a flag or variable has set a token or asked for TLS.
 func (c *Credentials) Given() bool {
 	return c.token != "" || c.tokenFile != "" || c.tls || c.requireTLS || c.files != (client.TLSFiles{})
