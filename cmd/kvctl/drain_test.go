@@ -6,51 +6,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spf13/cobra"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
-
-// fakeMembers is a server that reports a configurable member list.
-type fakeMembers struct {
-	kvdv1.UnimplementedClusterServer
-	list func() []*kvdv1.MemberStatus
-}
-
-func (f *fakeMembers) Status(context.Context, *kvdv1.StatusRequest) (*kvdv1.StatusResponse, error) {
-	return &kvdv1.StatusResponse{ClusterId: "c"}, nil
-}
-
-func (f *fakeMembers) Members(context.Context, *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
-	return &kvdv1.MembersResponse{Members: f.list()}, nil
-}
-
-func (f *fakeMembers) Rebalance(context.Context, *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
-	return &kvdv1.RebalanceResponse{}, nil
-}
-
-func (f *fakeMembers) serve(t *testing.T) *admin.Client {
-	l, err := network.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	s := grpc.NewServer()
-	kvdv1.RegisterClusterServer(s, f)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		_ = s.Serve(l) // returns when the server is stopped
-	}()
-	t.Cleanup(func() { s.Stop(); <-done })
-	a, err := admin.Dial(client.Config{Endpoints: []string{l.Addr().String()}, Dialer: network.Dial})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, a.Close()) })
-	return a
-}
 
 const (
 	isActive   = kvdv1.NodeState_NODE_STATE_ACTIVE
@@ -60,117 +23,6 @@ const (
 // voting returns a live meta group voter that has no shard replicas.
 func voting(id uint64, state kvdv1.NodeState) *kvdv1.MemberStatus {
 	return &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: id, State: state}, Voter: true, Live: true}
-}
-
-func TestQuorumWithout(t *testing.T) {
-	learner := func(m *kvdv1.MemberStatus) *kvdv1.MemberStatus { m.Voter = false; return m }
-	down := func(m *kvdv1.MemberStatus) *kvdv1.MemberStatus { m.Live = false; return m }
-	restarts := func(m *kvdv1.MemberStatus) *kvdv1.MemberStatus { m.Node.LeadersOnly = true; return m }
-	for what, x := range map[string]struct {
-		list []*kvdv1.MemberStatus
-		node uint64
-		want string // empty if the node is safe to stop
-	}{
-		"one of three": {
-			list: []*kvdv1.MemberStatus{
-				voting(1, isActive), voting(2, isDraining), voting(3, isActive),
-			},
-			node: 2,
-			want: "",
-		},
-		"two of three": {
-			list: []*kvdv1.MemberStatus{
-				voting(1, isActive), voting(2, isDraining), voting(3, isDraining),
-			},
-			node: 3,
-			want: "1 of its 3 voters",
-		},
-		"both demoted to learners": {
-			list: []*kvdv1.MemberStatus{
-				voting(1, isActive), learner(voting(2, isDraining)), learner(voting(3, isDraining)),
-			},
-			node: 3,
-			want: "",
-		},
-		"another voter unreachable": {
-			list: []*kvdv1.MemberStatus{
-				voting(1, isActive), voting(2, isDraining), down(voting(3, isActive)),
-			},
-			node: 2,
-			want: "it needs 2",
-		},
-		"leaders only": {
-			list: []*kvdv1.MemberStatus{
-				voting(1, isActive), restarts(voting(2, isDraining)), voting(3, isActive),
-			},
-			node: 2,
-			want: "",
-		},
-		"leaders only, two of three": {
-			list: []*kvdv1.MemberStatus{
-				voting(1, isActive), restarts(voting(2, isDraining)), restarts(voting(3, isDraining)),
-			},
-			node: 3,
-			want: "1 of its 3 voters",
-		},
-		"leaders only, one of two": {
-			list: []*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))},
-			node: 2,
-			want: "1 of its 2 voters",
-		},
-		"no known voters": {list: []*kvdv1.MemberStatus{learner(voting(1, isActive))}, node: 1, want: ""},
-		"only voter": {
-			list: []*kvdv1.MemberStatus{voting(1, isDraining), learner(voting(2, isActive))},
-			node: 1,
-			want: "0 of its 1 voters",
-		},
-		"another voter decommissioning": {
-			list: []*kvdv1.MemberStatus{
-				voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING),
-			},
-			node: 2,
-			want: "1 of its 3",
-		},
-	} {
-		want := quorumWithout(x.list, x.node)
-		if x.want == "" {
-			require.Empty(t, want, what)
-			continue
-		}
-		require.Contains(t, want, x.want, what)
-	}
-}
-
-// A drain waits until the meta group has a quorum without the node.
-func TestDrainAwaitsMetaQuorum(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		calls := 0
-		f := &fakeMembers{list: func() []*kvdv1.MemberStatus {
-			list := []*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}
-			if calls++; calls > 2 {
-				list[1].Voter, list[2].Voter = false, false
-			}
-			return list
-		}}
-		a := f.serve(t)
-		l := &drainRun{s: &settings{timeout: 10 * time.Second}, node: 3, wait: time.Minute}
-		require.NoError(t, l.awaitEmpty(context.Background(), &cobra.Command{}, a))
-		require.Equal(t, 3, calls)
-
-		calls = -1000
-		l.wait = time.Millisecond
-		err := l.awaitEmpty(context.Background(), &cobra.Command{}, a)
-		require.ErrorIs(t, err, client.ErrUnavailable)
-		require.ErrorContains(t, err, "meta group")
-		require.Equal(t, exitUnavailable, exitCode(err))
-
-		// A leaders-only drain leaves the node a meta group voter. Waiting would not make the node safe
-		// to stop, so the drain fails at once.
-		l.leadersOnly, l.wait = true, time.Minute
-		err = l.awaitEmpty(context.Background(), &cobra.Command{}, a)
-		require.ErrorIs(t, err, client.ErrUnavailable)
-		require.ErrorIs(t, err, errNotSafe)
-	})
 }
 
 // A state change that the cluster rejects is a conflict rather than a usage error. Decommissioning
@@ -268,22 +120,6 @@ func TestTimeoutEndsADrain(t *testing.T) {
 	})
 }
 
-// A meta group voter that is connected but unresponsive does not count toward the quorum.
-func TestQuorumWithoutUnresponsiveVoter(t *testing.T) {
-	list := []*kvdv1.MemberStatus{
-		member(1, "a", kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "b", kvdv1.NodeState_NODE_STATE_ACTIVE),
-		member(3, "c", kvdv1.NodeState_NODE_STATE_ACTIVE),
-	}
-	for _, m := range list {
-		m.Live, m.Voter, m.LastSeenAgoMs = true, true, new(uint64(unresponsiveMs-1))
-	}
-	require.Empty(t, quorumWithout(list, 3))
-	list[1].LastSeenAgoMs = new(uint64(unresponsiveMs))
-	require.Contains(t, quorumWithout(list, 3), "1 of its 3 voters")
-	list[1].LastSeenAgoMs = nil
-	require.Empty(t, quorumWithout(list, 3), "an unknown last-seen time counts as responsive")
-}
-
 // With --wait 0, the command succeeds as soon as the request is accepted.
 func TestDrainWithoutWait(t *testing.T) {
 	n := newFakeNode(t)
@@ -317,27 +153,6 @@ func TestDrainTimeout(t *testing.T) {
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	require.Equal(t, exitUnavailable, exitCode(err))
 	require.ErrorContains(t, err, "3 replicas and leadership of 1 shard")
-}
-
-func TestRemainingString(t *testing.T) {
-	for want, r := range map[string]remaining{
-		"":                                    {},
-		"1 replica and leadership of 1 shard": {replicas: 1, leaders: 1},
-		"2 replicas":                          {replicas: 2},
-		"leadership of 2 shards":              {leaders: 2},
-		"a vote needed for the quorum of 1 shard":                {needed: 1},
-		"leadership of 1 shard and leadership of the meta group": {leaders: 1, metaLeader: true},
-		"3 replicas, leadership of 1 shard, a vote in the meta group and cluster membership": {
-			replicas: 3,
-			leaders:  1,
-			metaVote: true,
-			member:   true,
-		},
-	} {
-		require.Equal(t, want, r.String())
-		require.Equal(t, want == "", r.count() == 0)
-	}
-	require.Equal(t, 6, remaining{replicas: 3, leaders: 1, metaVote: true, member: true}.count())
 }
 
 // Drain progress counts replicas, or leaders with --leaders-only. The node's roles in the meta
@@ -441,22 +256,4 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 	out, _, err := nodes[0].run(t, nil, drain...)
 	require.NoError(t, err)
 	require.Contains(t, string(out), "safe to stop")
-}
-
-func TestEarlierWritesUnchecked(t *testing.T) {
-	namespaces := []admin.Namespace{{Name: "data"}, {Name: "idle", Written: true}, {Name: "runs", Written: true}}
-	idle := &kvdv1.Backlog{Namespace: "idle", Through: 9}
-	runs := &kvdv1.Backlog{Namespace: "runs", Through: 20, Changes: 1, Pieces: &kvdv1.DirtyPieces{Through: 19}}
-	writes := earlierWrites{}
-	unchecked := func(backlogs ...*kvdv1.Backlog) []string { return writes.unchecked(namespaces, backlogs) }
-
-	require.Equal(t, []string{"runs"}, unchecked(idle), "no leader reports")
-	require.Equal(t, []string{"runs"}, unchecked(idle, runs), "the survey precedes a write")
-
-	runs.Through = 30
-	runs.Pieces.Through = 20
-	require.Empty(t, unchecked(idle, runs), "later writes do not count")
-
-	runs.Pieces = nil
-	require.Equal(t, []string{"runs"}, unchecked(idle, runs), "a new leader has not surveyed")
 }

@@ -99,3 +99,10 @@ func plural[N int | uint32 | uint64](n N, noun string) string {
 	}
 	return humanize.Comma(int64(n)) + " " + noun + "s"
 }
+
+func shortList(names []string) string {
+	if len(names) > 3 {
+		return strings.Join(names[:3], ", ") + ", ..."
+	}
+	return strings.Join(names, ", ")
+}

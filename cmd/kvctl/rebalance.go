@@ -9,6 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/drain"
 )
 
 func newRebalance(s *settings) *cobra.Command {
@@ -49,7 +50,7 @@ func unfinishedDrains(ctx context.Context, a *admin.Client) (left []string, err 
 		n := m.GetNode()
 		switch n.GetState() {
 		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
-			if has := remainingOf(m, n.GetLeadersOnly()); has.count() > 0 {
+			if has := drain.Assigned(m, n.GetLeadersOnly()); !has.IsEmpty() {
 				left = append(left, fmt.Sprintf("node %d is %s and still has %s", n.GetNodeId(), nodeState(n), has))
 			}
 		}

@@ -1,4 +1,4 @@
-// Package backup implements the file format of "kvctl backup".
+// Package backup implements the file format of "kvctl backup", and restores such a file into a cluster.
 //
 // A file is a preamble followed by records, with no padding or trailing data. Integers are
 // little-endian.

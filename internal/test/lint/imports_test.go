@@ -83,7 +83,8 @@ var allowed = map[string][]string{
 
 	"internal/frontend/agent":            {"client", "client/frontend", "internal/frontend/local", "internal/frontend/revisionfile"},
 	"internal/frontend/revisionfile":     {"client", "internal/frontend/local"},
-	"internal/backup":                    {"api/...", "storage/layout"},
+	"internal/backup":                    {"api/...", "client", "storage/layout"},
+	"internal/drain":                     {"api/...", "client/...", "internal/diagnostics/health"},
 	"internal/diagnostics/bench":         {"client/...", "rdma/...", "internal/diagnostics/doctor"},
 	"internal/diagnostics/report":        {"client/...", "rdma/...", "internal/diagnostics/doctor", "internal/diagnostics/bench"},
 	"internal/devcluster":                {"internal/memory", "internal/ports"},
