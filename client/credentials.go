@@ -29,11 +29,12 @@ func LoadTLS(f TLSFiles) (*tls.Config, error) {
 	if f.CA != "" {
 		pem, err := os.ReadFile(f.CA)
 		if err != nil {
-			return nil, fmt.Errorf("%w: read CA file: %w", ErrInvalid, err)
+			return nil, fmt.Errorf("%w: read CA file: %w; set KVD_CA to the cluster's ca.crt", ErrInvalid, err)
 		}
 		cfg.RootCAs = x509.NewCertPool()
 		if !cfg.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%w: CA file %s contains no PEM certificate", ErrInvalid, f.CA)
+			return nil, fmt.Errorf("%w: CA file %s contains no PEM certificate; set KVD_CA to the cluster's ca.crt",
+				ErrInvalid, f.CA)
 		}
 	}
 	if (f.Cert == "") != (f.Key == "") {

@@ -54,8 +54,13 @@ def test_missing_token_names_the_argument(secured):
 
 
 def test_untrusted_certificate(secured):
-    with pytest.raises((kvd.DeniedError, kvd.UnavailableError)):
+    with pytest.raises((kvd.DeniedError, kvd.UnavailableError), match="KVD_CA"):
         kvd.Client(**{**secured, "ca": None}, tls=True)
+
+
+def test_missing_ca_names_the_variable(secured):
+    with pytest.raises(kvd.Error, match="KVD_CA"):
+        kvd.Client(**{**secured, "ca": None})
 
 
 def test_fallback_is_logged(secured, caplog):

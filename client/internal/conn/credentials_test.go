@@ -17,7 +17,7 @@ func TestCheckPlaintext(t *testing.T) {
 	}
 	cfg := Config{Token: "t"}
 	require.NoError(t, cfg.CheckPlaintext("127.0.0.1:1"))
-	require.Error(t, cfg.CheckPlaintext("10.0.0.1:1"))
+	require.ErrorContains(t, cfg.CheckPlaintext("10.0.0.1:1"), "KVD_CA")
 	cfg.AllowPlaintextToken = true
 	require.NoError(t, cfg.CheckPlaintext("10.0.0.1:1"))
 	cfg = Config{Token: "t", TLS: &tls.Config{}}

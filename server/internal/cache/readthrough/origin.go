@@ -227,7 +227,8 @@ func (s *Service) check(
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "%s%v", node, err)
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
-		"%sorigin %s was not listed within %v; check the network or mount between the node and the origin",
+		"%sorigin %s was not listed within %v; check the network or mount between the node and the origin, "+
+			"and the provider of its credentials",
 		node, ns.GetOrigin(), timeout.Round(time.Second))
 }
 

@@ -1,0 +1,37 @@
+package main
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+)
+
+func TestProgramListsAllCommands(t *testing.T) {
+	require.Equal(t, cliflags.Describe(newRoot()), cliflags.KvdProgram)
+}
+
+func TestCommandsOfKvctlNameIt(t *testing.T) {
+	for _, command := range cliflags.KvctlProgram.Commands {
+		if command == "status" { // both programs have it
+			continue
+		}
+		for _, form := range []string{"%s", "%s a --unknown b", "-n data %s", "-v %s", "help %s", "%s --help"} {
+			line := fmt.Sprintf(form, command)
+			err := runArgs(t.Context(), strings.Fields(line))
+			require.ErrorContains(t, err, "run: kvctl "+line)
+			require.Equal(t, exitUsage, exitCode(err), line)
+		}
+	}
+}
+
+func TestArgumentsAreNotCommandsOfKvctl(t *testing.T) {
+	for _, line := range []string{
+		"status", "help status", "mount ls get", "help mount", "nonsense warm", "__complete warm",
+	} {
+		require.NoError(t, cliflags.CheckProgram(newRoot(), cliflags.KvctlProgram, strings.Fields(line)), line)
+	}
+}
