@@ -32,6 +32,7 @@ const NoLeader = 0
 type Cluster struct {
 	Meta  meta.State
 	Shard *Shard
+	Arena *arena.Arena
 
 	t       testing.TB
 	conf    *raftpb.ConfState
@@ -43,8 +44,7 @@ type Cluster struct {
 	nodes  map[uint64]*Node
 }
 
-// New returns a cluster whose voters are numbered from 1. Node 1 leads, but none has started.
-func New(t testing.TB, voters int) *Cluster {
+func openStorage(t testing.TB) (*engine.Engine, *arena.Arena) {
 	const mebibyte = 1 << 20
 	eng, err := engine.Open(engine.Config{
 		Dir:               "data",
@@ -58,8 +58,21 @@ func New(t testing.TB, voters int) *Cluster {
 	memory, err := arena.New(arena.Config{HashSeed: 1, BootID: 1, Shards: 1, Slots: 8, LimitBytes: 8 * mebibyte})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, errors.Join(eng.Close(), memory.Close())) })
+	return eng, memory
+}
 
-	c := &Cluster{Shard: newShard(), t: t, conf: &raftpb.ConfState{}, leader: 1, term: 1, nodes: map[uint64]*Node{}}
+// New returns a cluster whose voters are numbered from 1. Node 1 leads, but none has started.
+func New(t testing.TB, voters int) *Cluster {
+	eng, memory := openStorage(t)
+	c := &Cluster{
+		Shard:  newShard(),
+		Arena:  memory,
+		t:      t,
+		conf:   &raftpb.ConfState{},
+		leader: 1,
+		term:   1,
+		nodes:  map[uint64]*Node{},
+	}
 	for i := range uint64(voters) {
 		c.conf.Voters = append(c.conf.Voters, i+1)
 	}
@@ -77,7 +90,7 @@ func New(t testing.TB, voters int) *Cluster {
 	require.NoError(t, meta.Bootstrap(b, spec))
 	require.NoError(t, b.Commit())
 	c.machine = fsm.New(0, c.Meta.Store, c.Meta)
-	_, err = c.machine.Open()
+	_, err := c.machine.Open()
 	require.NoError(t, err)
 	return c
 }

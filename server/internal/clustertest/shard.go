@@ -33,6 +33,13 @@ func (s *Shard) SetError(err error) {
 	s.err = err
 }
 
+// Delete removes a record, as damage would.
+func (s *Shard) Delete(key []byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.records, string(key))
+}
+
 // ShardOf implements catalog.Records.
 func (*Shard) ShardOf([]byte) uint32 { return 1 }
 

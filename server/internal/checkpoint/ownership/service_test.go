@@ -1,0 +1,278 @@
+package ownership
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/clustertest"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+)
+
+const (
+	reasonDenied   = kvdv1.ErrorDetail_REASON_DENIED
+	reasonNotReady = kvdv1.ErrorDetail_REASON_NOT_READY
+	reasonNotSaved = kvdv1.ErrorDetail_REASON_NOT_SAVED
+	reasonReplaced = kvdv1.ErrorDetail_REASON_REPLACED
+
+	// innerDir is the directory of the outer namespace that is the origin of the inner one.
+	innerDir  = "job/"
+	sharedKey = innerDir + "step-1/shard"
+)
+
+// A fixture has a Service, a second node, and two namespaces with nested origins. The outer one has
+// written sharedKey. The fixture also implements the Service's dependencies.
+type fixture struct {
+	*Service
+	t            *testing.T
+	cluster      *clustertest.Cluster
+	peer         *clustertest.Node
+	replica      *replica.Replica
+	outer, inner *kvdv1.NamespaceInfo
+
+	localWriter, remoteWriter writer
+	dirty                     atomic.Bool
+	onForget                  func() (forgotten bool)
+
+	queueErr, originErr, leaseErr, saveErr error
+}
+
+// A writer is a client that has opened everything, or nothing.
+type writer struct{ open atomic.Bool }
+
+func (w *writer) HasWriter(uint32, string) bool { return w.open.Load() }
+
+func newFixture(t *testing.T) *fixture {
+	const self, peer, nodes = 1, 2, 2
+	c := clustertest.New(t, nodes)
+	f := &fixture{
+		t:        t,
+		cluster:  c,
+		peer:     c.StartNode(peer),
+		replica:  clustertest.StartReplica(t),
+		outer:    c.CreateNamespace(&kvdv1.NamespaceInfo{Name: "outer", Origin: "s3://runs/"}),
+		inner:    c.CreateNamespace(&kvdv1.NamespaceInfo{Name: "inner", Origin: "s3://runs/" + innerDir}),
+		onForget: func() bool { return true },
+	}
+	kvdv1.RegisterOwnershipServer(f.peer, New(Config{Sessions: &f.remoteWriter}))
+	n := c.StartNode(self)
+	f.Service = New(Config{
+		Meta:     n.Meta,
+		Members:  n,
+		Router:   n.Catalogs.Router,
+		Dialer:   n,
+		Shards:   f,
+		Catalogs: n.Catalogs,
+		Queues:   f,
+		Origins:  f,
+		Sessions: &f.localWriter,
+		State:    f,
+		Logger:   n.Logger,
+	})
+	require.NoError(t, f.write(sharedKey))
+	return f
+}
+
+func (f *fixture) ShardOf([]byte) uint32                                     { return f.replica.Number }
+func (f *fixture) Barrier(context.Context, uint32) (*replica.Replica, error) { return f.replica, nil }
+func (f *fixture) AnnounceMark(context.Context, *kvdv1.NamespaceInfo)        {}
+func (f *fixture) CheckChange() error                                        { return f.leaseErr }
+func (f *fixture) AwaitSaved(context.Context, uint32) error                  { return f.saveErr }
+
+func (f *fixture) IsClean(context.Context, *kvdv1.NamespaceInfo, string) (bool, error) {
+	return f.queueErr == nil && !f.dirty.Load(), f.queueErr
+}
+
+func (f *fixture) Forget(context.Context, *kvdv1.NamespaceInfo, string) (bool, error) {
+	return f.onForget(), nil
+}
+
+func (f *fixture) PrepareDir(context.Context, *kvdv1.NamespaceInfo, string, []*kvdv1.NamespaceInfo) error {
+	return f.originErr
+}
+
+// write returns nil if a change of the outer namespace is admitted.
+func (f *fixture) write(key string) error {
+	done, err := f.Admit(f.t.Context(), f.outer, key)
+	if err == nil {
+		done()
+	}
+	return err
+}
+
+// transfer has the inner namespace ask for its whole origin.
+func (f *fixture) transfer() error { return f.Acquire(f.t.Context(), f.inner, "") }
+
+func sharedKeyIn(ns *kvdv1.NamespaceInfo) string {
+	return strings.TrimPrefix("s3://runs/"+sharedKey, ns.GetOrigin())
+}
+
+// owners returns the names of the namespaces that own sharedKey.
+func (f *fixture) owners() (names []string) {
+	for _, ns := range f.cluster.Meta.Namespaces.List() {
+		if meta.OwnsKey(ns, sharedKeyIn(ns)) {
+			names = append(names, ns.GetName())
+		}
+	}
+	return names
+}
+
+func (f *fixture) catalog(ns *kvdv1.NamespaceInfo) catalog.Catalog {
+	c, err := f.cfg.Catalogs.Read(f.t.Context(), ns.GetId())
+	require.NoError(f.t, err)
+	return c
+}
+
+// isExternal reports whether the readers of a namespace ask the origin for sharedKey.
+func (f *fixture) isExternal(ns *kvdv1.NamespaceInfo) bool {
+	return f.catalog(ns).IsExternal([]byte(sharedKeyIn(ns)))
+}
+
+func TestReadersKnowOfADirectoryBeforeItsFirstWrite(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		require.True(t, dirset.Set(f.catalog(f.outer).Head.Written).Contains(sharedKey))
+		require.True(t, f.isExternal(f.inner))
+		require.False(t, f.isExternal(f.outer))
+	})
+}
+
+func TestFaultsStopOnlyTheWritesToNewDirectories(t *testing.T) {
+	type test struct {
+		inject     func(*fixture)
+		wantReason kvdv1.ErrorDetail_Reason
+	}
+	clustertest.RunCases(t, map[string]test{
+		"catalog unavailable": {
+			inject:     func(f *fixture) { f.cluster.Shard.SetError(clustertest.ErrNoQuorum) },
+			wantReason: reasonNotReady,
+		},
+		"no meta leader": {
+			inject:     func(f *fixture) { f.cluster.Elect(clustertest.NoLeader) },
+			wantReason: kvdv1.ErrorDetail_REASON_NOT_LEADER,
+		},
+		"origin denied": {
+			inject:     func(f *fixture) { f.originErr = rpcerr.New(reasonDenied, "injected") },
+			wantReason: reasonDenied,
+		},
+		"cluster replaced": {
+			inject:     func(f *fixture) { f.leaseErr = rpcerr.New(reasonReplaced, "injected") },
+			wantReason: reasonReplaced,
+		},
+		"state not saved": {
+			inject:     func(f *fixture) { f.saveErr = rpcerr.New(reasonNotSaved, "injected") },
+			wantReason: reasonNotSaved,
+		},
+		"unknown outcome that is not the write's": {
+			inject:     func(f *fixture) { f.originErr = rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN, "injected") },
+			wantReason: reasonNotReady,
+		},
+	}, func(t *testing.T, test test) {
+		f := newFixture(t)
+		test.inject(f)
+		clustertest.RequireReason(t, test.wantReason, f.write("new/key"))
+		require.NoError(t, f.write(sharedKey))
+	})
+}
+
+func TestIdlePrefixIsTransferred(t *testing.T) {
+	clustertest.RunCases(t, map[string]func(*fixture){
+		"no writer": func(*fixture) {},
+		"writer that is closing": func(f *fixture) {
+			f.remoteWriter.open.Store(true)
+			time.AfterFunc(closeDelay/2, func() { f.remoteWriter.open.Store(false) })
+		},
+		"writer that is cut off": func(f *fixture) {
+			f.remoteWriter.open.Store(true)
+			f.peer.Unresponsive.Store(true)
+		},
+	}, func(t *testing.T, prepare func(*fixture)) {
+		f := newFixture(t)
+		prepare(f)
+		require.NoError(t, f.transfer())
+		require.Equal(t, []string{"inner"}, f.owners())
+		require.True(t, f.isExternal(f.outer))
+
+		f.localWriter.open.Store(true) // the new owner's
+		clustertest.RequireReason(t, reasonDenied, f.write(sharedKey))
+	})
+}
+
+func TestPrefixInUseKeepsItsOwner(t *testing.T) {
+	clustertest.RunCases(t, map[string]func(*fixture){
+		"local writer":   func(f *fixture) { f.localWriter.open.Store(true) },
+		"remote writer":  func(f *fixture) { f.remoteWriter.open.Store(true) },
+		"dirty change":   func(f *fixture) { f.dirty.Store(true) },
+		"records remain": func(f *fixture) { f.onForget = func() bool { return false } },
+		"write that was admitted before the release": func(f *fixture) {
+			done, err := f.Admit(f.t.Context(), f.outer, sharedKey)
+			require.NoError(f.t, err)
+			time.AfterFunc(time.Second, func() {
+				f.dirty.Store(true)
+				done()
+			})
+		},
+		"write just before the release finishes": func(f *fixture) {
+			f.onForget = func() bool { return assert.NoError(f.t, f.write(sharedKey)) }
+		},
+	}, func(t *testing.T, use func(*fixture)) {
+		f := newFixture(t)
+		use(f)
+		clustertest.RequireReason(t, reasonDenied, f.transfer())
+		require.Equal(t, []string{"outer"}, f.owners())
+		require.NoError(t, f.write(sharedKey))
+	})
+}
+
+func TestFailedReleaseKeepsTheOwner(t *testing.T) {
+	clustertest.RunCases(t, map[string]func(*fixture){
+		"queue unavailable":   func(f *fixture) { f.queueErr = clustertest.ErrNoQuorum },
+		"catalog unavailable": func(f *fixture) { f.cluster.Shard.SetError(clustertest.ErrNoQuorum) },
+		"no meta leader":      func(f *fixture) { f.cluster.Elect(clustertest.NoLeader) },
+	}, func(t *testing.T, inject func(*fixture)) {
+		f := newFixture(t)
+		inject(f)
+		clustertest.RequireReason(t, reasonNotReady, f.transfer())
+		require.Equal(t, []string{"outer"}, f.owners())
+	})
+}
+
+func TestNewNamespaceLearnsOfWrittenDirectories(t *testing.T) {
+	clustertest.RunCases(t, map[string]error{
+		"at once":         nil,
+		"after an outage": clustertest.ErrNoQuorum,
+	}, func(t *testing.T, outage error) {
+		f := newFixture(t)
+		ns := f.cluster.CreateNamespace(&kvdv1.NamespaceInfo{Name: "new", Origin: f.outer.GetOrigin()})
+		f.cluster.Shard.SetError(outage)
+		f.Inherit(t.Context(), ns)
+		f.cluster.Shard.SetError(nil)
+		require.Equal(t, outage == nil, f.isExternal(ns))
+		f.Reconcile(t.Context())
+		require.True(t, f.isExternal(ns))
+	})
+}
+
+func TestManyPrefixesAreReplacedByTheirAncestor(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		for i := range maxPrefixes {
+			require.NoError(t, f.Acquire(t.Context(), f.outer, fmt.Sprintf("sweep/%d/", i)))
+		}
+		outer := f.cluster.Meta.Namespaces.ByID(f.outer.GetId())
+		require.True(t, meta.OwnsAll(outer, "sweep/"))
+		require.False(t, meta.OwnsAll(outer, ""))
+	})
+}
