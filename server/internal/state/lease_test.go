@@ -146,6 +146,7 @@ func TestOnlyACleanStopReleasesTheLease(t *testing.T) {
 		"write queued of which the leader has not heard": {run: func(c *cluster) {
 			c.first.Unresponsive.Store(true)
 			require.NoError(c.t, c.write(c.second))
+			elapse(outageDuration) // the node stops asking for a permit
 			c.first.Unresponsive.Store(false)
 			c.stop()
 		}},
