@@ -257,12 +257,16 @@ func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.Namesp
 				"start the servers with an empty prefix", ns.GetName())
 		}
 		ns = proto.CloneOf(ns)
+		queueSurvives := have != nil && r.GetClusterId() == t.cfg.Spec.GetRecoveredFrom()
 		if t.recovered() && have != nil {
-			ns.PossibleLoss = have.GetPossibleLoss()
+			// The recovered disks are newer than their own cluster's snapshot, but know nothing of
+			// what later clusters have lost.
+			if queueSurvives || ns.GetPossibleLoss() == "" {
+				ns.PossibleLoss = have.GetPossibleLoss()
+			}
 			ns.RolledBack = ns.RolledBack || have.GetRolledBack()
 			ns.Ownership = cmp.Or(have.GetOwnership(), ns.GetOwnership())
 		}
-		queueSurvives := have != nil && r.GetClusterId() == t.cfg.Spec.GetRecoveredFrom()
 		if slices.Contains(r.GetDirty(), ns.GetId()) && !queueSurvives {
 			ns.PossibleLoss = lossCause
 		}

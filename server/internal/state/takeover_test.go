@@ -228,6 +228,22 @@ func TestRecoveredClusterUploadsItsQueuesUnlessAnotherCameBetween(t *testing.T) 
 	})
 }
 
+func TestRecoveredClusterKeepsTheLossOfALaterOne(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		first := startCluster(t)
+		second := first.replace()
+		require.NoError(t, second.write(second.second))
+		third := second.replace()
+		third.flush()
+		elapse(3 * leaseDuration) // The loss moves from the dirty list to the snapshot.
+		third.kill()
+
+		first.startRecovered()
+		first.awaitLease(held)
+		require.True(t, first.hasPossibleLoss())
+	})
+}
+
 func TestRecoveryBringsNothingRevokedOrDroppedBack(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := startCluster(t)
