@@ -110,7 +110,8 @@ func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 		level, _ = outageImpact(shard)
 	}
 	c.addShard(level, Diverged, shard, halted, fmt.Sprintf(
-		"replicas hold different data and are halted on %s; choose the copy to keep as described in docs/reference/integrity.md",
+		"replicas hold different data and are halted on %s; "+
+			"choose the copy to keep as described in docs/reference/integrity.md",
 		formatNodes(halted)))
 	return quorum
 }

@@ -47,7 +47,8 @@ func (r result) verify(c check) error {
 		return fmt.Errorf("%s: no counterexample in %.0f states: the model does not detect this bug (%s)",
 			c.name, r.states, c.description)
 	case !c.broken && r.violation != "":
-		return fmt.Errorf("%s: %s; for the counterexample, run: go run ./internal/test/model -only %s -trace", c.name, r.violation, c.name)
+		return fmt.Errorf("%s: %s; for the counterexample, run: go run ./internal/test/model -only %s -trace",
+			c.name, r.violation, c.name)
 	case !c.broken && !c.sample && !r.complete:
 		return fmt.Errorf("%s: inconclusive: the search stopped after %.0f states", c.name, r.states)
 	}
