@@ -101,7 +101,7 @@ type file struct {
 	logTimer      *time.Timer   // set while a periodic commit of appended bytes is scheduled
 	logCommitTime time.Duration // how long the last periodic commit took
 	// truncated is set if a program has truncated the file although it was empty. That changes
-	// nothing, but shows that the writes which follow are meant to replace the whole file.
+	// nothing, but shows that the writes until the next commit are meant to replace the whole file.
 	truncated bool
 	// sharedAppend is set if the file was created with O_APPEND but without O_EXCL. Other hosts may
 	// be creating and appending to the same file.
@@ -369,6 +369,7 @@ func (f *file) sync() error {
 }
 
 func (f *file) commitLocked() error {
+	f.truncated = false
 	n := f.inodes.copyOf(f.node)
 	if !f.dirtyLocked() || n.unlinked {
 		return f.err
