@@ -256,7 +256,7 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 		return client.ErrLocked
 	}
 	old := t.all()
-	if want.mode != frontend.Unlocked && t.handles.full() {
+	if want.mode != frontend.Unlocked && !t.handles.hasRoomFor(want.handle) {
 		return errTooManyLocks
 	}
 	next := t.withoutRange(old, want)
@@ -416,16 +416,17 @@ func newLockedHandleTable(slots []uint64) *lockedHandleTable {
 
 func (t *lockedHandleTable) anyLost() bool { return t.lostCount.Load() > 0 }
 
-func (t *lockedHandleTable) full() bool {
+func (t *lockedHandleTable) hasRoomFor(handle uint64) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return len(t.free) == 0
+	_, listed := t.current[handle]
+	return listed || len(t.free) > 0
 }
 
 // record updates the shared list of the file handles that have locks, which the next serving
 // process reads after a crash. locks must be all the locks that this process holds. record panics
-// if it has no free slot for a handle, so the caller must check full before it adds a lock, and add
-// only one handle at a time.
+// if it has no free slot for a handle, so the caller must check hasRoomFor before it adds a lock, and
+// add only one handle at a time.
 func (t *lockedHandleTable) record(locks []lock) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
