@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -29,15 +30,22 @@ func TestMissingCredentialsAreNamed(t *testing.T) {
 }
 
 // instanceCredentials returns the AWS credentials of a host that has only the given metadata service.
-func instanceCredentials(t *testing.T, service http.HandlerFunc) (Credentials, error) {
-	server := httptest.NewServer(service)
+func instanceCredentials(t *testing.T, service http.HandlerFunc) (got Credentials, err error) {
+	server := httptest.NewUnstartedServer(service)
+	server.Config.SetKeepAlivesEnabled(false) // An idle connection would stop the bubble's clock for good.
+	server.Start()
 	defer server.Close()
 	isolate(t)
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "false")
 	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", server.URL)
-	_, source, err := resolveS3(nil)
-	require.NoError(t, err)
-	return source.Get(t.Context())
+	// The SDK gives the service half a second, which a busy machine can exceed. In a bubble, no time
+	// passes while a goroutine waits for a socket.
+	testutil.Bubble(t, func(t *testing.T) {
+		_, source, resolveErr := resolveS3(nil)
+		require.NoError(t, resolveErr)
+		got, err = source.Get(t.Context())
+	})
+	return got, err
 }
 
 func TestAbsentInstanceMetadataIsNotRetried(t *testing.T) {
