@@ -20,7 +20,7 @@ from pathlib import Path
 
 from PIL import Image
 
-from tutorial import BLOCK, ROOT, Bucket, Terminal, forget_settings, tutorial_steps
+from tutorial import BLOCK, ROOT, Bucket, Terminal, blocks, forget_settings, steps, tutorial_steps
 
 USERS = {"ada": 2001, "bob": 2002}
 QUOTA = "32m"
@@ -123,23 +123,32 @@ def fill(bucket):
         bucket.request("PUT", f"/imagenet/train/{label}/{number}.png", image.getvalue())
 
 
-def follow_readme(stack, terminals, with_cluster):
-    readers = {"test: run": terminals, "test: run with a cluster": [with_cluster]}
+def follow_readme(terminals):
     for marker, language, block in BLOCK.findall((ROOT / "README.md").read_text()):
+        if marker != "test: run":
+            continue
         if language == "python":
-            steps = [("python -", f"{IMAGES} images", block + PRINT_BATCH)]
+            commands = [("python -", f"{IMAGES} images", block + PRINT_BATCH)]
         else:
-            steps = [(command, "", "") for command in block.splitlines()]
-        for command, shown, stdin in steps:
-            for terminal in readers.get(marker, []):
-                if command.endswith(" &"):
-                    stack.enter_context(terminal.in_background(command[:-2], "AWS_ENDPOINT_URL"))
-                else:
-                    terminal.run(command, shown, stdin)
+            commands = [(command, "", "") for command in block.splitlines()]
+        for command, shown, stdin in commands:
+            for terminal in terminals:
+                terminal.run(command, shown, stdin)
+
+
+def follow_s3_guide(stack, terminal):
+    _, _, opening = blocks("s3.md")[0]
+    for command, shown in steps(opening):
+        if command.endswith(" &"):
+            stack.enter_context(terminal.in_background(command.removesuffix(" &"), shown))
+        else:
+            terminal.run(command, shown)
 
 
 def check_one_cache(terminal, *, is_cluster):
-    """Check that the README's mount, job and commands have all used one cache of the dataset."""
+    """Check that kvctl and the README's mount and job all use one cache of the dataset."""
+    terminal.run(f"kvctl warm {DATASET}")
+    terminal.run(f"kvctl tag {DATASET} v1")
     terminal.run(f"kvctl revisions {DATASET}", "v1")
     overview = terminal.run("kvctl namespace list" if is_cluster else "kvd status")
     if overview.count("s3://") != 1:
@@ -152,7 +161,7 @@ def main():
     args = parser.parse_args()
     forget_settings()
     os.environ.pop("TMPDIR", None)
-    aws = Path(shutil.which("aws") or sys.exit("the README needs the AWS CLI"))
+    aws = Path(shutil.which("aws") or sys.exit("the S3 guide needs the AWS CLI"))
     installed = ROOT, Path(sys.prefix), Path(sys.base_prefix), aws.parents[1]
     programs = sorted({path.resolve() for path in installed})
     prepare_site(programs)
@@ -165,11 +174,13 @@ def main():
 
         with_cluster = first.login("bob", "KVD_ENDPOINTS=127.0.0.1:7400")
         terminals = [first.login("ada"), second.login("ada"), second.login("bob"), with_cluster]
-        follow_readme(stack, terminals, with_cluster)
+        follow_readme(terminals)
+        with_cluster.run(f"kvctl flush s3://{Bucket.NAME}/runs")
         for terminal in terminals:
             check_one_cache(terminal, is_cluster=terminal is with_cluster)
         if bucket.request("GET", "/runs/classes.txt") != b"cat\ndog\n":
             sys.exit("the bucket lacks the file that the README writes")
+        follow_s3_guide(stack, with_cluster)
 
         terminals = [first.login("ada"), second.login("bob")]
         for step in tutorial_steps():

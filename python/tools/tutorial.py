@@ -1,7 +1,7 @@
-"""Follows docs/using/tutorial.md in an empty directory, with the programs on PATH.
+"""Follows the tutorial and the guides that build on it, with the programs on PATH.
 
 It saves each block that is marked `<!-- file: NAME -->`, and runs the commands of each `console`
-block. The lines that the tutorial shows must appear in a command's output, in order, except for
+block. The lines that a guide shows must appear in a command's output, in order, except for
 what differs between runs.
 """
 
@@ -18,12 +18,15 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 ROOT = Path(__file__).resolve().parents[2]
-TUTORIAL = ROOT / "docs/using/tutorial.md"
+GUIDES = ROOT / "docs/using"
+PAGES = "tutorial.md", "datasets.md", "checkpoints.md", "mount.md"
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SET_BUCKET = "export BUCKET=file://$PWD/bucket"
-# Omissions, revision IDs, losses and sizes.
-VARIES = re.compile(r"\s*\.\.\.|\b[0-9a-f]{16}\b|(?<=loss )[\d.]+|\d+(?= KiB)")
+# Omissions, revision IDs, losses, sizes, and what is left for a flush to upload.
+VARIES = re.compile(r"\s*\.\.\.|\b[0-9a-f]{16}\b|(?<=loss )[\d.]+|\d+(?= KiB)|flushed .*")
 TIMEOUT_SECONDS = 180
+NEEDS_CLUSTER = "test: needs a cluster"
+NEEDS_FUSE = "test: needs FUSE"
 
 
 def steps(block):
@@ -111,7 +114,8 @@ class Bucket:
 
     def sync(self, directory):
         """Upload new data and download the checkpoints, as a user would with `aws s3 sync`."""
-        data = {*directory.glob("shapes/**/*.png"), *directory.glob("packed/*.tar")}
+        patterns = "hello.txt", "shapes/**/*.png", "packed/*.tar"
+        data = {path for pattern in patterns for path in directory.glob(pattern)}
         for path in data - self._copied:
             self.request("PUT", f"/{path.relative_to(directory)}", path.read_bytes())
             self._copied.add(path)
@@ -129,18 +133,36 @@ class Bucket:
             return reply.read()
 
 
+def blocks(*pages):
+    """Return the marker, language and text of each code block of some guides."""
+    return [block for page in pages for block in BLOCK.findall((GUIDES / page).read_text())]
+
+
 def tutorial_steps(fuse=True):
-    """Return the arguments of Terminal.run for each step of the tutorial."""
+    """Return the arguments of Terminal.run for each step that needs no cluster."""
+    omitted = {NEEDS_CLUSTER} if fuse else {NEEDS_CLUSTER, NEEDS_FUSE}
     found = []
-    for marker, language, block in BLOCK.findall(TUTORIAL.read_text()):
+    for marker, language, block in blocks(*PAGES):
         if marker.startswith("file: "):
             found.append((f"cat >{marker.removeprefix('file: ')}", "", block))
-        elif language == "console" and (fuse or marker != "test: needs FUSE"):
+        elif language == "console" and marker not in omitted:
             found += [(command, shown, "") for command, shown in steps(block)]
     # Otherwise a change of the tutorial's form could leave nothing to run, or no use for --s3.
     if not any(command == SET_BUCKET for command, _, _ in found):
-        sys.exit(f"{TUTORIAL} lacks the command {SET_BUCKET}")
+        sys.exit(f"the tutorial lacks the command {SET_BUCKET}")
     return found
+
+
+def continue_on_cluster(terminal):
+    """Start a cluster, and run the steps that need one."""
+    session = "".join(block for marker, _, block in blocks(*PAGES) if marker == NEEDS_CLUSTER)
+    if not session:
+        sys.exit(f"no block has the marker {NEEDS_CLUSTER!r}")
+    export = "export KVD_ENDPOINTS=127.0.0.1:7400"
+    with terminal.in_background("kvd dev --nodes 1 --memory 512MiB", export):
+        terminal.run(export)
+        for command, shown in steps(session):
+            terminal.run(command, shown)
 
 
 def forget_settings():
@@ -168,6 +190,7 @@ def main():
                 bucket.sync(Path(home, "kvd-tutorial/bucket"))
                 command = command.replace(SET_BUCKET, f"export BUCKET=s3://{bucket.NAME}")
             terminal.run(command, shown, stdin)
+        continue_on_cluster(terminal)
 
 
 if __name__ == "__main__":

@@ -92,7 +92,7 @@ func (u user) fail(line string) string {
 // follow runs the command that pattern finds in a text, with values for its placeholders.
 func (u user) follow(text, pattern string) {
 	u.t.Helper()
-	u.run(strings.NewReplacer("SIZE", "1GiB", "URL", jobURL).Replace(u.find(text, pattern)))
+	u.run(strings.NewReplacer("SIZE", "1GiB", "URL", jobURL, "$BUCKET", grantURL).Replace(u.find(text, pattern)))
 }
 
 func (u user) openWriter(url, transport string) *client.Client {
@@ -174,7 +174,7 @@ func TestRemediesForLimits(t *testing.T) {
 	require.NoError(t, put(waitTimeout))
 
 	reach("--dirty-limit")
-	operator.follow(s.guide("using/checkpoints.md"), `kvctl namespace set \S+ --dirty-limit \w+`)
+	operator.follow(s.guide("reference/uploads.md"), `kvctl namespace set \S+ --dirty-limit \w+`)
 	require.NoError(t, put(waitTimeout))
 
 	reach("--dirty-limit")
@@ -194,10 +194,10 @@ func TestRemediesForTheBucket(t *testing.T) {
 	testutil.Slow(t)
 	s := newSite(t, devcluster.Config{Nodes: 1})
 	operator, team := s.operator(), s.newTeam("team", grantURL)
-	guide := s.guide("using/checkpoints.md")
+	guide := s.guide("reference/uploads.md")
 	team.run("echo weights >model.pt")
-	team.follow(guide, `kvctl -n s3:\S+ put .*`)
-	team.follow(guide, `kvctl flush s3://[\w/-]+`)
+	team.follow(s.guide("using/checkpoints.md"), `kvctl -n \S+ put .*`)
+	team.follow(s.guide("using/checkpoints.md"), `kvctl flush \$BUCKET\S+`)
 	operator.follow(guide, `kvctl namespace set \S+ --rollback-after \w+`)
 
 	// Uploads resume by themselves once the bucket permits them, or has room.

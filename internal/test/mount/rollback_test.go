@@ -69,11 +69,11 @@ func (m team) remedy(text, flag string) string {
 	return command.FindString(text)
 }
 
-// guideRemedy is like remedy, and requires the checkpoint guide to show the same command.
+// guideRemedy is like remedy, and requires the page on uploads to show the same command.
 func (m team) guideRemedy(text, flag string) string {
 	m.t.Helper()
 	command := m.remedy(text, flag)
-	require.Contains(m.t, readFile(m.t, "../../../docs/using/checkpoints.md"), "$ "+command+"\n")
+	require.Contains(m.t, readFile(m.t, "../../../docs/reference/uploads.md"), "$ "+command+"\n")
 	return command
 }
 

@@ -32,9 +32,9 @@ def train_rank(rank, url, rendezvous, directory):
     dist.destroy_process_group()
 
 
-def test_async_save(cluster, origin, key, tmp_path):
-    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=file://{origin}/{key}", "--writable")
+def test_async_save(cluster, origin, key, tmp_path, monkeypatch):
     directory = origin / key / "run"
-    arguments = f"kvd://n{key}/run", tmp_path / "rendezvous", directory
+    monkeypatch.setenv("FSSPEC_KVD_WRITABLE", f"file://{directory}")
+    arguments = f"kvd://file://{directory}", tmp_path / "rendezvous", directory
     torch.multiprocessing.spawn(train_rank, arguments, nprocs=2)
     assert (directory / "step-100/.metadata").exists()

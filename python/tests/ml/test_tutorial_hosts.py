@@ -41,7 +41,7 @@ def train(revision, epochs, caches):
     kvd.torch.ImageFolder = Recording  # only in this process
     sys.argv = ["train.py", str(epochs)]
     definitions, _ = SCRIPTS["train.py"].split("dist.init_process_group")
-    before, after = definitions.split('revision="v1"')
+    before, after = definitions.split("revision=revision")
     exec(f"{before}revision={revision!r}{after}main()", {})
     return seen
 
