@@ -67,7 +67,7 @@ func ioCounter(t *testing.T, pid int, name string) (n int64) {
 }
 
 // TestRandomReadsMoveLittleMore compares the bytes that a mount receives, and those that the bucket
-// sends, with what the kernel asks the mount for. docs/using/mount.md has its results.
+// sends, with what the kernel asks the mount for.
 func TestRandomReadsMoveLittleMore(t *testing.T) {
 	testutil.Slow(t)
 	const samples, kib = 50, 1 << 10
