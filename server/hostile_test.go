@@ -64,7 +64,7 @@ func (c *hostileClient) bytes(field protoreflect.Name) []byte {
 		return c.id()
 	case "value", "manifest":
 		return c.manifest()
-	case "attributes":
+	case "attributes", "directory":
 		return nil
 	}
 	return slices.Concat(c.prefix, oneOf(c.Rand, []byte("a"), []byte("b")))
