@@ -209,8 +209,8 @@ func (c Config) CheckPlaintext(addr string) error {
 		return nil
 	}
 	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; "+
-		"set KVD_CA to the cluster's ca.crt or, on a trusted network, set AllowPlaintextToken (kvctl: --allow-plaintext-token)",
-		ErrInvalid, addr)
+		"set KVD_CA to the cluster's ca.crt or, on a trusted network, "+
+		"set AllowPlaintextToken (kvctl: --allow-plaintext-token)", ErrInvalid, addr)
 }
 
 // isLoopback reports whether addr is a loopback address, without consulting DNS.
