@@ -61,7 +61,7 @@ $(error -run in TEST_FLAGS would replace the selection of TEST_SHARD; use only o
 endif
 endif
 
-# Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
+# Override these on the command line, along with TEST_FLAGS, DEMO_ARGS and JEPSEN_ARGS.
 # PKGS names the slowest packages first, so that the others run beside them.
 SLOWEST_PKGS = ./server ./storage/origin/cloud ./storage/engine ./storage/arena
 PKGS        ?= $(SLOWEST_PKGS) work
@@ -293,7 +293,7 @@ python-env-%: build | $(VENV)/uv
 	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
 
-.PHONY: demo-train python-smoke training-smoke test-python bench-python bench-samples-env
+.PHONY: demo-train python-smoke training-smoke test-python
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
 	$(VENV)/python -u python/tools/demo.py
 
@@ -308,15 +308,6 @@ training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and 
 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
 	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
-
-bench-samples-env: python-env-bench
-	cd python && $(VENV)/uv pip install --python $(VENV)/python --group loaders
-	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
-
-bench-python: bench-samples-env ## compare reads from Python with other stores, and tar datasets with other loaders
-	$(VENV)/python python/tools/bench.py $(BENCH_ARGS)
-	$(VENV)/python python/tools/bench_samples.py $(SAMPLES_ARGS)
-	$(VENV)/python python/tools/bench_mixture.py
 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)
@@ -363,12 +354,15 @@ test-rails: guest ## test pairing, striping and failover on four isolated Soft-R
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e
 
-.PHONY: bin/bench bench bench-report bench-report-env bench-smoke
+.PHONY: bin/bench bench bench-env bench-report bench-report-env bench-smoke
 bin/bench:
 	$(GO) build -buildvcs=false -o bin/ ./bench
 
-bench: ## measure and publish docs/performance.md, or only SECTIONS='ops save' (see bench/README.md)
+bench: ## measure and publish docs/performance.md, or only SECTIONS='store s3' (see bench/README.md)
 	@bench/publish.sh $(SECTIONS)
+
+bench-env: python-env-bench
+	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
 
 bench-report-env: | $(VENV)/uv
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group report
@@ -376,10 +370,13 @@ bench-report-env: | $(VENV)/uv
 bench-report: bench-report-env ## regenerate docs/performance.md from the saved results
 	$(VENV)/python python/tools/report.py
 
-bench-smoke: build bin/bench ## check that every benchmarked system can be started, written and read (run as root)
-	bin/bench ops --kvd-bin bin/kvd --scenarios shm-get,tcp-batch,ycsb-a --keys 500 --seconds 0.5 --rounds 1
-	bin/bench hosts --kvd-bin bin/kvd --scenarios reload-model,checkpoint,death --buckets fast \
-		--hosts 4 --ranks 2 --shards 8 --samples 32 --model 4MiB --checkpoint 4MiB
+bench-smoke: build bin/bench ## run the benchmarks that need no Python, at small sizes (run as root)
+	bin/bench hosts --scenarios epochs,cold-model,checkpoint --buckets fast --ranks 2 --samples 128 --model 4MiB --checkpoint 4MiB
+	bin/bench epoch --samples 1000 --rounds 1
+	bin/bench checkpoint --scenarios jobs --backlog 500
+	unshare --mount bin/bench mount --samples 100 --size 16MiB --rounds 1
+	bin/bench s3 --objects 20 --size 16MiB --duration 100ms --rounds 1
+	bin/bench store --keys 500 --duration 100ms --rounds 1 --waits 3
 
 # A Debian version must start with a digit, which a commit hash may not.
 RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION))

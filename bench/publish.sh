@@ -4,10 +4,9 @@
 # repository's root, and README.md in this directory describes the variables.
 set -euo pipefail
 
-all_sections=(hosts ops save load epoch s3 mount python samples)
+all_sections=(hosts epoch checkpoint loader mount s3 store)
 sections=("${@:-${all_sections[@]}}")
 python=python/.venv/bin/python
-data_dir=/var/tmp # the default of bench's --dir
 
 missing=()
 
@@ -33,27 +32,14 @@ need_conda() {
 	done
 }
 
-# need_disk checks for $1 GiB, unless the section has flags, which may change its sizes or directory.
-need_disk() {
-	[ -z "$(section_flags)" ] || return 0
-	local free_gib=$(($(df --output=avail --block-size=1M "$data_dir" | tail -n 1) / 1024))
-	[ "$free_gib" -ge "$1" ] ||
-		lack "$1 GiB in $data_dir, which has $free_gib" "free some, or set ${section^^}_ARGS='--dir DIR'"
-}
-
-# section_flags prints the caller's flags for the current section, such as $OPS_ARGS.
-section_flags() { printenv "${section^^}_ARGS" || true; }
-
 check_section() {
 	case $section in
 	hosts) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
-	ops) need_program memcached memcached; need_conda valkey-server ;;
-	save | load) need_disk 20 ;;
-	epoch) need_program fio fio; need_conda valkey-server s5cmd weed ;;
+	epoch) need_conda valkey-server ;;
+	checkpoint | loader) ;;
+	mount) need_fuse; need_conda rclone s5cmd ;;
 	s3) need_conda minio ;;
-	mount) need_fuse; need_conda rclone s3fs minio s5cmd ;;
-	python) need_conda valkey-server weed ;;
-	samples) ;;
+	store) need_program memcached memcached; need_conda valkey-server ;;
 	*)
 		echo "bench: unknown section \"$section\"; choose from: ${all_sections[*]}" >&2
 		exit 2
@@ -77,48 +63,32 @@ check_prerequisites() {
 build() {
 	local targets=(build bin/bench bench-report-env)
 	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
-	[[ ! ${sections[*]} =~ hosts|save|epoch|python ]] || targets+=(python-env-bench)
-	[[ ! ${sections[*]} =~ samples ]] || targets+=(bench-samples-env)
+	[[ ! ${sections[*]} =~ hosts|checkpoint|loader ]] || targets+=(bench-env)
 	make --no-print-directory "${targets[@]}"
 }
 
 # run_section writes the results of the current section to the file $1.
 run_section() {
-	local flags limit=(timeout --foreground --signal INT "${BENCH_TIMEOUT:-30m}") bench=(bin/bench "$section")
-	read -ra flags <<<"$(section_flags)"
+	local flags variable=${section^^}_ARGS bench=(bin/bench "$section")
+	read -ra flags <<<"${!variable:-}"
 	case $section in
-	python)
-		"${limit[@]}" "$python" python/tools/bench.py --json "$1" "${flags[@]}"
-		return
-		;;
-	samples)
-		"${limit[@]}" "$python" python/tools/bench_samples.py --json "$1" "${flags[@]}"
-		return
-		;;
-	save) bench=(bin/bench load --scenarios checkpoint) ;;
-	load) bench+=(--scenarios "${LOAD_SCENARIOS:-samples,floor,large,reclaim,read,rename,memory,logs,jobs}") ;;
+	loader) bench=("$python" python/tools/bench.py) ;;
 	# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
 	mount) [ "$(id -u)" -ne 0 ] || bench=(unshare --mount "${bench[@]}") ;;
 	esac
-	"${limit[@]}" "${bench[@]}" --kvd-bin bin/kvd -o json "${flags[@]}" >"$1"
+	timeout --foreground --signal INT "${BENCH_TIMEOUT:-15m}" "${bench[@]}" --json "$1" "${flags[@]}"
 }
 
 # source_changes prints a checksum of how the code differs from the commit that the run began with.
 source_changes() { git diff "$first_commit" -- ':!docs' ':!README.md' | cksum; }
 
-# publish makes the results in the file $1 the published ones, unless no complete report follows from them.
+# publish makes the results in the file $1 the published ones.
 publish() {
-	local published=docs/performance/$section.json earlier=artifacts/bench/$section.earlier.json
 	if [ "$(source_changes)" != "$built" ]; then
 		echo "bench: the code has changed since it was built, so $section would name the wrong commit" >&2
 		return 1
 	fi
-	cp "$published" "$earlier"
-	cp "$1" "$published"
-	"$python" python/tools/report.py && return
-	mv "$earlier" "$published"
-	"$python" python/tools/report.py
-	return 1
+	"$python" python/tools/report.py "$1"
 }
 
 check_prerequisites

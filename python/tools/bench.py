@@ -1,12 +1,12 @@
-"""Compares read throughput from Python with other stores. See docs/using/datasets.md.
+"""Compares kvd's data loader with others, and starts a dataset of a billion samples.
 
-All stores hold the same random values and are read in the same shuffled order, with default
-settings. Rounds alternate between the stores, and the median round is reported. The stores named
-kvd-* use a replicated namespace, and those named cache-* a cache namespace.
+Each loader has the same samples in its own format, and default settings apart from shuffling. A
+first epoch fills its cache and shows how it shuffles. Then rounds of epochs alternate between the
+loaders. The results have the format of Report in bench/internal/harness.
 """
 
 import argparse
-import contextlib
+import gc
 import itertools
 import json
 import multiprocessing
@@ -19,130 +19,265 @@ import subprocess
 import tempfile
 import time
 import warnings
+from concurrent.futures import ProcessPoolExecutor
 from importlib import metadata
 from pathlib import Path
 
 from torch.utils.data import DataLoader
 
-import bench_listing
-import stores
+import kvd
+import kvd.index
+import kvd.torch
+from cluster import dev_cluster, s3_server
 
-SMALL, LARGE = 1 << 10, 110 << 10
-SINGLE, BATCH, VIEWS = "1 KiB get", "256 x 1 KiB", "64 x 110 KiB"
-EPOCH, EPOCH_VIEWS = "epoch", "epoch, views"
-COLUMNS = SINGLE, BATCH, VIEWS, EPOCH, EPOCH_VIEWS
-PEERS = {
-    "valkey": "Valkey",
-    "files": "the page cache",
-    "lmdb": "LMDB",
-    "s3fs": "s3fs",
-    "mooncake": "Mooncake Store",
+SAMPLE_SIZE, FILES, BATCH_SIZE, WORKERS = 110 << 10, 32, 64, 4
+TOKEN_FILES, TOKEN_FILE_SIZE, TOKEN_LENGTH, TOKEN_BATCH_SIZE = 4096, 1 << 30, 2048, 32
+BUCKET = "s3://bucket"
+PACKAGES = "torch", "webdataset", "litdata", "mosaicml-streaming", "lmdb"
+
+
+def make_sample(number):
+    """Return a sample whose image ends in its number, so that a reader can check it cheaply."""
+    image = random.Random(number).randbytes(SAMPLE_SIZE - 8) + number.to_bytes(8, "big")
+    return {"jpg": image, "cls": b"%d" % number}
+
+
+def number_of(sample):
+    image = sample["jpg"]
+    if len(image) != SAMPLE_SIZE or int.from_bytes(image[-8:], "big") != int(sample["cls"]):
+        raise ValueError(f"wrong image in sample {sample['cls']}")
+    return int(sample["cls"])
+
+
+def number_of_object(key, data):
+    return number_of({"jpg": data, "cls": key.rpartition("/")[2]})
+
+
+def numbers_of(samples):
+    return list(map(number_of, samples))
+
+
+def load(dataset, collate, loader=DataLoader, **options):
+    options |= {"num_workers": WORKERS, "persistent_workers": True, "collate_fn": collate}
+    return loader(dataset, batch_size=BATCH_SIZE, multiprocessing_context="fork", **options)
+
+
+class LocalDataset:
+    """A typical map-style dataset, which calls `read` with the key of one sample at a time."""
+
+    def __init__(self, read, samples):
+        self._read = read
+        self._samples = samples
+
+    def __len__(self):
+        return self._samples
+
+    def __getitem__(self, number):
+        key = f"{number:08}"
+        return number_of_object(key, self._read(key))
+
+
+class Loaders:
+    """Each public method stores the samples in a loader's format, and returns that loader."""
+
+    def __init__(self, directory, samples):
+        self._bucket = directory / "bucket"
+        self._local = directory / "local"
+        self._samples = samples
+        self._per_file = samples // FILES
+
+    def _write_tars(self):
+        """Return the paths of the tar files, which the first call writes."""
+        import webdataset
+
+        directory = self._bucket / "tar"
+        pattern = str(directory / "%04d.tar")
+        if not directory.exists():
+            directory.mkdir()
+            with webdataset.ShardWriter(pattern, self._per_file, verbose=0) as writer:
+                for number in range(self._samples):
+                    writer.write({"__key__": f"{number:08}", **make_sample(number)})
+        return [pattern % number for number in range(FILES)]
+
+    def _write_objects(self):
+        """Return a directory with one file per sample, which the first call writes."""
+        directory = self._bucket / "objects"
+        if not directory.exists():
+            directory.mkdir()
+            for number in range(self._samples):
+                (directory / f"{number:08}").write_bytes(make_sample(number)["jpg"])
+        return directory
+
+    def kvd_tar(self):
+        self._write_tars()
+        url, index = f"{BUCKET}/tar", f"file://{self._local}/index"
+        kvd.index.main([url, index])
+        dataset = kvd.torch.TarDataset(url, transform=number_of, index=index)
+        return load(dataset, list, kvd.torch.DataLoader, shuffle=True)
+
+    def kvd_objects(self):
+        self._write_objects()
+        dataset = kvd.torch.Dataset(f"{BUCKET}/objects", transform=number_of_object)
+        return load(dataset, list, kvd.torch.DataLoader, shuffle=True)
+
+    def files(self):
+        directory = self._write_objects()
+
+        def read(key):
+            with open(f"{directory}/{key}", "rb") as file:
+                return file.read()
+
+        return load(LocalDataset(read, self._samples), list, shuffle=True)
+
+    def lmdb(self):
+        import lmdb
+
+        size = 2 * self._samples * SAMPLE_SIZE
+        database = lmdb.open(str(self._local / "lmdb"), map_size=size, lock=False)
+        with database.begin(write=True) as writer:
+            for path in sorted(self._write_objects().iterdir()):
+                writer.put(path.name.encode(), path.read_bytes())
+        reader = database.begin()
+        dataset = LocalDataset(lambda key: reader.get(key.encode()), self._samples)
+        return load(dataset, list, shuffle=True)
+
+    def webdataset(self):
+        import webdataset
+
+        dataset = webdataset.WebDataset(self._write_tars(), shardshuffle=FILES).shuffle(1000)
+        return load(dataset, numbers_of)
+
+    def litdata(self):
+        import litdata
+        from litdata.streaming import Cache, downloader
+
+        downloader._OBSTORE_CLIENT_OPTIONS["allow_http"] = True  # it has no setting for this
+        writer = Cache(str(self._bucket / "litdata"), chunk_size=self._per_file)
+        for number in range(self._samples):
+            writer[number] = make_sample(number)
+        writer.done()
+        writer.merge()
+        dataset = litdata.StreamingDataset(
+            f"{BUCKET}/litdata", cache_dir=str(self._local / "litdata"), shuffle=True
+        )
+        return load(dataset, numbers_of, litdata.StreamingDataLoader)
+
+    def mosaicml(self):
+        import streaming
+
+        columns = {"jpg": "bytes", "cls": "bytes"}
+        limit = self._per_file * (SAMPLE_SIZE + 64)
+        out = str(self._bucket / "mds")
+        with streaming.MDSWriter(out=out, columns=columns, size_limit=limit) as writer:
+            for number in range(self._samples):
+                writer.write(make_sample(number))
+        places = {"remote": f"{BUCKET}/mds", "local": str(self._local / "mds")}
+        dataset = streaming.StreamingDataset(**places, shuffle=True, batch_size=BATCH_SIZE)
+        # The workers would otherwise share the connection that has read the dataset's index.
+        dataset.streams[0]._downloader.clean_up()
+        return load(dataset, numbers_of)
+
+
+PACKED, SEPARATE = "Cached epoch, many samples per file", "Cached epoch, one key per sample"
+TASKS = {
+    PACKED: {
+        "kvd": Loaders.kvd_tar,
+        "LitData": Loaders.litdata,
+        "MosaicML Streaming": Loaders.mosaicml,
+        "WebDataset": Loaders.webdataset,
+    },
+    SEPARATE: {"kvd": Loaders.kvd_objects, "LMDB": Loaders.lmdb, "the page cache": Loaders.files},
 }
-RATIOS = [  # name, workload, store, peer
-    ("1 KiB get, shm", SINGLE, "kvd-shm", "valkey"),
-    ("256 x 1 KiB, shm", BATCH, "kvd-shm", "valkey"),
-    ("64 x 110 KiB as views, shm", VIEWS, "kvd-shm", "valkey"),
-    ("floor: 64 x 110 KiB, one thread copying", VIEWS, "memcpy", "valkey"),
-    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "valkey"),
-    ("DataLoader epoch with views, TCP", EPOCH_VIEWS, "kvd-tcp", "valkey"),
-    ("DataLoader epoch, shm", EPOCH, "kvd-shm", "files"),
-    ("floor: DataLoader epoch, copies only", EPOCH, "memcpy", "files"),
-    ("DataLoader epoch with views, shm", EPOCH_VIEWS, "kvd-shm", "files"),
-    ("DataLoader epoch, cache namespace, TCP", EPOCH, "cache-tcp", "valkey"),
-    ("DataLoader epoch, cache namespace, shm", EPOCH, "cache-shm", "files"),
-    ("1 KiB get, shm", SINGLE, "kvd-shm", "files"),
-    ("DataLoader epoch, shm", EPOCH, "kvd-shm", "lmdb"),
-    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "mooncake"),
-    ("DataLoader epoch, TCP", EPOCH, "kvd-tcp", "s3fs"),
-]
-PACKAGES = "torch", "redis", "hiredis", "lmdb", "s3fs", "mooncake-transfer-engine-non-cuda"
 
 
-def generate(prefix, count, size):
-    keys = [f"{prefix}{i:08}" for i in range(count)]
-    random.Random(0).shuffle(keys)
-    return {key: os.urandom(size - len(key)) + key.encode() for key in keys}
+def result(task, system, unit, *rounds):
+    return {"task": task, "system": system, "unit": unit, "rounds": rounds}
 
 
-def check(key, value):
-    """A minimal transform, so that an epoch measures only loading."""
-    if value[-len(key) :] != key.encode():
-        raise ValueError(f"wrong value for {key}")
-    return len(value)
+def files_per_batch(batches, samples):
+    """Return the mean number of files that a batch draws on, if consecutive samples share one."""
+    return statistics.mean(len({n * FILES // samples for n in batch}) for batch in batches)
 
 
-def batches(data, size):
-    keys = sorted(data)  # read in a different order than the keys were written
-    return [keys[i : i + size] for i in range(0, len(keys) - size + 1, size)]
-
-
-def calls(read, arguments, values_per_call):
-    """Return a function that makes one call and returns the number of values read."""
-    arguments = itertools.cycle(arguments)
-    return lambda: read(next(arguments)) and values_per_call
-
-
-def epochs(store, keys, views):
-    loader = DataLoader(
-        store.dataset(keys, check, views),
-        batch_size=64,
-        shuffle=True,
-        collate_fn=len,
-        num_workers=4,
-        persistent_workers=True,
-        multiprocessing_context=store.start_method,
-    )
-    return lambda: sum(loader)
-
-
-def workloads(store, small, large):
-    if isinstance(store, stores.S3):
-        yield EPOCH, epochs(store, store.keys, views=False)
-        return
-    for data in small, large:  # verify every byte, which also warms the caches
-        for keys in batches(data, 64):
-            if list(map(bytes, store.get_views(keys))) != [data[key] for key in keys]:
-                raise ValueError(f"{store} returned wrong values")
-    yield SINGLE, calls(store.get, sorted(small), 1)
-    yield BATCH, calls(store.get_many, batches(small, 256), 256)
-    yield VIEWS, calls(store.get_views, batches(large, 64), 64)
-    yield EPOCH, epochs(store, list(large), views=False)
-    if isinstance(store, stores.Kvd):
-        yield EPOCH_VIEWS, epochs(store, list(large), views=True)
-
-
-def rate(step, seconds):
-    count, start = 0, time.perf_counter()
+def rate(loader, seconds):
+    """Read whole epochs for at least some seconds, and return the samples per second."""
+    samples, start = 0, time.perf_counter()
     while (elapsed := time.perf_counter() - start) < seconds:
-        count += step()
-    return count / elapsed
+        samples += sum(map(len, loader))
+    return samples / elapsed
 
 
-def measure(steps, args):
-    for step in steps.values():
-        step()
-    rounds = [
-        {case: rate(step, args.seconds) for case, step in steps.items()} for _ in range(args.rounds)
-    ]
-    return {case: [rates[case] for rates in rounds] for case in steps}
+def compare(task, factory, args):
+    """Return the results of a task's loaders."""
+    loaders, mixing = {}, []
+    for system, make in TASKS[task].items():
+        print(f"{task}: preparing {system}", flush=True)
+        loaders[system] = make(factory)
+        batches = list(loaders[system])
+        if sorted(itertools.chain(*batches)) != list(range(args.samples)):
+            raise ValueError(f"{system} did not return each sample once")
+        if task == PACKED:
+            files = files_per_batch(batches, args.samples)
+            mixing.append(result("Files that a batch draws on", system, "files", files))
+    os.sync()
+    order = list(loaders)
+    rates = {system: [] for system in order}
+    for _ in range(args.rounds):
+        for system in order:
+            rates[system].append(rate(loaders[system], args.seconds))
+        order.reverse()
+    return [result(task, system, "samples/s", *rates[system]) for system in rates] + mixing
 
 
-def ratios(rates):
-    """Compare the stores round by round, so that slow changes in machine speed cancel out."""
-    for name, workload, store, peer in RATIOS:
-        baseline = rates.get((peer, EPOCH if workload == EPOCH_VIEWS else workload))
-        if baseline and (store, workload) in rates:
-            rounds = [a / b for a, b in zip(rates[store, workload], baseline, strict=True)]
-            yield {
-                "name": name,
-                "value": statistics.median(rounds),
-                "unit": f"of {PEERS[peer]}",
-                "range": [min(rounds), max(rounds)],
-            }
+def measure_loaders(directory, args):
+    (directory / "bucket").mkdir()
+    (directory / "local").mkdir()
+    with s3_server("-dir", directory / "bucket") as s3:
+        os.environ.update(
+            AWS_ENDPOINT_URL=s3.endpoint,
+            S3_ENDPOINT_URL=s3.endpoint,
+            AWS_REGION="us-east-1",
+            AWS_ACCESS_KEY_ID="bench",
+            AWS_SECRET_ACCESS_KEY="bench",
+        )
+        factory = Loaders(directory, args.samples)
+        with dev_cluster(f"--store={s3.url}", f"--store=file://{directory}/local"):
+            results = compare(PACKED, factory, args) + compare(SEPARATE, factory, args)
+            gc.collect()  # stops the workers before the servers
+            return results
+
+
+def peak_mib():
+    kib = re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1]
+    return int(kib) / 1024
+
+
+def first_batch(url):
+    """Return the samples, seconds and peak added MiB of a new rank's way to its first batch."""
+    Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+    before, start = peak_mib(), time.perf_counter()
+    dataset = kvd.torch.TokenDataset(kvd.Client(url), length=TOKEN_LENGTH, dtype="uint16")
+    next(iter(kvd.torch.DataLoader(dataset, TOKEN_BATCH_SIZE, shuffle=True)))
+    return len(dataset), time.perf_counter() - start, peak_mib() - before
+
+
+def measure_start(directory):
+    directory.mkdir()
+    for number in range(TOKEN_FILES):
+        with open(directory / f"{number:04}.bin", "wb") as file:
+            file.truncate(TOKEN_FILE_SIZE)
+    with dev_cluster():
+        url = f"file://{directory}"
+        with kvd.Client(url) as client:
+            client.refresh()
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as rank:
+            samples, seconds, mib = rank.submit(first_batch, url).result()
+    task = f"First batch of {samples:,} samples"
+    return [result(task, "kvd", "s", seconds), result(f"{task}: added memory", "kvd", "MiB", mib)]
 
 
 def source_commit():
-    """Return the commit of the working tree, like sourceCommit in bench/machine.go."""
+    """Return the commit of the working tree, like sourceCommit in bench/internal/harness."""
 
     def git(*args):
         root = Path(__file__).parents[2]
@@ -169,79 +304,28 @@ def describe_run():
     }
 
 
-def make_report(rates, args, versions):
-    """Return the results in the JSON format of the Go benchmarks in bench/."""
-    settings = {name: str(getattr(args, name)) for name in ("samples", "seconds", "rounds")}
-    settings |= {"shards": str(stores.SHARDS), "python": platform.python_version()}
-    packages = {name: metadata.version(name) for name in PACKAGES}
-    rounded = {case: round(statistics.median(rounds)) for case, rounds in rates.items()}
-    return {
-        "settings": settings | versions | packages,
-        "columns": ["store", *COLUMNS],
-        "rows": [[store, *(rounded.get((store, c)) for c in COLUMNS)] for store in args.stores],
-        "results": list(ratios(rates)),
-        "notes": [
-            "Rates are values per second. An epoch reads 110 KiB samples with 4 workers.",
-            "kvd-* is a replicated namespace and cache-* a cache namespace.",
-            f"s3fs reads only {stores.S3.samples} samples per epoch, from SeaweedFS.",
-        ],
-        "failures": [],
-    }
-
-
-def print_report(report):
-    print(f"\n{'values/s':10}", *(f"{column:>13}" for column in COLUMNS))
-    for store, *rates in report["rows"]:
-        print(f"{store:10}", *(" " * 13 if rate is None else f"{rate:13,}" for rate in rates))
-    print()
-    for result in report["results"]:
-        print("{name:40} {value:6.2f} {unit}".format(**result))
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--stores", nargs="+", choices=stores.ALL, default=list(stores.ALL))
-    parser.add_argument("--samples", type=int, default=2048, help="number of values of each size")
-    parser.add_argument("--seconds", type=float, default=0.1, help="minimum duration of a round")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument(
-        "--keys", type=int, default=bench_listing.MANY_KEYS, help="size of the largest dataset"
-    )
+    parser.add_argument("--samples", type=int, default=8192)
+    parser.add_argument("--seconds", type=float, default=1, help="minimum duration of a round")
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     args = parser.parse_args()
-    if args.samples < 256 or args.rounds < 1 or args.seconds <= 0:
-        parser.error("--samples must be at least 256, and --rounds and --seconds must be positive")
-    if args.keys < bench_listing.FEW_KEYS:
-        parser.error(f"--keys must be at least {bench_listing.FEW_KEYS}")
+    unit = BATCH_SIZE * WORKERS
+    if args.samples < unit or args.samples % unit or args.rounds < 1 or args.seconds <= 0:
+        parser.error(f"--samples must be a multiple of {unit}, and all flags must be positive")
     warnings.filterwarnings("ignore", "This DataLoader will create")
-    multiprocessing.set_forkserver_preload(["torch", "s3fs", "redis"])
 
-    run = describe_run()  # now, because the tree may change during the run
-    print(f"listing {args.keys:,} keys", flush=True)
-    listing_results = bench_listing.measure(args.keys)
-
-    small, large = generate("s", args.samples, SMALL), generate("l", args.samples, LARGE)
-    with (
-        tempfile.TemporaryDirectory(prefix="kvd-bench-") as directory,
-        contextlib.ExitStack() as servers,
-        contextlib.ExitStack() as workers,
-    ):
-        environment, steps = stores.Environment(servers, Path(directory), small, large), {}
-        # Workers must stop first, because a Mooncake client cannot exit without its master.
-        workers.callback(steps.clear)
-        if "s3fs" in args.stores:
-            environment.start_s3()  # it starts slowly, so load the other stores meanwhile
-        for name in args.stores:
-            print(f"loading {name}", flush=True)
-            store = stores.ALL[name](environment)
-            steps |= {(name, workload): step for workload, step in workloads(store, small, large)}
-        os.sync()
-        print("measuring", flush=True)
-        report = run | make_report(measure(steps, args), args, environment.versions)
-        report["results"] += listing_results
-        print_report(report)
-        if args.json:
-            args.json.write_text(json.dumps(report, indent=2) + "\n")
+    report = describe_run()  # now, because the tree may change during the run
+    settings = {name: str(getattr(args, name)) for name in ("samples", "seconds", "rounds")}
+    report["settings"] = settings | {name: metadata.version(name) for name in PACKAGES}
+    with tempfile.TemporaryDirectory(prefix="kvd-bench-") as directory:
+        start = measure_start(Path(directory, "tokens"))
+        report["results"] = measure_loaders(Path(directory), args) + start
+    for r in report["results"]:
+        print(f"{r['task']:52} {r['system']:20} {statistics.median(r['rounds']):10.2f} {r['unit']}")
+    if args.json:
+        args.json.write_text(json.dumps(report, indent=2) + "\n")
 
 
 if __name__ == "__main__":

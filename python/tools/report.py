@@ -1,14 +1,17 @@
 """Renders the benchmark results in docs/performance/*.json.
 
-It writes a chart next to each result and a summary chart, and replaces the marked regions of
-docs/performance.md and README.md. The output depends only on the results, whose format is
-runReport in bench/run.go.
+It replaces the marked regions of docs/performance.md and README.md, and draws a chart. The output
+depends only on the results, whose format is Report in bench/internal/harness.
 """
 
+import argparse
 import json
 import re
+import shutil
 import sys
 from pathlib import Path
+from statistics import median
+from typing import NamedTuple
 
 import matplotlib
 from matplotlib.figure import Figure
@@ -16,285 +19,190 @@ from matplotlib.ticker import LogLocator, NullLocator
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs/performance"
-SECTIONS = {
+SECTIONS = {  # name: heading in docs/performance.md
     "hosts": "Several hosts",
-    "epoch": "Epochs",
-    "python": "Python",
-    "samples": "Samples inside files",
-    "mount": "Mount",
-    "s3": "S3 endpoint",
-    "save": "Checkpoints on one host",
-    "load": "Bulk data",
-    "ops": "Small operations",
+    "epoch": "An epoch on one host",
+    "checkpoint": "Checkpoints",
+    "loader": "The Python loader",
+    "mount": "The mount",
+    "s3": "The S3 endpoint",
+    "store": "The key-value store",
 }
-DIRECT = "reading S3 directly"
-DOWNLOAD, UPLOAD = "boto3's download_file", "boto3's upload_file"
-SUMMARY = {  # label: section, name and baseline of the result
-    "First epoch": ("epoch", "direct: first epoch", DIRECT),
-    "Later epoch, shared memory": ("epoch", "direct: later epoch, shm", DIRECT),
-    "Later epoch, TCP": ("epoch", "direct: later epoch, TCP", DIRECT),
-    "Data 4 times memory, shared memory": ("epoch", "direct: larger than memory, shm", DIRECT),
-    "Data 4 times memory, TCP": ("epoch", "direct: larger than memory, TCP", DIRECT),
-    "Load a model, first time": ("epoch", "cold object through Python's open", DOWNLOAD),
-    "Load a checkpoint after a restart": ("save", "read a checkpoint back", DOWNLOAD),
-    "Save a checkpoint": ("save", "save a checkpoint from Python", UPLOAD),
-    "Save it and wait for the bucket": ("save", "save and flush a checkpoint", UPLOAD),
-    "Cached epoch, shared memory": ("epoch", "resident epoch over shm", "the page cache"),
-    "Cached epoch, TCP": ("epoch", "resident epoch over TCP", "Valkey"),
-}
-CHECKPOINT = {  # label: section and name of the result
-    "All hosts save: bytes between hosts": ("hosts", "save, slow bucket: bytes between hosts"),
-    "All hosts save: time": ("hosts", "save, slow bucket: time"),
-    "All hosts save: throughput": ("hosts", "save, slow bucket"),
-    "Restore: bytes between hosts": ("hosts", "restore, slow bucket: bytes between hosts"),
-    "One host saves: throughput": ("save", "save a checkpoint from Python"),
-    "One host saves: what its disk allows": ("save", "floor: two copies on the disk"),
-    "One host saves: CPU of the nodes": ("save", "save a checkpoint: CPU, all nodes"),
-    "One host flushes: throughput": ("save", "flush a checkpoint"),
-}
+KVD = "kvd"
+OPTIONAL = {"JuiceFS"}  # baselines that are measured only if they are installed
+TIME_UNITS = {"s", "ms"}
+TIMES = "\N{MULTIPLICATION SIGN}"
+FASTER_COLOR, SLOWER_COLOR = "#2b7bba", "#e08214"
+
+
+class Comparison(NamedTuple):
+    section: str
+    task: str
+    baseline: str
 
 
 def with_both_buckets(task):
     return {
-        "a slow bucket": ("hosts", f"{task}, slow bucket", "direct S3"),
-        "a fast one": ("hosts", f"{task}, fast bucket", "direct S3"),
+        "a slow bucket": Comparison("hosts", f"{task}, slow bucket", "direct S3"),
+        "a fast one": Comparison("hosts", f"{task}, fast bucket", "direct S3"),
     }
 
 
-TAR_EPOCH = "samples", "cached epoch of tar files, fully shuffled"
-HEADLINE = {  # the rows of README.md; in each, a label: section, name and baseline of the result
-    "First epoch": with_both_buckets("first epoch"),
-    "Later epoch": with_both_buckets("later epoch"),
+def against(section, task, *baselines):
+    return {baseline: Comparison(section, task, baseline) for baseline in baselines}
+
+
+HEADLINE = {  # the rows of the README's table, and the label of each comparison in them
+    "First epoch": with_both_buckets("First epoch"),
+    "Later epoch": with_both_buckets("Later epoch"),
     "Later epoch, each host reading what it has cached": with_both_buckets(
-        "later epoch with the local sampler"
+        "Later epoch with local=True"
     ),
-    "Save a checkpoint": with_both_buckets("save"),
-    "Save it and wait for the bucket": with_both_buckets("save and flush"),
-    "Shuffled epoch of cached tar files": {
-        "WebDataset": (*TAR_EPOCH, "WebDataset, local files shuffled"),
-        "LitData": (*TAR_EPOCH, "LitData"),
-    },
+    "Save a checkpoint": with_both_buckets("Save"),
+    "Save it and wait for the bucket": with_both_buckets("Save and flush"),
+    "Shuffled epoch of cached tar files": against(
+        "loader",
+        "Cached epoch, many samples per file",
+        "LitData",
+        "MosaicML Streaming",
+        "WebDataset",
+    ),
+    "Cached small files through a mount": against(
+        "mount", "Cached small files, shuffled", "rclone", "JuiceFS"
+    ),
     "Get 1 KiB": {
-        "memcached if kvd uses shared memory": ("ops", "shm GetInto, 1 caller", "memcached"),
-        "if it uses TCP": ("ops", "TCP get, linearizable, 16 processes", "memcached"),
+        "memcached if kvd uses shared memory": Comparison(
+            "store", "Get, shared memory, 1 caller", "memcached"
+        ),
+        "if it uses TCP": Comparison("store", "Get, TCP, 16 processes", "memcached"),
     },
     "Put 1 KiB durably": {
-        "etcd with one caller": ("ops", "durable put, 1 caller", "etcd"),
-        "with 256": ("ops", "durable put, 256 callers", "etcd"),
+        "etcd with one caller": Comparison("store", "Put, 1 caller", "etcd"),
+        "with 256": Comparison("store", "Put, 256 callers", "etcd"),
     },
 }
-BUCKET_LINKS = "slow", "fast"
-HOSTS_BASELINES = {"s3": "direct S3", "rclone": "rclone mount"}
-CPU_WORK = {  # label: name of the phase in the hosts section
-    "Later epoch, mostly over TCP": "CPU of later epochs",
-    "Model again, over shared memory": "CPU of local reads",
-    "Save and flush": "CPU of saves and flushes",
-}
-PLAIN_TCP = "CPU of later epochs: plain TCP"
-FASTER, SLOWER, FLOOR = "kvd is faster", "kvd is slower", "floor, without kvd"
-COLORS = {FASTER: "#2b7bba", SLOWER: "#e08214", FLOOR: "#aaaaaa"}
-TIMES = "\N{MULTIPLICATION SIGN}"
 
 
-def load(section):
-    try:
-        return json.loads((RESULTS / f"{section}.json").read_text())
-    except (FileNotFoundError, json.JSONDecodeError) as error:
-        print(f"no results for {section}: {error}", file=sys.stderr)
-        return {}
+def tasks_of(report):
+    """Yield each task's name, kvd's result, and the results of its baselines."""
+    tasks = {}
+    for result in report["results"]:
+        tasks.setdefault(result["task"], {})[result["system"]] = result
+    for task, results in tasks.items():
+        if ours := results.pop(KVD, None):
+            yield task, ours, list(results.values())
 
 
-def is_speed_ratio(result):
-    return result["unit"].startswith("of ") and not result.get("cost")
+def speedups(ours, baseline):
+    """Return how many times faster kvd was in each round, or nothing if they are not speeds."""
+    rounds = zip(ours["rounds"], baseline["rounds"], strict=True)
+    if ours["unit"] in TIME_UNITS:
+        return [other / kvd for kvd, other in rounds]
+    if ours["unit"].endswith("/s"):
+        return [kvd / other for kvd, other in rounds]
+    return []
 
 
-def speed_ratios(report):
-    return list(filter(is_speed_ratio, report.get("results") or []))
+def compare_all(reports):
+    """Return the median speedup of each comparison."""
+    return {
+        Comparison(section, task, baseline["system"]): median(rounds)
+        for section, report in reports.items()
+        for task, ours, baselines in tasks_of(report)
+        for baseline in baselines
+        if (rounds := speedups(ours, baseline))
+    }
 
 
-def category(result):
-    if result["name"].startswith("floor: "):
-        return FLOOR
-    return FASTER if result["value"] >= 1 else SLOWER
+def number(value):
+    if value >= 100:
+        return f"{value:,.0f}"
+    return f"{value:.3g}" if value >= 1 else f"{value:.2g}"
 
 
-def cell(value):
-    if isinstance(value, list):
-        return ", ".join(map(cell, value))
-    if isinstance(value, int | float):
-        return f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 2):.3g}"
-    return value or ""
+def is_loss(speedup):
+    """Report whether a speedup is below 1 as it is printed."""
+    return round(speedup, 2) < 1
 
 
-def describe(result):
-    if result["unit"].startswith("of "):
-        return f"{cell(result['value'])}{TIMES} {result['unit'].removeprefix('of ')}"
-    return f"{cell(result['value'])} {result['unit']}".replace(" %", "%")
-
-
-def spread(result):
-    return " to ".join(map(cell, result.get("range", [])))
+def quantity(result):
+    return f"{number(median(result['rounds']))} {result['unit']}"
 
 
 def table(columns, rows):
     lines = [columns, ["---"] * len(columns), *rows]
-    return "\n".join(f"| {' | '.join(map(cell, line))} |" for line in lines)
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def chart(results):
-    """Return a bar chart whose bars start at 1, on a logarithmic scale."""
-    figure = Figure(figsize=(10, 1.2 + 0.29 * len(results)), layout="constrained")
+def render_comparison(ours, baseline):
+    rounds = speedups(ours, baseline)
+    if not rounds:
+        return f"{baseline['system']}: {number(median(baseline['rounds']))}"
+    text = f"{number(median(rounds))}{TIMES} {baseline['system']}"
+    if is_loss(median(rounds)):
+        text = f"**{text}**"
+    if len(rounds) > 1:
+        text += f" ({number(min(rounds))} to {number(max(rounds))})"
+    if ours.get("doubtful") or baseline.get("doubtful"):
+        text += " \N{DAGGER}"
+    return text
+
+
+def render_section(section, report):
+    rows = [
+        (task, quantity(ours), ", ".join(render_comparison(ours, b) for b in baselines))
+        for task, ours, baselines in tasks_of(report)
+    ]
+    machine = report["machine"]
+    settings = "; ".join(f"{name}: {value}" for name, value in report["settings"].items())
+    return (
+        f"{table(['Task', KVD, 'Compared with others'], rows)}\n\n"
+        f"<sub>[Measured](performance/{section}.json) on {report['time']:.10} at commit "
+        f"`{report['commit']}`, on {machine['cores']} cores of {machine['cpu']}.\n"
+        f"Settings: {settings}.</sub>"
+    )
+
+
+def render_losses(speeds):
+    losses = {}
+    for (section, task, baseline), speedup in speeds.items():
+        if is_loss(speedup):
+            key = SECTIONS[section], task
+            losses.setdefault(key, []).append(f"{number(speedup)}{TIMES} {baseline}")
+    rows = [(*key, ", ".join(texts)) for key, texts in losses.items()]
+    return table(["Benchmark", "Task", "kvd's speed"], rows)
+
+
+def render_headline(speeds):
+    def cell(label, comparison):
+        if comparison not in speeds:
+            return f"{label} not measured"
+        return f"{number(speeds[comparison])}{TIMES} {label}"
+
+    rows = [(task, ", ".join(map(cell, row, row.values()))) for task, row in HEADLINE.items()]
+    return table(["Task", "kvd's speed"], rows)
+
+
+def draw_chart(speeds, path):
+    """Draw a bar for each comparison. The bars start at 1, on a logarithmic scale."""
+    matplotlib.rcParams.update({"font.size": 9, "svg.hashsalt": "kvd"})  # keeps SVG IDs stable
+    figure = Figure(figsize=(10, 0.8 + 0.29 * len(speeds)), layout="constrained")
     axes = figure.subplots()
     axes.set_xscale("log")
-    legend, extent = {}, [0.5, 2]
-    for y, result in enumerate(results):
-        kind = category(result)
-        legend[kind] = axes.barh(y, result["value"] - 1, left=1, height=0.6, color=COLORS[kind])
-        extent.append(result["value"])
-        if ends := result.get("range"):
-            legend["range of rounds"] = axes.hlines(y, *ends, color="black", linewidth=1)
-            extent += ends
-    axes.axvline(1, color="black", linewidth=0.8, zorder=1)
-    axes.set(xlim=(min(extent) / 1.2, max(extent) * 1.2), ylim=(len(results) - 0.5, -0.5))
-    axes.set(xlabel="Throughput relative to the baseline", axisbelow=True)
-    axes.set_yticks(range(len(results)), [result["name"] for result in results])
-    axes.secondary_yaxis("right").set_ticks(range(len(results)), list(map(describe, results)))
+    values, positions = list(speeds.values()), range(len(speeds))
+    colors = [SLOWER_COLOR if is_loss(value) else FASTER_COLOR for value in values]
+    axes.barh(positions, [value - 1 for value in values], left=1, height=0.6, color=colors)
+    axes.axvline(1, color="black", linewidth=0.8)
+    axes.set(xlim=(min(1, *values) / 1.2, max(1, *values) * 1.2), ylim=(len(speeds) - 0.5, -0.5))
+    axes.set(xlabel="kvd's speed relative to the alternative", axisbelow=True)
+    axes.set_yticks(positions, [comparison.task for comparison in speeds])
+    labels = [f"{number(value)}{TIMES} {c.baseline}" for c, value in speeds.items()]
+    axes.secondary_yaxis("right").set_ticks(positions, labels)
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.xaxis.set_minor_locator(NullLocator())
     axes.xaxis.set_major_formatter("{x:g}")
     axes.grid(color="#eeeeee")
-    labels = sorted(legend)
-    handles = [legend[label] for label in labels]
-    figure.legend(handles, labels, loc="outside upper center", ncols=len(labels), frameon=False)
-    return figure
-
-
-def render_section(section, report):
-    """Write the section's chart and yield its paragraphs."""
-    image = RESULTS / f"{section}.svg"
-    image.unlink(missing_ok=True)
-    if not report:
-        yield "**This benchmark produced no results.**"
-        return
-    if ratios := speed_ratios(report):
-        chart(ratios).savefig(image, metadata={"Date": None})
-        yield f"![{SECTIONS[section]}: throughput ratios](performance/{image.name})"
-    if section == "samples":
-        yield from render_samples(report)
-    yield render_run(report)
-    yield f"[{section}.json](performance/{section}.json) has the settings and every measurement."
-
-
-def render_samples(report):
-    """Yield the measurements that are not ratios of speeds."""
-    yield table(report["columns"], report["rows"])
-    yield "\n".join(report["notes"])
-    costs = [(result["name"], describe(result)) for result in report["results"] if "cost" in result]
-    yield table(["Measurement", "Result"], costs)
-
-
-def render_run(report):
-    """Say when, at which commit and on what machine a section was measured."""
-    machine = report["machine"] | {"cores": f"{report['machine']['cores']} cores"}
-    details = [machine[key] for key in ("cpu", "cores", "os", "filesystem", "go") if key in machine]
-    return f"Measured on {report['time']:.10} at commit `{report['commit']}`: {', '.join(details)}."
-
-
-def render_losses(reports):
-    rows = [
-        (SECTIONS[section], result["name"], describe(result), spread(result))
-        for section, report in reports.items()
-        for result in speed_ratios(report)
-        if category(result) == SLOWER
-    ]
-    return table(["Section", "Measurement", "Result", "Range of rounds"], rows)
-
-
-def render_hosts(report):
-    """Return a table of kvd's ratios for each task, and for both of the bucket's links."""
-    ratios = {(r["name"], r["unit"]): r["value"] for r in speed_ratios(report)}
-    limits = {tuple(row[:3]): row[-1] for row in report.get("rows", [])}  # by task, link and system
-
-    def ratio(task, link, system):
-        # The names of the limits are those of limitOf in bench/hosts.go.
-        if limits.get((task, link, "kvd")) == "local":
-            return "local reads"
-        value = ratios.get((f"{task}, {link} bucket", f"of {HOSTS_BASELINES[system]}"))
-        if value is None:
-            return "not measured"
-        by_links = limits[task, link, "kvd"] == limits[task, link, system] == "links"
-        return f"{cell(value)}{TIMES}" + ("" if by_links else " \N{DAGGER}")
-
-    columns = [(link, system) for link in BUCKET_LINKS for system in HOSTS_BASELINES]
-    headings = [f"{link.capitalize()} bucket: {HOSTS_BASELINES[s]}" for link, s in columns]
-    # A task that no other system runs belongs in the table only if it is local with both links.
-    compared = {task for task, _, system in limits if system != "kvd"}
-    local = {task for task, _, _ in limits if limits.get((task, "slow", "kvd")) == "local"}
-    tasks = dict.fromkeys(task for task, _, _ in limits if task in compared | local)
-    rows = [(task.capitalize(), *(ratio(task, *column) for column in columns)) for task in tasks]
-    return table(["Task", *headings], rows)
-
-
-def render_cpu(report):
-    """Return a table of the CPU seconds per GiB on links without limits."""
-    seconds = {result["name"]: result["value"] for result in report.get("results") or []}
-    if PLAIN_TCP not in seconds:
-        return "**This was not measured.**"
-    plain = seconds[PLAIN_TCP]
-    rows = [("Plain TCP, both ends", "", "", plain, 1)]
-    for label, phase in CPU_WORK.items():
-        nodes, ranks = seconds.get(f"{phase}: nodes"), seconds.get(f"{phase}: ranks")
-        if nodes is not None:
-            rows.append((label, nodes, ranks, nodes + ranks, (nodes + ranks) / plain))
-    return table(["CPU seconds per GiB", "Nodes", "Ranks", "Total", "Times plain TCP"], rows)
-
-
-def render_checkpoint(reports):
-    """Return a table of the results in CHECKPOINT."""
-
-    def find(section, name):
-        for result in reports[section].get("results") or []:
-            if result["name"] == name and result["unit"] != f"of {HOSTS_BASELINES['rclone']}":
-                return describe(result), spread(result)
-        return "not measured", ""
-
-    rows = [(label, *find(*key)) for label, key in CHECKPOINT.items()]
-    return table(["Measurement", "Result", "Range of rounds"], rows)
-
-
-def select(reports, keys):
-    """Return those ratios in keys, a table such as SUMMARY, that exist, by label."""
-    ratios = {
-        (section, result["name"], result["unit"].removeprefix("of ")): result
-        for section, report in reports.items()
-        for result in speed_ratios(report)
-    }
-    return {label: ratios[key] for label, key in keys.items() if key in ratios}
-
-
-def render_headline(reports):
-    """Return a table of the results in HEADLINE."""
-
-    def compare(keys):
-        results = select(reports, keys)
-        if len(results) < len(keys):
-            return "not measured"
-        return ", ".join(f"{cell(r['value'])}{TIMES} {label}" for label, r in results.items())
-
-    rows = [(task, compare(keys)) for task, keys in HEADLINE.items()]
-    return table(["Task", "kvd's speed"], rows)
-
-
-def render_summary(summary):
-    """Write the summary chart and return its paragraphs."""
-    labeled = [result | {"name": label} for label, result in summary.items()]
-    chart(labeled).savefig(RESULTS / "summary.svg", metadata={"Date": None})
-    rows = [
-        (label, describe(result), spread(result)) if result else (label, "not measured", "")
-        for label, result in zip(SUMMARY, map(summary.get, SUMMARY), strict=True)
-    ]
-    image = "![Throughput of kvd relative to the alternatives](performance/summary.svg)"
-    return f"{image}\n\n{table(['Task', 'Throughput', 'Range of rounds'], rows)}"
+    figure.savefig(path, metadata={"Date": None})
 
 
 def replace_regions(path, regions):
@@ -303,24 +211,30 @@ def replace_regions(path, regions):
 
 
 def main():
-    matplotlib.rcParams.update({"font.size": 9, "svg.hashsalt": "kvd"})  # keeps SVG IDs stable
-    reports = {section: load(section) for section in SECTIONS}
-    regions = {s: "\n\n".join(render_section(s, r)) for s, r in reports.items()}
-    regions["losses"] = render_losses(reports)
-    regions["links"] = render_hosts(reports["hosts"])
-    regions["cpu"] = render_cpu(reports["hosts"])
-    regions["checkpoint"] = render_checkpoint(reports)
-    summary = select(reports, SUMMARY)
-    regions["summary"] = render_summary(summary)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "new", nargs="?", type=Path, metavar="SECTION.json", help="new results to publish"
+    )
+    new = parser.parse_args().new
+    paths = {section: RESULTS / f"{section}.json" for section in SECTIONS}
+    if new:
+        if new.stem not in SECTIONS:
+            parser.error(f"SECTION must be one of {', '.join(SECTIONS)}")
+        paths[new.stem] = new
+    reports = {section: json.loads(path.read_text()) for section, path in paths.items()}
+    speeds = compare_all(reports)
+    headline = [comparison for row in HEADLINE.values() for comparison in row.values()]
+    for c in headline:
+        if c not in speeds and c.baseline not in OPTIONAL:
+            sys.exit(f'{paths[c.section]} lacks "{c.task}" against {c.baseline}; run all scenarios')
+
+    regions = {section: render_section(section, report) for section, report in reports.items()}
+    regions["losses"] = render_losses(speeds)
+    if new:
+        shutil.copyfile(new, RESULTS / f"{new.stem}.json")
     replace_regions(ROOT / "docs/performance.md", regions)
-    regions["headline"] = render_headline(reports)
-    replace_regions(ROOT / "README.md", regions)
-    missing = [section for section, report in reports.items() if not report]
-    missing += [label for label in SUMMARY if label not in summary]
-    if "not measured" in regions["headline"]:
-        missing.append("rows of the README's table")
-    if missing:
-        sys.exit(f"the report is incomplete; these are missing: {'; '.join(missing)}")
+    replace_regions(ROOT / "README.md", {"headline": render_headline(speeds)})
+    draw_chart({c: speeds[c] for c in headline if c in speeds}, RESULTS / "summary.svg")
 
 
 if __name__ == "__main__":

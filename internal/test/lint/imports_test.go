@@ -111,8 +111,8 @@ var allowed = map[string][]string{
 	"internal/tuning":       {"storage/origin"},
 
 	"cmd": {"..."},
-	"bench": {"api/...", "client/...", "rdma/...", "internal/devcluster", "internal/ports",
-		"internal/test/netns", "internal/test/s3test", "internal/test/seaweed"},
+	"bench": {"bench/...", "client/...", "internal/devcluster", "internal/ports",
+		"internal/test/netns", "internal/test/s3test"},
 	"demo": {"client/...", "internal/devcluster", "internal/test/s3test"},
 	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/diagnostics/health", "internal/ports",
 		"internal/test/corrupt", "internal/test/faults", "internal/test/netns", "internal/test/s3test",

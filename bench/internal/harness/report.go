@@ -1,0 +1,105 @@
+package harness
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/jedib0t/go-pretty/v6/table"
+)
+
+// KVD is the system with which the published report compares the others that have run the same task.
+const KVD = "kvd"
+
+// A Result is what one system achieved in one task.
+type Result struct {
+	Task   string `json:"task"`
+	System string `json:"system"`
+	// Unit is "s" or "ms" for a time, and ends in "/s" for a rate. Only those are compared as speeds.
+	Unit   string    `json:"unit"`
+	Rounds []float64 `json:"rounds"`
+	// Details holds figures that help to explain the result, by name and unit.
+	Details map[string]float64 `json:"details,omitempty"`
+	// Doubtful means that something other than the intended bottleneck may have limited the result.
+	Doubtful bool `json:"doubtful,omitempty"`
+}
+
+// A Report holds the results of a benchmark. python/tools/report.py renders its JSON encoding.
+type Report struct {
+	Time       time.Time         `json:"time"`
+	Seconds    float64           `json:"seconds"`
+	Commit     string            `json:"commit"`
+	Machine    machine           `json:"machine"`
+	LoadBefore string            `json:"load_average_before"` // over 1, 5 and 15 minutes
+	Settings   map[string]string `json:"settings"`
+	Results    []*Result         `json:"results"`
+}
+
+func newReport(dataDir string) *Report {
+	return &Report{
+		Time:       time.Now(),
+		Commit:     sourceCommit(),
+		Machine:    describeMachine(dataDir),
+		LoadBefore: loadAverage(),
+		Settings:   map[string]string{},
+	}
+}
+
+// write prints a table, and saves the report in jsonFile unless that is empty.
+func (r *Report) write(w io.Writer, jsonFile string) error {
+	r.Seconds = time.Since(r.Time).Seconds()
+	t := table.NewWriter()
+	t.SetStyle(table.StyleLight)
+	t.AppendHeader(table.Row{"task", "system", "median", "unit", "range of rounds"})
+	for _, result := range r.Results {
+		spread := ""
+		if len(result.Rounds) > 1 {
+			spread = formatValue(slices.Min(result.Rounds)) + " to " + formatValue(slices.Max(result.Rounds))
+		}
+		t.AppendRow(table.Row{result.Task, result.System, formatValue(Median(result.Rounds)), result.Unit, spread})
+	}
+	fmt.Fprintf(w, "%s\nTook %.0f s at commit %s on %s\n", t.Render(), r.Seconds, r.Commit, r.Machine)
+	if jsonFile == "" {
+		return nil
+	}
+	encoded, err := json.MarshalIndent(r, "", "  ")
+	if err != nil {
+		return fmt.Errorf("encode the results: %w", err)
+	}
+	return os.WriteFile(jsonFile, append(encoded, '\n'), 0o644)
+}
+
+func formatValue(v float64) string {
+	if v >= 100 {
+		return fmt.Sprintf("%.0f", v)
+	}
+	return fmt.Sprintf("%.3g", v)
+}
+
+// Median returns the median of xs, or 0 if xs is empty. It does not modify xs.
+func Median(xs []float64) float64 {
+	if len(xs) == 0 {
+		return 0
+	}
+	s := slices.Sorted(slices.Values(xs))
+	mid := len(s) / 2
+	if len(s)%2 == 1 {
+		return s[mid]
+	}
+	return (s[mid-1] + s[mid]) / 2
+}
+
+// Percentile returns the pth percentile of xs, which need not be sorted, or 0 if xs is empty.
+func Percentile(xs []float64, p float64) float64 {
+	if len(xs) == 0 {
+		return 0
+	}
+	s := slices.Clone(xs)
+	slices.Sort(s)
+	// Use the nearest-rank method.
+	i := int(float64(len(s))*p/100+0.999999) - 1
+	return s[min(max(i, 0), len(s)-1)]
+}

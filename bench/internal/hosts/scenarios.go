@@ -1,0 +1,232 @@
+package hosts
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/bench/internal/dataset"
+	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+type scenario struct {
+	name, summary string
+	// fill writes the bucket's files under a directory. If it is nil, the bucket is empty and writable.
+	fill   func(c config, dir string) error
+	phases []phase
+}
+
+type phase struct {
+	name    string
+	prepare []step // not timed
+	run     []step
+	verify  []step // not timed
+	// sameAs names, by system, an earlier phase that is the same work for it, because it lacks what makes
+	// the difference.
+	sameAs map[string]string
+	// kvdRuns, if set, is how often kvd repeats work that it does too quickly to be timed.
+	kvdRuns int
+	// continues starts the phase's time with that of the previous phase.
+	continues bool
+	// local means that kvd needs next to no link for the work. A ratio would show only how slow the links
+	// are, so the baselines skip the phase.
+	local bool
+}
+
+type step func(*trial, context.Context) error
+
+// The phases to which others refer.
+const (
+	firstEpoch = "First epoch"
+	laterEpoch = "Later epoch"
+	coldModel  = "Cold model"
+	firstSave  = "First save"
+)
+
+func forBaselines(phase string) map[string]string {
+	return map[string]string{systemS3: phase, systemRclone: phase}
+}
+
+var scenarios = []scenario{
+	{
+		name:    "epochs",
+		summary: "three shuffled epochs, the last of which begins as a host loses power",
+		fill:    writeSamples,
+		phases: []phase{
+			{name: firstEpoch, run: []step{(*trial).readEpoch}},
+			{name: laterEpoch, run: []step{(*trial).readEpoch}, sameAs: map[string]string{systemS3: firstEpoch}},
+			{name: "Epoch as a host dies", run: []step{(*trial).killLast, (*trial).readEpoch}},
+		},
+	},
+	{
+		name:    "local-epochs",
+		summary: "epochs in the order of kvd.torch.DataLoader(local=True), which only kvd can use",
+		fill:    writeSamples,
+		phases: []phase{
+			{
+				name:    "First epoch with local=True",
+				prepare: []step{(*trial).planLocalEpochs},
+				run:     []step{(*trial).readEpoch},
+				sameAs:  forBaselines(firstEpoch),
+			},
+			{
+				name:    "Later epoch with local=True",
+				run:     []step{(*trial).readEpoch},
+				kvdRuns: localEpochs - 1,
+				sameAs:  forBaselines(laterEpoch),
+			},
+		},
+	},
+	{
+		name:    "cold-model",
+		summary: "every rank reads a file that only the bucket has, and then a new job reads it again",
+		fill:    writeModel,
+		phases: []phase{
+			{name: coldModel, run: []step{(*trial).loadModel}},
+			{
+				name:    "Model again",
+				prepare: []step{(*trial).startRanks},
+				run:     []step{(*trial).loadModel},
+				local:   true,
+			},
+		},
+	},
+	{
+		name:    "warm-model",
+		summary: "every rank reads that file after kvctl warm",
+		fill:    writeModel,
+		phases: []phase{{
+			name:    "Warm model",
+			prepare: []step{(*trial).warm},
+			run:     []step{(*trial).loadModel},
+			sameAs:  forBaselines(coldModel),
+		}},
+	},
+	{
+		name:    "checkpoint",
+		summary: "each rank saves a file twice, the bucket gets it, and a new job reads it on the same host",
+		phases: []phase{
+			{
+				name:   firstSave,
+				run:    []step{(*trial).save},
+				verify: []step{(*trial).raiseLimits, (*trial).flush, (*trial).verifyBucket},
+			},
+			{name: "Save", run: []step{(*trial).save}, sameAs: forBaselines(firstSave)},
+			{
+				name:      "Save and flush",
+				run:       []step{(*trial).flush},
+				verify:    []step{(*trial).verifyBucket},
+				continues: true,
+				sameAs:    forBaselines(firstSave),
+			},
+			{
+				name:    "Restore",
+				prepare: []step{(*trial).startRanks},
+				run:     []step{(*trial).restore},
+				local:   true,
+			},
+		},
+	},
+}
+
+func writeSamples(c config, dir string) error { return dataset.Write(dir, c.samples) }
+
+func writeModel(c config, dir string) error { return c.model.Create(dir) }
+
+// readEpoch reads the next planned epoch. Without a plan, it shuffles the samples regardless of where
+// they are.
+func (t *trial) readEpoch(context.Context) error {
+	ranks := t.ranks()
+	if len(t.plans) == 0 {
+		return dataset.ReadEpoch(ranks, t.rng.Perm(t.cfg.samples))
+	}
+	next := t.plans[0]
+	t.plans = t.plans[1:]
+	return ranks.DoEach(func(rank int) harness.Request { return dataset.ReadSamples{Samples: next[rank]} })
+}
+
+// killLast cuts the link first, so that the other hosts hear nothing, not even a reset.
+func (t *trial) killLast(context.Context) error {
+	h := t.hosts[len(t.hosts)-1]
+	if err := h.SetLink(false); err != nil {
+		return err
+	}
+	h.stop()
+	return nil
+}
+
+func (t *trial) warm(ctx context.Context) error { return t.system.warm(ctx) }
+
+// loadModel reads the model on all ranks. A job without a cache would rather let one rank per host
+// download it for the others, so that is what it is compared with.
+func (t *trial) loadModel(context.Context) error {
+	ranks := t.ranks()
+	if _, direct := t.system.(s3Hosts); direct {
+		ranks = nil
+		for _, h := range t.hosts {
+			ranks = append(ranks, h.ranks[0])
+		}
+	}
+	return ranks.DoAll(dataset.ReadFile{File: t.cfg.model, Length: t.cfg.model.Size})
+}
+
+// checkpoint returns each rank's file of the latest checkpoint.
+func (t *trial) checkpoint() []dataset.File {
+	files := make([]dataset.File, t.cfg.hosts*t.cfg.ranks)
+	for rank := range files {
+		files[rank].Key = fmt.Sprintf("step-%d-rank-%d.pt", t.saves, rank)
+		files[rank].Size = t.cfg.checkpointSize / int64(t.cfg.ranks)
+	}
+	return files
+}
+
+// save returns when the checkpoint would survive the loss of a host.
+func (t *trial) save(ctx context.Context) error {
+	t.saves++
+	files := t.checkpoint()
+	ranks := t.ranks()
+	err := ranks.DoEach(func(rank int) harness.Request { return dataset.WriteFile{File: files[rank]} })
+	if err != nil {
+		return err
+	}
+	if t.system.replicates() {
+		return nil
+	}
+	return t.flush(ctx)
+}
+
+// flush returns when the bucket has the checkpoint.
+func (t *trial) flush(ctx context.Context) error {
+	if err := t.system.flush(ctx); err != nil {
+		return err
+	}
+	missing := func(f dataset.File) bool {
+		obj, ok := t.contents.Get(f.Key)
+		return !ok || obj.Size != f.Size
+	}
+	for files := t.checkpoint(); slices.ContainsFunc(files, missing); {
+		if !syncutil.Sleep(ctx, 5*time.Millisecond) {
+			return fmt.Errorf("wait until the bucket has the checkpoint: %w", ctx.Err())
+		}
+	}
+	return nil
+}
+
+func (t *trial) restore(context.Context) error {
+	files := t.checkpoint()
+	ranks := t.ranks()
+	return ranks.DoEach(func(rank int) harness.Request {
+		return dataset.ReadFile{File: files[rank], Length: files[rank].Size}
+	})
+}
+
+func (t *trial) verifyBucket(context.Context) error {
+	for _, f := range t.checkpoint() {
+		if err := f.VerifyObject(t.contents, f.Key); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,123 @@
+package mount
+
+import (
+	"context"
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/bench/internal/harness"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+// mount runs a command that serves a file system on dir, until the run ends.
+func mount(ctx context.Context, r *harness.Run, dir string, command ...string) error {
+	if err := os.Mkdir(dir, 0o700); err != nil {
+		return err
+	}
+	name := filepath.Base(dir)
+	p, err := r.Start(name, command[0], command[1:]...)
+	if err != nil {
+		return err
+	}
+	r.Cleanup(func() {
+		if unix.Unmount(dir, unix.MNT_DETACH) != nil {
+			_ = exec.Command("fusermount3", "-u", "-z", dir).Run()
+		}
+	})
+	mounted := func(context.Context) error { return harness.CheckMounted(dir) }
+	return harness.WaitReady(ctx, name, []*harness.Process{p}, mounted)
+}
+
+// mountAll returns, for each system, a directory that shows the files under root.
+func mountAll(ctx context.Context, r *harness.Run, root string) (dirs map[string]string, err error) {
+	bucket := r.StartBucket(s3test.Dir(root))
+	bucket.SetFaults(s3test.Faults{}) // it only fills the caches, which is not measured
+	dirs = map[string]string{"the local disk": root}
+	if dirs[harness.KVD], err = mountWithCluster(ctx, r, bucket); err != nil {
+		return nil, err
+	}
+	if dirs["rclone"], err = mountRclone(ctx, r, bucket); err != nil {
+		return nil, err
+	}
+	juicefs, err := exec.LookPath("juicefs")
+	if err != nil {
+		r.Logf("juicefs is not on PATH, so it is not measured")
+		r.Describe("JuiceFS", "not installed")
+		return dirs, nil
+	}
+	dirs["JuiceFS"], err = mountJuiceFS(ctx, r, juicefs, root)
+	return dirs, err
+}
+
+func mountWithCluster(ctx context.Context, r *harness.Run, bucket *s3test.Server) (string, error) {
+	nodes, err := r.StartKVD(ctx, "--store="+bucket.BucketURL(harness.Bucket))
+	if err != nil {
+		return "", err
+	}
+	if err := harness.Warm(ctx, nodes.Addresses, harness.BucketURL); err != nil {
+		return "", err
+	}
+	dir := filepath.Join(r.Dir, "kvd")
+	return dir, mount(ctx, r, dir, r.Program("kvd"), "mount", harness.BucketURL, dir,
+		"--ttl=1h", "--endpoints="+strings.Join(nodes.Addresses, ","))
+}
+
+// mountWithoutCluster mounts the bucket with an empty local cache.
+func mountWithoutCluster(ctx context.Context, r *harness.Run, bucket *s3test.Server) (string, error) {
+	dir := filepath.Join(r.Dir, "kvd")
+	cacheDir := "KVD_CACHE_DIR=" + filepath.Join(r.Dir, "cache")
+	kvd := r.Program("kvd")
+	if err := mount(ctx, r, dir, "env", cacheDir, kvd, "mount", bucket.BucketURL(harness.Bucket), dir); err != nil {
+		return "", err
+	}
+	// The local cache is a process of its own, which would outlive the mount.
+	r.Cleanup(func() {
+		ctx := context.WithoutCancel(ctx)
+		unmountErr := harness.RunQuietly(ctx, "env", cacheDir, kvd, "unmount", dir)
+		cleanErr := harness.RunQuietly(ctx, "env", cacheDir, kvd, "clean")
+		if err := errors.Join(unmountErr, cleanErr); err != nil {
+			r.Logf("stop the local cache: %v", err)
+		}
+	})
+	return dir, nil
+}
+
+func mountRclone(ctx context.Context, r *harness.Run, bucket *s3test.Server) (string, error) {
+	dir := filepath.Join(r.Dir, "rclone")
+	command, err := r.RcloneCommand(ctx, bucket, dir, dir+"-cache")
+	if err != nil {
+		return "", err
+	}
+	return dir, mount(ctx, r, dir, command...)
+}
+
+// mountJuiceFS copies the files into a new volume, because JuiceFS has its own format.
+func mountJuiceFS(ctx context.Context, r *harness.Run, program, root string) (string, error) {
+	r.Describe("JuiceFS", harness.VersionOf(program, "--version"))
+	minio, err := r.StartMinIO(ctx)
+	if err != nil {
+		return "", err
+	}
+	dir := filepath.Join(r.Dir, "juicefs")
+	metadata := "sqlite3://" + dir + ".db"
+	err = harness.WaitReady(ctx, "the JuiceFS volume", nil, func(ctx context.Context) error {
+		return harness.RunQuietly(ctx, program, "format", "--storage=minio",
+			"--bucket=http://"+minio.Addresses[0]+"/juicefs",
+			"--access-key="+harness.MinIOKey, "--secret-key="+harness.MinIOKey, metadata, "volume")
+	})
+	if err != nil {
+		return "", err
+	}
+	err = mount(ctx, r, dir, program, "mount", "--no-usage-report", "--cache-dir", dir+"-cache",
+		"--attr-cache=3600", "--entry-cache=3600", "--dir-entry-cache=3600", "--open-cache=3600", metadata, dir)
+	if err != nil {
+		return "", err
+	}
+	files := filepath.Join(dir, "files") // the top directory has JuiceFS's control files
+	return files, harness.RunQuietly(ctx, "cp", "-r", root, files)
+}

@@ -1,0 +1,144 @@
+package scale
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/bench/internal/harness"
+)
+
+// usage holds the totals of all nodes and clients.
+type usage struct {
+	at                   time.Time
+	nodeCPU, clientCPU   time.Duration
+	files, leaderChanges float64
+	connections, packets float64
+	deadNodes            float64 // the most that any node's gossip reports
+}
+
+func (b *benchmark) readUsage(ctx context.Context) (u usage, err error) {
+	for _, n := range b.cluster.Nodes() {
+		metrics, err := readMetrics(ctx, n.Metrics)
+		if err != nil {
+			return u, fmt.Errorf("read the metrics of node %d: %w", n.ID, err)
+		}
+		u.files += metrics["process_open_fds"]
+		u.leaderChanges += metrics[leaderChanges]
+		u.deadNodes = max(u.deadNodes, metrics[`kvd_gossip_members{state="dead"}`])
+	}
+	if u.connections, u.packets, err = loopbackUsage(); err != nil {
+		return u, err
+	}
+	u.at = time.Now()
+	u.nodeCPU, _ = harness.CPUTime(harness.ServersOf(b.cluster).PIDs)
+	u.clientCPU, _ = harness.CPUTime(b.workers.PIDs())
+	return u, nil
+}
+
+// loopbackUsage returns the open TCP connections and the total IP packets of this network namespace.
+func loopbackUsage() (connections, packets float64, err error) {
+	text, err := os.ReadFile("/proc/net/snmp")
+	if err != nil {
+		return 0, 0, err
+	}
+	// For each protocol, a line of names is followed by a line of values.
+	counters := map[string]float64{}
+	for pair := range slices.Chunk(strings.Split(strings.TrimSpace(string(text)), "\n"), 2) {
+		names, values := strings.Fields(pair[0]), strings.Fields(pair[1])
+		for i := 1; i < len(names); i++ {
+			if counters[names[0]+names[i]], err = strconv.ParseFloat(values[i], 64); err != nil {
+				return 0, 0, fmt.Errorf("read /proc/net/snmp: %w", err)
+			}
+		}
+	}
+	// Both ends of each connection are on this host.
+	return counters["Tcp:CurrEstab"] / 2, counters["Ip:InReceives"], nil
+}
+
+// measurePhase runs f and reports the mean usage of a node and of a client, even if f fails.
+func (b *benchmark) measurePhase(ctx context.Context, phase string, f func(context.Context) error) error {
+	b.run.Logf("%s", phase)
+	before, err := b.readUsage(ctx)
+	if err != nil {
+		return err
+	}
+	phaseErr := f(ctx)
+	after, err := b.readUsage(ctx)
+	if err != nil {
+		return errors.Join(phaseErr, err)
+	}
+	seconds := after.at.Sub(before.at).Seconds()
+	nodes := float64(b.servers + b.cacheNodes)
+	add := func(name, unit string, value float64) { b.run.Add(phase+": "+name, harness.KVD, unit, value) }
+	add("duration", "s", seconds)
+	add("a node's memory", "MiB", meanPrivateMiB(harness.ServersOf(b.cluster).PIDs))
+	add("a node's CPU", "%", 100*(after.nodeCPU-before.nodeCPU).Seconds()/seconds/nodes)
+	add("a node's open files", "", after.files/nodes)
+	add("a node's connections", "", after.connections/nodes)
+	add("a node's traffic", "packets/s", (after.packets-before.packets)/seconds/nodes)
+	if clients := float64(len(b.workers)); clients > 0 {
+		add("a client's memory", "MiB", meanPrivateMiB(b.workers.PIDs()))
+		add("a client's CPU", "%", 100*(after.clientCPU-before.clientCPU).Seconds()/seconds/clients)
+	}
+	add("leader changes", "", after.leaderChanges-before.leaderChanges)
+	add("dead nodes", "", after.deadNodes)
+	return phaseErr
+}
+
+// meanPrivateMiB returns the mean anonymous memory of processes, which excludes the executable and
+// the arena.
+func meanPrivateMiB(pids []int) (mean float64) {
+	for _, pid := range pids {
+		// an exited process counts as zero; its exit is reported elsewhere
+		kib, _ := harness.ProcField(fmt.Sprintf("/proc/%d/status", pid), "RssAnon")
+		mean += float64(kib) / 1024 / float64(len(pids))
+	}
+	return mean
+}
+
+// leaderChanges counts the leader changes that a node's replicas have seen.
+const leaderChanges = "kvd_leader_changes_total"
+
+// readMetrics scrapes url and returns the values by series.
+func readMetrics(ctx context.Context, url string) (map[string]float64, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return nil, err
+	}
+	req.Close = true // so that the connection is not counted as one of the node's
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	return parseMetrics(resp.Body)
+}
+
+// parseMetrics parses the subset of the Prometheus text format that kvd emits.
+func parseMetrics(r io.Reader) (map[string]float64, error) {
+	out := map[string]float64{}
+	for sc := bufio.NewScanner(r); ; {
+		if !sc.Scan() {
+			return out, sc.Err()
+		}
+		line := sc.Text()
+		i := strings.LastIndexByte(line, ' ')
+		if i < 0 || strings.HasPrefix(line, "#") {
+			continue
+		}
+		v, err := strconv.ParseFloat(line[i+1:], 64)
+		if err != nil {
+			return nil, fmt.Errorf("parse metrics line %q: %w", line, err)
+		}
+		out[line[:i]] = v
+	}
+}
