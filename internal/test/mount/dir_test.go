@@ -128,31 +128,6 @@ func TestFileAndDirectoryWithOneName(t *testing.T) {
 	require.Equal(t, absent, ns.stored("a/new"))
 }
 
-func TestAliasOfDirectoryIsTaken(t *testing.T) {
-	ns := newNamespace(t)
-	for _, key := range []string{
-		"a", "a/b", "a.kvd-dir/c",
-		"l", "l/b", "l.kvd-dir.rclonelink",
-		"m", "m/b", "m.kvd-dir", "m.kvd-dir/c", "m.kvd-dir2",
-	} {
-		ns.put(key, key)
-	}
-	const want = "a=a\na.kvd-dir/c=a.kvd-dir/c\na.kvd-dir2/b=a/b\nl=l\nl.kvd-dir2/b=l/b\nm=m\nm.kvd-dir=m.kvd-dir\n" +
-		"m.kvd-dir.kvd-dir/c=m.kvd-dir/c\nm.kvd-dir2=m.kvd-dir2\nm.kvd-dir3/b=m/b\n"
-	for _, ttl := range []string{"--ttl=1h", "--ttl=1ns"} {
-		const script = `test -L l.kvd-dir; for f in $(find * -type f | LC_ALL=C sort); do echo "$f=$(cat $f)"; done`
-		require.Equal(t, want, shell(t, ns.mount(ttl).dir, script))
-	}
-
-	long := strings.Repeat("n", 250)
-	ns.put(long, "")
-	ns.put(long+"/b", "")
-	m := ns.mount()
-	_, err := os.ReadDir(m.dir)
-	require.ErrorIs(t, err, syscall.EIO)
-	require.Contains(t, m.log(), "is both a file and a directory")
-}
-
 func TestSymbolicLinks(t *testing.T) {
 	b := newBucketFixture(t)
 	ns := b.namespace()

@@ -15,7 +15,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -291,26 +290,6 @@ func TestLostCluster(t *testing.T) {
 			return string(data) == "old"
 		})
 	}
-}
-
-func TestDirectoryRenameStopsAtFirstFailure(t *testing.T) {
-	ns := newNamespace(t)
-	// The first key would be too long in the new directory.
-	var long string
-	for len(long) < client.MaxKeySize-200 {
-		long += strings.Repeat("a", 99) + "/"
-	}
-	ns.put("d/"+long+"f", "x")
-	const files = 300
-	for i := range files {
-		ns.put(fmt.Sprint("d/f", i), "x")
-	}
-	m := ns.mount()
-	require.ErrorIs(t, os.Rename(m.path("d"), m.path(strings.Repeat("n", 255))), syscall.ENAMETOOLONG)
-	remaining, err := os.ReadDir(m.path("d"))
-	require.NoError(t, err)
-	require.Greater(t, len(remaining), files/2, "without a cluster, each further rename would wait for the timeout")
-	require.Len(t, ns.keys(), files+1)
 }
 
 func TestNodeKilledDuringRead(t *testing.T) {

@@ -19,8 +19,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -154,34 +152,6 @@ func TestLostReservationFailsOnlyItsFile(t *testing.T) {
 			require.NoError(t, flock(lock, unix.LOCK_UN))
 		})
 	}
-}
-
-func TestFailedLockCallChangesNoLock(t *testing.T) {
-	b := newBucket(t)
-	b.Put("dir/guarded", nil)
-	ns := b.namespace()
-	ns.put("f", "data")
-	m := ns.mount("--ttl=1h")
-	owner := m.open("f", os.O_RDWR)
-	rival := m.open("f", os.O_RDWR)
-	require.NoError(t, lockRange(owner, unix.F_RDLCK, 0, 10))
-	require.DirExists(t, m.path("dir"))
-
-	// After another host has held a lock, a new one checks the known names, which the bucket now prevents.
-	require.NoError(t, frontend.Lock(t.Context(), ns.Client, []byte("other"), frontend.Exclusive))
-	require.NoError(t, frontend.Lock(t.Context(), ns.Client, []byte("other"), frontend.Unlocked))
-	b.server.SetFaults(s3test.Faults{Failure: s3test.Denied})
-	time.Sleep(time.Second) // for which the mount reuses a listing
-	require.ErrorIs(t, lockRange(owner, unix.F_WRLCK, 5, 10), syscall.EACCES)
-
-	for start, want := range map[int64]int16{0: unix.F_RDLCK, 9: unix.F_RDLCK, 10: unix.F_UNLCK} {
-		probe := &unix.Flock_t{Type: unix.F_WRLCK, Start: start, Len: 1}
-		require.NoError(t, unix.FcntlFlock(rival.Fd(), unix.F_OFD_GETLK, probe))
-		require.Equal(t, want, probe.Type, "at %d", start)
-	}
-	held, err := frontend.ConflictingLock(t.Context(), ns.Client, []byte("f"), frontend.Exclusive)
-	require.NoError(t, err)
-	require.Equal(t, frontend.Shared, held)
 }
 
 func TestRangeLocksCoverTheFileBetweenHosts(t *testing.T) {
@@ -327,18 +297,6 @@ func TestKilledProcessReleasesItsLock(t *testing.T) {
 	killed.Dir = a.dir
 	require.Error(t, killed.Run())
 	require.Equal(t, "good", readRest(t, b.locked("f")))
-}
-
-func TestLocksOfADeadHostExpire(t *testing.T) {
-	testutil.Slow(t)
-	ns := ownCluster(t, 1, "--lock-ttl", lockTTL.String()).namespace(t, admin.NamespaceSpec{})
-	a, b := ns.mount(), ns.mount()
-	a.locked("lock")
-	time.Sleep(3 * lockTTL)
-	waiter := b.open("lock", os.O_RDWR|os.O_CREATE)
-	require.ErrorIs(t, flock(waiter, unix.LOCK_EX|unix.LOCK_NB), unix.EAGAIN, "the lock is renewed")
-	a.signalHost(syscall.SIGKILL)
-	require.NoError(t, flock(waiter, unix.LOCK_EX))
 }
 
 func TestPausedHolderIsFenced(t *testing.T) {

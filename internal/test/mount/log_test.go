@@ -50,23 +50,6 @@ func (f *follower) await(t testing.TB, want string) {
 	requireSame(t, want, f.seen)
 }
 
-func TestOnlyLogsAreCommittedWhileOpen(t *testing.T) {
-	ns := newNamespace(t)
-	immutable := sharedCluster(t).namespace(t, admin.NamespaceSpec{Immutable: true})
-	m := ns.mount()
-	once := immutable.mount().open("log", appendFlags)
-	writeString(t, once, "1")
-	m.create("checkpoint", "half")
-	writeString(t, m.open("checkpoint", appendFlags), " and more")
-	m.open("empty", appendFlags)
-	writeString(t, m.open("log", appendFlags), "line")
-	testutil.Eventually(t, "the logs are committed", func() bool { return ns.stored("log")+ns.stored("empty") == "line" })
-	require.Equal(t, absent, ns.stored("checkpoint"))
-	writeString(t, once, "2")
-	require.NoError(t, once.Close())
-	require.Equal(t, "12", immutable.stored("log"))
-}
-
 func TestOpenFileFollowsAppends(t *testing.T) {
 	ns := newNamespace(t)
 	a, b := ns.mount(), ns.mount("--ttl=20ms")

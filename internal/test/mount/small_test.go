@@ -5,7 +5,6 @@ package mount
 import (
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"path/filepath"
 	"slices"
 	"syscall"
@@ -54,21 +53,6 @@ func TestRequestsPerSmallFile(t *testing.T) {
 		b := newBucket(t)
 		require.Less(t, untar(t, b, b.mount("", "--writable", "--ttl=1h"), func() {}), 2.1)
 	})
-}
-
-func TestLookupsInADirectoryThatIsBeingFilled(t *testing.T) {
-	b := newBucket(t)
-	m := b.mount("", "--writable", "--ttl=1h")
-	shell(t, m.dir, "mkdir dir; touch dir/first")
-	for _, key := range []string{"file", "file/hidden", "file2", "sub/file", "sub.rclonelink", "link.rclonelink"} {
-		b.Put("dir/"+key, []byte("file"))
-	}
-	const describe = "stat -c %F file sub link file.kvd-dir; test ! -e fil; test ! -e su"
-	require.Equal(t, "regular file\ndirectory\nsymbolic link\ndirectory\n", shell(t, m.path("dir"), describe))
-
-	require.NoError(t, os.Remove(m.path("dir/first")))
-	b.Put("dir/first", []byte("theirs"))
-	require.Equal(t, "theirs", readFile(t, m.path("dir/first")))
 }
 
 // Neither the names nor the sizes show the order, and the bucket gives most files the same time.

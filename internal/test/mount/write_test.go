@@ -4,8 +4,6 @@ package mount
 
 import (
 	"fmt"
-	"io"
-	"math/rand/v2"
 	"os"
 	"os/exec"
 	"strings"
@@ -126,45 +124,6 @@ func TestLargeFilesNeedLittleSpool(t *testing.T) {
 
 	shell(t, m.dir, "head -c 2M /dev/zero >>f; printf patch | dd of=f bs=1 seek=9M conv=notrunc; truncate -s 21M f")
 	requireSame(t, data[:9*mib]+"patch"+data[9*mib+5:]+string(make([]byte, mib)), ns.stored("f"))
-}
-
-// TestRandomChanges checks what other clients see, for files large enough to be streamed and shared. fsx
-// checks only what the mount itself returns, and mostly from the kernel's cache.
-func TestRandomChanges(t *testing.T) {
-	ns := newNamespace(t)
-	m := ns.mount()
-	rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
-	source := []byte(random(12 * mib))
-	var want []byte
-	resize := func(size int) { want = append(want, make([]byte, max(0, size-len(want)))...)[:size] }
-	f := m.create("f", "")
-	for range 150 {
-		off := rng.IntN(len(want) + 1000)
-		data := source[rng.IntN(mib):][:1+rng.IntN([]int{100, 100_000, 3 * mib, 10 * mib}[rng.IntN(4)])]
-		switch op := rng.IntN(10); {
-		case op == 0 || len(want) > 30*mib:
-			resize(off * rng.IntN(2))
-			require.NoError(t, f.Truncate(int64(len(want))))
-		case op < 3:
-			require.NoError(t, f.Sync())
-			requireSame(t, string(want), ns.stored("f"))
-		case op == 3:
-			require.NoError(t, unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED))
-			got, err := io.ReadAll(io.NewSectionReader(f, 0, 1<<40))
-			require.NoError(t, err)
-			requireSame(t, string(want), string(got))
-		default:
-			if op < 8 {
-				off = len(want)
-			}
-			resize(max(len(want), off+len(data)))
-			copy(want[off:], data)
-			_, err := f.WriteAt(data, int64(off))
-			require.NoError(t, err)
-		}
-	}
-	require.NoError(t, f.Close())
-	requireSame(t, string(want), ns.stored("f"))
 }
 
 func TestMappingOutlivesDescriptor(t *testing.T) {

@@ -1,0 +1,240 @@
+package filesystem
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+func namesOf(entries []fuse.DirEntry) (names []string) {
+	for _, e := range entries {
+		names = append(names, e.Name)
+	}
+	return names
+}
+
+// numbered returns empty values whose keys sort like their numbers.
+func numbered(prefix string, count int) contents {
+	values := contents{}
+	for i := range count {
+		values[fmt.Sprintf("%s%05d", prefix, i)] = ""
+	}
+	return values
+}
+
+func TestKeysAsPaths(t *testing.T) {
+	c := startCluster(t)
+	for _, test := range []struct {
+		name   string
+		stored contents
+		want   contents
+		warns  bool
+	}{{
+		name:   "directory marker",
+		stored: contents{"a/": ""},
+		want:   contents{"a": isDir},
+	}, {
+		name:   "file and directory",
+		stored: contents{"a": "file", "a/b": "below"},
+		want:   contents{"a": "file", "a.kvd-dir": isDir, "a.kvd-dir/b": "below"},
+	}, {
+		name:   "alias taken by a directory",
+		stored: contents{"a": "", "a/b": "", "a.kvd-dir/c": ""},
+		want:   contents{"a": "", "a.kvd-dir": isDir, "a.kvd-dir/c": "", "a.kvd-dir2": isDir, "a.kvd-dir2/b": ""},
+	}, {
+		name:   "alias taken by a link",
+		stored: contents{"a": "", "a/b": "", "a.kvd-dir.rclonelink": "x"},
+		want:   contents{"a": "", "a.kvd-dir": linkTo + "x", "a.kvd-dir2": isDir, "a.kvd-dir2/b": ""},
+	}, {
+		name:   "two aliases taken, one by a name that needs an alias itself",
+		stored: contents{"a": "", "a/b": "", "a.kvd-dir": "", "a.kvd-dir/c": "", "a.kvd-dir2": ""},
+		want: contents{
+			"a":                   "",
+			"a.kvd-dir":           "",
+			"a.kvd-dir.kvd-dir":   isDir,
+			"a.kvd-dir.kvd-dir/c": "",
+			"a.kvd-dir2":          "",
+			"a.kvd-dir3":          isDir,
+			"a.kvd-dir3/b":        "",
+		},
+	}, {
+		name:   "link and file",
+		stored: contents{"a": "file", "a.rclonelink": "x"},
+		want:   contents{"a": "file", "a.rclonelink": "x"},
+	}, {
+		name:   "link and directory",
+		stored: contents{"a/": "", "a.rclonelink": "x"},
+		want:   contents{"a": isDir, "a.rclonelink": "x"},
+	}, {
+		name:   "link without a target",
+		stored: contents{"a.rclonelink": ""},
+		want:   contents{"a.rclonelink": ""},
+	}, {
+		name:   "keys that are not paths",
+		stored: contents{"/a": "", "b//c": "", "b/../c": "", "b/nul\x00": "", strings.Repeat("n", maxName+1): ""},
+		want:   contents{"b": isDir},
+		warns:  true,
+	}} {
+		t.Run(test.name, func(t *testing.T) {
+			s := c.namespace(t, admin.NamespaceSpec{})
+			s.put(test.stored)
+			m := s.mount(withTTL(time.Hour))
+			require.Equal(t, test.want, m.walk())
+			require.Equal(t, test.warns, m.log.String() != "")
+		})
+	}
+}
+
+func TestListingFailsRatherThanOmitADirectory(t *testing.T) {
+	s := replicated(t)
+	tooLongForAnAlias := strings.Repeat("n", maxName)
+	s.put(contents{tooLongForAnAlias: "", tooLongForAnAlias + "/f": ""})
+	m := s.mount()
+	require.ErrorIs(t, failure(m.list(".")), syscall.EIO)
+	require.Contains(t, m.log.String(), tooLongForAnAlias)
+}
+
+func TestNamesCollideAcrossPages(t *testing.T) {
+	c := startCluster(t)
+	for _, test := range []struct{ name, firstKey, directory string }{
+		{name: "file", firstKey: "a", directory: "a.kvd-dir"},
+		{name: "link", firstKey: "a.rclonelink", directory: "a"},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			s := c.namespace(t, admin.NamespaceSpec{})
+			between := numbered("a.s", pageSize)
+			s.put(between)
+			s.put(contents{test.firstKey: "data", "a/f": ""})
+			entries, err := s.mount().list(".")
+			require.NoError(t, err)
+			want := slices.Concat([]string{test.firstKey}, slices.Sorted(maps.Keys(between)), []string{test.directory})
+			require.Equal(t, want, namesOf(entries))
+		})
+	}
+}
+
+// The kernel caches the attributes in a listing, so outdated ones would bring a removed file back.
+func TestListingOmitsAttributesAfterAChange(t *testing.T) {
+	s := replicated(t)
+	s.put(numbered("f", pageSize/10)) // one page, but several replies
+	m := s.mount(withTTL(time.Hour))
+	d, err := m.openDir(".")
+	require.NoError(t, err)
+	require.NoError(t, failure(d.take(1)))
+	entries, attributes, err := d.next()
+	require.NoError(t, err)
+	require.Equal(t, m.mustLookup(entries[0].Name).NodeId, attributes[0].NodeId)
+
+	require.NoError(t, m.remove(entries[0].Name))
+	_, attributes, err = d.next()
+	require.NoError(t, err)
+	require.Zero(t, attributes[0].NodeId)
+}
+
+func TestOnlyEmptyDirectoriesHaveMarkers(t *testing.T) {
+	s := replicated(t)
+	m := s.mount()
+	require.NoError(t, m.mkdir("a"))
+	require.NoError(t, m.mkdir("a/b"))
+	require.Equal(t, contents{"a/b/": ""}, s.all())
+
+	f := m.startWriting("a/b/f", replacing, "data")
+	require.ErrorIs(t, m.remove("a/b"), syscall.ENOTEMPTY)
+	require.NoError(t, f.close())
+	require.Equal(t, contents{"a/b/f": "data"}, s.all())
+
+	require.NoError(t, m.mkdir("c"))
+	require.NoError(t, m.rename("a/b/f", "c/f"))
+	require.Equal(t, contents{"a/b/": "", "c/f": "data"}, s.all())
+
+	require.NoError(t, m.remove("c/f"))
+	require.Equal(t, contents{"a/b/": "", "c/": ""}, s.all())
+}
+
+func TestLinksAndFilesReplaceEachOther(t *testing.T) {
+	forEachWritable(t, func(t *testing.T, s *source) {
+		s.put(contents{"latest": "old"})
+		m := s.mount()
+		require.NoError(t, m.symlink("step-1", "tmp"))
+		require.NoError(t, m.rename("tmp", "latest"))
+		require.Equal(t, contents{"latest.rclonelink": "step-1"}, s.all())
+		require.Equal(t, contents{"latest": linkTo + "step-1"}, m.walk())
+
+		require.NoError(t, m.writeFile("tmp", replacing, "new"))
+		require.NoError(t, m.rename("tmp", "latest"))
+		require.Equal(t, contents{"latest": "new"}, s.all())
+	})
+}
+
+func TestLookupsInADirectoryThatIsBeingFilled(t *testing.T) {
+	b := startBucket(t)
+	m := b.direct().mount()
+	require.NoError(t, m.writeFile("first", replacing, ""))
+	for _, key := range []string{"file", "file/hidden", "file2", "sub/file", "sub.rclonelink", "link.rclonelink"} {
+		b.Put(key, []byte("file"))
+	}
+	require.True(t, m.mustLookup("file").IsRegular())
+	require.True(t, m.mustLookup("sub").IsDir())
+	require.True(t, m.mustLookup("link").IsSymlink())
+	require.True(t, m.mustLookup("file.kvd-dir").IsDir())
+	for _, missing := range []string{"fil", "su"} {
+		before := b.server.Counts().Requests()
+		require.ErrorIs(t, failure(m.lookup(missing)), syscall.ENOENT)
+		require.Equal(t, before+1, b.server.Counts().Requests())
+	}
+
+	require.NoError(t, m.remove("first"))
+	b.Put("first", []byte("theirs"))
+	require.Equal(t, "theirs", m.mustReadFile("first"))
+}
+
+func TestRenamedCheckpointIsNeverMarkedCompleteWithoutItsFiles(t *testing.T) {
+	b := startBucket(t)
+	m := b.direct().mount()
+	require.NoError(t, m.mkdir("tmp"))
+	for _, name := range []string{"tmp/model", "tmp/optimizer", "tmp/done"} {
+		require.NoError(t, m.writeFile(name, replacing, "data"))
+	}
+	var changed logBuffer
+	b.Watch(func(key string) { fmt.Fprintln(&changed, key) })
+	require.NoError(t, m.rename("tmp", "step"))
+	copies := []string{"step/model", "step/optimizer", "step/done"}
+	deletes := []string{"tmp/done", "tmp/optimizer", "tmp/model"}
+	require.Equal(t, slices.Concat(copies, deletes), strings.Fields(changed.String()))
+}
+
+func TestDirectoryWithASkippedNameIsNotRenamed(t *testing.T) {
+	b := startBucket(t)
+	b.Put("dir/f", nil)
+	b.Put("dir/empty//element", nil)
+	s := b.direct()
+	require.ErrorIs(t, s.mount().rename("dir", "moved"), syscall.EIO)
+	require.Equal(t, contents{"dir/f": ""}, s.all())
+}
+
+// In an outage, each further rename would wait for the timeout.
+func TestDirectoryRenameStopsAtFirstFailure(t *testing.T) {
+	withFakeClock(t, func(t *testing.T) {
+		const files = 3 * parallelRenames
+		s := replicated(t)
+		longestKey := "d/" + strings.Repeat("a", client.MaxKeySize-len("d/"))
+		s.put(contents{longestKey: ""})
+		s.put(numbered("d/f", files))
+		m := s.mount()
+		require.ErrorIs(t, m.rename("d", "longer"), syscall.ENAMETOOLONG)
+		remaining, err := m.list("d")
+		require.NoError(t, err)
+		require.Greater(t, len(remaining), files/2)
+		require.Len(t, s.all(), files+1)
+	})
+}

@@ -1,0 +1,96 @@
+package filesystem
+
+import (
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+func TestOnlyLogsAreCommittedWhileOpen(t *testing.T) {
+	withFakeClock(t, func(t *testing.T) {
+		s := replicated(t)
+		m := s.mount()
+		m.startWriting("checkpoint", replacing, "half")
+		m.startWriting("checkpoint", appending, " and more")
+		m.mustOpen("empty", appending)
+		log := m.startWriting("log", appending, "first")
+		time.Sleep(logInterval / 2)
+		require.Empty(t, s.all())
+		time.Sleep(logInterval)
+		require.Equal(t, contents{"empty": "", "log": "first"}, s.all())
+
+		require.NoError(t, log.write(" second"))
+		time.Sleep(2 * logInterval)
+		require.Equal(t, contents{"empty": "", "log": "first second"}, s.all())
+	})
+}
+
+func TestImmutableLogIsCommittedOnce(t *testing.T) {
+	withFakeClock(t, func(t *testing.T) {
+		s := startCluster(t).namespace(t, admin.NamespaceSpec{Immutable: true})
+		m := s.mount()
+		log := m.startWriting("log", appending, "first")
+		time.Sleep(2 * logInterval)
+		require.NoError(t, log.write(" second"))
+		require.NoError(t, log.close())
+		require.ErrorIs(t, m.writeFile("log", replacing, "third"), syscall.EPERM)
+		require.ErrorIs(t, m.remove("log"), syscall.EPERM)
+		require.Equal(t, "first second", s.get("log"))
+	})
+}
+
+func TestOpenFileFollowsOnlyAppends(t *testing.T) {
+	forEachWritable(t, func(t *testing.T, s *source) {
+		s.put(contents{"log": "a"})
+		m := s.mount()
+		otherHost := s.mount()
+		tail := m.mustOpen("log", reading)
+		require.Equal(t, "a", tail.mustRead())
+
+		require.NoError(t, otherHost.writeFile("log", appending, "b"))
+		require.Equal(t, "ab", tail.mustRead())
+		require.Equal(t, []int64{int64(len("a"))}, m.notified.take().pagesFrom, "the last page was padded with zeros")
+
+		require.NoError(t, otherHost.writeFile("log", appending, "c"))
+		require.Equal(t, tail.node, m.mustLookup("log").NodeId, "a lookup keeps the inode")
+
+		require.NoError(t, otherHost.writeFile("log", appending, "d"))
+		status := m.fs.Open(nil, &fuse.OpenIn{InHeader: tail.header()}, &fuse.OpenOut{})
+		require.NoError(t, errorOf(status), "so does the open of a cached name")
+		require.Equal(t, "abcd", tail.mustRead())
+
+		s.put(contents{"log": "longer, but unrelated"})
+		require.Equal(t, "abcd", tail.mustRead())
+		require.NotEqual(t, tail.node, m.mustLookup("log").NodeId)
+	})
+}
+
+func TestWriterOfALogThatIsGoneMustOpenItAgain(t *testing.T) {
+	forEachWritable(t, func(t *testing.T, s *source) {
+		s.put(contents{"replaced": "old", "removed": "old"})
+		m := s.mount()
+		logs := []*descriptor{m.mustOpen("replaced", appending), m.mustOpen("removed", appending)}
+		s.put(contents{"replaced": "theirs"})
+		s.delete("removed")
+		for _, log := range logs {
+			require.NoError(t, log.write("ours"))
+			require.ErrorIs(t, log.sync(), syscall.ESTALE)
+			require.ErrorIs(t, log.write("more"), syscall.ESTALE)
+		}
+		require.Equal(t, contents{"replaced": "theirs"}, m.walk())
+	})
+}
+
+func TestCreatingALogKeepsTheLinesOfAnotherHost(t *testing.T) {
+	forEachWritable(t, func(t *testing.T, s *source) {
+		silent := s.mount().mustOpen("log", appending)
+		require.NoError(t, s.mount().writeFile("log", appending, "line"))
+		require.NoError(t, silent.close())
+		require.Equal(t, "line", s.get("log"))
+	})
+}
