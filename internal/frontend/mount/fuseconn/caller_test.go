@@ -1,0 +1,64 @@
+package fuseconn
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+func startProcess(t *testing.T, cmd *exec.Cmd) Thread {
+	require.NoError(t, cmd.Start())
+	t.Cleanup(func() {
+		_ = cmd.Process.Kill() // It may have ended.
+		_ = cmd.Wait()
+	})
+	return Thread(cmd.Process.Pid)
+}
+
+// endedProcess runs a shell script, and leaves its process in /proc, where it looks like one that is
+// closing its files on exit.
+func endedProcess(t *testing.T, script string) Thread {
+	thread := startProcess(t, exec.Command("sh", "-c", script))
+	require.NoError(t, unix.Waitid(unix.P_PID, int(thread), &unix.Siginfo{}, unix.WEXITED|unix.WNOWAIT, nil))
+	return thread
+}
+
+func TestOnlyASignalCountsAsKilled(t *testing.T) {
+	require.True(t, endedProcess(t, "kill -KILL $$").Status().Killed())
+	require.False(t, endedProcess(t, "exit 1").Status().Killed())
+	require.False(t, Thread(os.Getpid()).Status().Killed())
+	require.False(t, UnknownThread.Status().Killed())
+}
+
+func TestUseOf(t *testing.T) {
+	inherit := func(cmd *exec.Cmd, f *os.File) { cmd.ExtraFiles = []*os.File{f} }
+	for _, test := range []struct {
+		name  string
+		flags int
+		pass  func(*exec.Cmd, *os.File)
+		want  Use
+	}{
+		{name: "reading", flags: os.O_RDONLY, pass: inherit, want: Unused},
+		{name: "writing", flags: os.O_WRONLY, pass: inherit, want: Writes},
+		{name: "output", flags: os.O_WRONLY, pass: func(cmd *exec.Cmd, f *os.File) { cmd.Stdout = f }, want: Output},
+		{name: "error", flags: os.O_WRONLY, pass: func(cmd *exec.Cmd, f *os.File) { cmd.Stderr = f }, want: Output},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			f, err := os.OpenFile(filepath.Join(t.TempDir(), "f"), test.flags|os.O_CREATE, 0o600)
+			require.NoError(t, err)
+			defer func() { _ = f.Close() }()
+			var stat unix.Stat_t
+			require.NoError(t, unix.Stat(f.Name(), &stat))
+			cmd := exec.Command("sleep", "infinity")
+			test.pass(cmd, f)
+
+			got, err := startProcess(t, cmd).UseOf(File{Name: "f", Number: stat.Ino})
+			require.NoError(t, err)
+			require.Equal(t, test.want, got)
+		})
+	}
+}
