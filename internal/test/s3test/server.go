@@ -50,10 +50,9 @@ type Server struct {
 	buckets map[string]Bucket
 	http    *http.Server
 
-	mu         sync.Mutex
-	faults     *injector
-	counts     Counts
-	roundTrips int
+	mu     sync.Mutex
+	faults *injector
+	counts Counts
 }
 
 // Start serves the buckets, by name, on a free loopback port. It panics if there is none.
@@ -95,14 +94,6 @@ func (s *Server) Counts() Counts {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.counts
-}
-
-// RoundTrips returns the length of the longest sequence of requests in which each has arrived after
-// Faults.Latency had passed for the one before.
-func (s *Server) RoundTrips() int {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.roundTrips
 }
 
 func (s *Server) add(counter *int64, n int64) {
@@ -149,7 +140,6 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 	s.mu.Lock()
 	faults := s.faults
-	roundTrip := s.roundTrips + 1
 	s.mu.Unlock()
 	admitted := faults.admit()
 	failure := faults.pick()
@@ -164,9 +154,6 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		latency = max(latency, faults.CompletionLatency)
 	}
 	faults.wait(r.Context(), latency)
-	s.mu.Lock()
-	s.roundTrips = max(s.roundTrips, roundTrip)
-	s.mu.Unlock()
 	if !admitted {
 		s.add(&s.counts.Refused, 1)
 		writeError(w, http.StatusServiceUnavailable, "SlowDown")
