@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/test/netns"
 	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testenv"
 )
 
 // A transcript is a command from a console block of a guide, and the output that is shown for it.
@@ -71,10 +72,10 @@ func newDebianHosts(t *testing.T, bucket s3test.Bucket, names ...string) (hosts 
 	t.Cleanup(s3.Close)
 
 	const privateDir = "/var/lib" // contains the guide's data directory
-	env := []string{
-		"PATH=" + filepath.Dir(kvdBin) + ":" + os.Getenv("PATH"), "HOME=" + privateDir, "TMPDIR=" + privateDir,
-		"AWS_ENDPOINT_URL=" + s3.URL, "AWS_REGION=us-east-1", "AWS_ACCESS_KEY_ID=id", "AWS_SECRET_ACCESS_KEY=secret",
-	}
+	env := testenv.Minimal(
+		"PATH="+filepath.Dir(kvdBin)+":"+os.Getenv("PATH"), "HOME="+privateDir, "TMPDIR="+privateDir,
+		"AWS_ENDPOINT_URL="+s3.URL, "AWS_REGION=us-east-1", "AWS_ACCESS_KEY_ID=id", "AWS_SECRET_ACCESS_KEY=secret",
+	)
 	dir := tempDir(t)
 	for i, name := range names {
 		host, err := network.Add(fmt.Sprint("10.77.0.", i+1))

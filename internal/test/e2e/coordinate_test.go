@@ -16,8 +16,9 @@ import (
 func TestKvctlWaitAndAdd(t *testing.T) {
 	c := sharedNodes(t)
 	// The timeout may expire while kvctl connects, and it would then ask whether a key with a slash is a URL.
+	// It would also warn of a fallback, unless there is none.
 	const key = "coordinate-counter"
-	c.kvctl(t, "wait", key, "--timeout=200ms").failed(t, 5)
+	c.kvctl(t, "wait", key, "--timeout=200ms", "--transport=grpc").failed(t, 5)
 	require.Equal(t, "5\n", c.kvctl(t, "add", key, "5").text())
 	require.Equal(t, "-2\n", c.kvctl(t, "add", key, "--", "-7").text())
 	version := c.kvctl(t, "put", key, "text").stdout
