@@ -24,7 +24,8 @@ import (
 // TestReadCounts checks how many READs each kind of get costs.
 func TestReadCounts(t *testing.T) {
 	testutil.Slow(t)
-	c := sharedNodes(t)
+	// Other tests fill the shared nodes' memory, and a bucket with an evicted key proves no key absent.
+	c := newCluster(t, devcluster.Config{})
 	writer := c.dial(t, nil)
 	values := fill(t, writer, "counts", 64, 1024)
 	n := uint64(len(values))

@@ -265,7 +265,7 @@ func TestSaveAfterRestore(t *testing.T) {
 	require.NoError(t, s.Kill())
 
 	s.startCluster(devcluster.Config{Nodes: 1})
-	operator.follow(guide, `kvctl restore --dry-run \S+`)
+	operator.follow(guide, `kvctl restore --dry-run \S+\.kvdbak`)
 	// A restore does not need the bucket.
 	s.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	operator.follow(guide, `kvctl restore \S+\.kvdbak`)
