@@ -359,7 +359,12 @@ func TestSlowState(t *testing.T) {
 		})
 		rival := s.start(1)
 		runs := c.dial("runs")
-		require.NoError(t, c.save(runs, "slow"))
+		// The write needs a new lease record, which may queue behind one that is being written. The
+		// requests for both take longer than a client's default timeout.
+		ctx, cancel := context.WithTimeout(c.ctx, testLease)
+		defer cancel()
+		_, err := runs.Put(ctx, []byte("slow"), []byte("checkpoint"))
+		require.NoError(t, err)
 		require.NoError(t, c.flush(runs, time.Minute))
 		time.Sleep(3 * testLease)
 		require.False(t, rival.holds())
