@@ -2,6 +2,7 @@ package tcp
 
 import (
 	"context"
+	"io"
 	"math/rand/v2"
 	"runtime"
 	"sync"
@@ -176,9 +177,15 @@ func testIdleConnectionEnds(t *testing.T, p Provider) {
 
 	// Simulate a crash: close the target's socket without sending a kindBye frame first.
 	ep := otherEP.(*endpoint)
-	ep.mu.Lock()
-	require.NoError(t, ep.mu.nc.Close())
-	ep.mu.Unlock()
+	var socket io.Closer
+	// The target answers the handshake before it hands the socket to the endpoint.
+	testutil.Eventually(t, "the endpoint's socket", func() bool {
+		ep.mu.Lock()
+		defer ep.mu.Unlock()
+		socket = ep.mu.nc
+		return ep.mu.nc != nil
+	})
+	require.NoError(t, socket.Close())
 	select {
 	case <-other.Done():
 	case <-time.After(waitTimeout):
