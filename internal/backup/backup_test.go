@@ -255,6 +255,24 @@ func TestInvalidContent(t *testing.T) {
 			x.open = nil
 			return err
 		}},
+		{name: "record without keys", want: "no keys", write: func(x *Writer) error {
+			return errors.Join(x.BeginShard(shard(1, 0)), x.record(kindItems, &kvdv1.BackupItems{}), x.EndShard())
+		}},
+		{name: "negative expiry", want: "expiration time", write: func(x *Writer) error {
+			expired := item(1, "a")
+			expired.ExpiresUnixMs = -1
+			return errors.Join(x.BeginShard(shard(1, 1)), x.Items([]*kvdv1.BackupItem{expired}), x.EndShard())
+		}},
+		{name: "shard lacks a key", want: "read 0 keys", write: func(x *Writer) error {
+			return errors.Join(x.record(kindBegin, shard(1, 1)), x.record(kindEnd, shard(1, 1)))
+		}},
+		{name: "shard is not in the totals", want: "read 1 shards", write: func(x *Writer) error {
+			return errors.Join(x.record(kindBegin, shard(1, 0)), x.record(kindEnd, shard(1, 0)))
+		}},
+		{name: "duplicate namespace", want: "duplicate namespace", write: func(x *Writer) error {
+			twins := []*kvdv1.NamespaceInfo{{Id: 2, Name: "twin"}, {Id: 3, Name: "twin"}}
+			return x.record(kindNamespaces, &kvdv1.BackupCluster{Namespaces: twins})
+		}},
 		{name: "second cluster", want: "unexpected record", write: func(x *Writer) error { return x.Cluster(cluster) }},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
