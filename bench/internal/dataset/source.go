@@ -3,6 +3,7 @@ package dataset
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -163,14 +164,26 @@ func (s s3Source) get(ctx context.Context, key string, header http.Header) (io.R
 
 func (s s3Source) readBatch(ctx context.Context, keys, values [][]byte) error {
 	return readConcurrently(len(keys), keys, values, func(key string, value []byte) error {
-		body, err := s.get(ctx, key, http.Header{})
-		if err != nil {
-			return err
+		for attempt := 1; ; attempt++ {
+			err := s.read(ctx, key, value)
+			if !errors.Is(err, unix.ECONNRESET) || attempt == s3Attempts {
+				return err
+			}
 		}
-		defer body.Close()
-		_, err = io.ReadFull(body, value)
-		return err
 	})
+}
+
+// s3Attempts is the default of the AWS SDKs. A congested link can reset a connection.
+const s3Attempts = 3
+
+func (s s3Source) read(ctx context.Context, key string, value []byte) error {
+	body, err := s.get(ctx, key, http.Header{})
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	_, err = io.ReadFull(body, value)
+	return err
 }
 
 func (s s3Source) copyRange(ctx context.Context, w io.Writer, key string, off, n int64) error {
