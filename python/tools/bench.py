@@ -158,7 +158,10 @@ class Loaders:
         writer.done()
         writer.merge()
         dataset = litdata.StreamingDataset(
-            f"{BUCKET}/litdata", cache_dir=str(self._local / "litdata"), shuffle=True
+            f"{BUCKET}/litdata",
+            cache_dir=str(self._local / "litdata"),
+            max_cache_size="100GB",  # the default is next to nothing if just over 50 GB are free
+            shuffle=True,
         )
         return load(dataset, numbers_of, litdata.StreamingDataLoader)
 
@@ -201,6 +204,9 @@ def files_per_batch(batches, samples):
 
 def rate(loader, seconds):
     """Read whole epochs for at least some seconds, and return the samples per second."""
+    # The machine may have dropped this loader's files from the page cache while the others ran.
+    for _ in loader:
+        pass
     samples, start = 0, time.perf_counter()
     while (elapsed := time.perf_counter() - start) < seconds:
         samples += sum(map(len, loader))
@@ -306,7 +312,7 @@ def describe_run():
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--samples", type=int, default=8192)
+    parser.add_argument("--samples", type=int, default=4096)
     parser.add_argument("--seconds", type=float, default=1, help="minimum duration of a round")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
