@@ -55,9 +55,6 @@ def against(section, task, *baselines):
 HEADLINE = {  # the rows of the README's table, and the label of each comparison in them
     "First epoch": with_both_buckets("First epoch"),
     "Later epoch": with_both_buckets("Later epoch"),
-    "Later epoch, each host reading what it has cached": with_both_buckets(
-        "Later epoch with local=True"
-    ),
     "Save a checkpoint": with_both_buckets("Save"),
     "Save it and wait for the bucket": with_both_buckets("Save and flush"),
     "Shuffled epoch of cached tar files": against(
