@@ -365,7 +365,8 @@ func (s *server) hasPermit() bool {
 
 // queues implements Queues for runs, the only writable namespace.
 type queues struct {
-	dirty atomic.Bool
+	dirty      atomic.Bool
+	unreadable atomic.Bool
 	// afterCheck is called once, when CheckClean has found the queue empty.
 	afterCheck atomic.Pointer[func()]
 
@@ -375,6 +376,9 @@ type queues struct {
 }
 
 func (q *queues) CheckClean(context.Context, uint32) error {
+	if q.unreadable.Load() {
+		return rpcerr.ErrStarting
+	}
 	if q.dirty.Load() {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY, "the upload queue is not empty")
 	}

@@ -192,6 +192,8 @@ type leaderTerm struct {
 		lastSerial uint64
 		// stopping counts the Stop requests in flight, by node ID.
 		stopping map[uint64]int
+		// queueUnreadable is set if the latest listUnreported has failed to read an upload queue.
+		queueUnreadable bool
 		// fault is the error of the latest attempt to renew the lease. Until faultEnd, a node whose
 		// request for a permit needs a renewal gets this error instead of waiting for the next
 		// attempt.
@@ -479,7 +481,8 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	// it.
 	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
 	mayRelease := len(next.Dirty) == 0 && next.PermitWaitMs == 0
-	next.Released = mayRelease && (losingQuorum || stillReleased)
+	stoppingCleanly := losingQuorum && !t.mu.queueUnreadable
+	next.Released = mayRelease && (stoppingCleanly || stillReleased)
 	return next
 }
 

@@ -150,6 +150,17 @@ func TestOnlyACleanStopReleasesTheLease(t *testing.T) {
 			c.first.Unresponsive.Store(false)
 			c.stop()
 		}},
+		"queue unreadable": {run: func(c *cluster) {
+			c.queues.unreadable.Store(true)
+			c.stop()
+			require.Empty(c.t, c.newestRecord().GetDirty())
+		}},
+		"queue readable again": {wantReleased: true, run: func(c *cluster) {
+			c.queues.unreadable.Store(true)
+			c.third.Leave(c.t.Context())
+			c.queues.unreadable.Store(false)
+			c.stop()
+		}},
 		"a quorum remains": {run: func(c *cluster) { c.third.Leave(c.t.Context()) }},
 		"the quorum ends": {wantReleased: true, run: func(c *cluster) {
 			c.second.Kill()
