@@ -16,7 +16,8 @@ func Kvctl(namespace string) string { return "kvctl -n " + shellword.Quote(names
 func WithRemedy(err error, namespace string) error {
 	switch {
 	case errors.Is(err, client.ErrUnauthenticated):
-		return fmt.Errorf("%w; check --token-file or KVD_TOKEN, and the client's certificate if it needs one", err)
+		return fmt.Errorf(
+			"%w; check --token-file, KVD_TOKEN_FILE or KVD_TOKEN, and the client's certificate if it needs one", err)
 	case errors.Is(err, client.ErrMassRemoval):
 		return fmt.Errorf("%w; if the removal is intended, refresh with --force", err)
 	case errors.Is(err, client.ErrNotListed):
