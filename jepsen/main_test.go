@@ -298,18 +298,22 @@ func TestFaultsThatWereNotSeen(t *testing.T) {
 
 // TestRunsWithoutFaults checks that a run is rejected if none of the requested faults can occur.
 func TestRunsWithoutFaults(t *testing.T) {
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		nemesis string
 		length  time.Duration
 		message string // expected error, if any
 		skipped []string
 	}{
-		{nemesis: "none", length: time.Second},
-		{nemesis: "kill", length: nemesis.MinDuration(1)},
-		{nemesis: "kill,halves,fail-sync", length: time.Minute, skipped: []string{"fail-sync", "halves"}},
-		{nemesis: "kill", length: 2 * time.Second, message: "--time 2s: too short"},
-		{nemesis: "halves,kill", length: 2 * time.Second, message: "too short", skipped: []string{"halves"}},
-		{
+		"no faults":    {nemesis: "none", length: time.Second},
+		"shortest run": {nemesis: "kill", length: nemesis.MinDuration(1)},
+		"some faults unavailable": {
+			nemesis: "kill,halves,fail-sync", length: time.Minute, skipped: []string{"fail-sync", "halves"},
+		},
+		"too short": {nemesis: "kill", length: 2 * time.Second, message: "--time 2s: too short"},
+		"too short for the available fault": {
+			nemesis: "halves,kill", length: 2 * time.Second, message: "too short", skipped: []string{"halves"},
+		},
+		"all faults unavailable": {
 			nemesis: "network",
 			length:  time.Minute,
 			message: "--nemesis network",
@@ -318,28 +322,30 @@ func TestRunsWithoutFaults(t *testing.T) {
 			},
 		},
 	} {
-		for seed := range uint64(50) {
-			f := &flags{
-				workload: "register",
-				nemesis:  c.nemesis,
-				length:   c.length,
-				tempo:    1,
-				nodes:    3,
-				seed:     seed,
-				programs: &binaries{},
+		t.Run(name, func(t *testing.T) {
+			for seed := range uint64(50) {
+				f := &flags{
+					workload: "register",
+					nemesis:  c.nemesis,
+					length:   c.length,
+					tempo:    1,
+					nodes:    3,
+					seed:     seed,
+					programs: &binaries{},
+				}
+				r, err := f.newRun(func(string, ...any) {})
+				require.NoError(t, err)
+				r.env = &env.Env{}
+				err = r.planFaults()
+				if c.message == "" {
+					require.NoError(t, err, c.nemesis)
+				} else {
+					require.ErrorContains(t, err, c.message)
+				}
+				require.Equal(t, c.skipped, r.skipped)
+				require.Equal(t, c.skipped, r.header(false).Skipped)
 			}
-			r, err := f.newRun(func(string, ...any) {})
-			require.NoError(t, err)
-			r.env = &env.Env{}
-			err = r.planFaults()
-			if c.message == "" {
-				require.NoError(t, err, c.nemesis)
-			} else {
-				require.ErrorContains(t, err, c.message)
-			}
-			require.Equal(t, c.skipped, r.skipped)
-			require.Equal(t, c.skipped, r.header(false).Skipped)
-		}
+		})
 	}
 }
 
@@ -391,27 +397,29 @@ func TestPlanIsPortable(t *testing.T) {
 
 // TestFaultsBySize checks which faults are skipped with a single node or replica.
 func TestFaultsBySize(t *testing.T) {
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		nodes, replication int
 		skipped            []string
 	}{
-		{nodes: 1, replication: 0, skipped: []string{"isolate-leader", "replace", "transfer"}},
-		{nodes: 3, replication: 1, skipped: []string{"replace", "transfer"}},
-		{nodes: 3, replication: 3, skipped: nil},
-		{nodes: 7, replication: 0, skipped: nil},
+		"one node":            {nodes: 1, replication: 0, skipped: []string{"isolate-leader", "replace", "transfer"}},
+		"one replica":         {nodes: 3, replication: 1, skipped: []string{"replace", "transfer"}},
+		"three replicas":      {nodes: 3, replication: 3, skipped: nil},
+		"default replication": {nodes: 7, replication: 0, skipped: nil},
 	} {
-		f := &flags{
-			workload:    "register",
-			nemesis:     "kill,replace,transfer,isolate-leader",
-			length:      time.Minute,
-			nodes:       c.nodes,
-			replication: c.replication,
-			programs:    &binaries{},
-		}
-		r, err := f.newRun(func(string, ...any) {})
-		require.NoError(t, err)
-		r.skipByFlags()
-		require.Equal(t, c.skipped, r.skipped)
+		t.Run(name, func(t *testing.T) {
+			f := &flags{
+				workload:    "register",
+				nemesis:     "kill,replace,transfer,isolate-leader",
+				length:      time.Minute,
+				nodes:       c.nodes,
+				replication: c.replication,
+				programs:    &binaries{},
+			}
+			r, err := f.newRun(func(string, ...any) {})
+			require.NoError(t, err)
+			r.skipByFlags()
+			require.Equal(t, c.skipped, r.skipped)
+		})
 	}
 	require.Equal(t, []int{1, 3, 5, 5},
 		[]int{

@@ -32,47 +32,59 @@ func TestCoverage(t *testing.T) {
 	for range 100 {
 		most = append(most, failed(get))
 	}
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		workload string
 		ops      []*history.Op
 		message  string // expected problem, if any
 	}{
-		{workload: "register", ops: []*history.Op{put, get}, message: ""},
-		{workload: "register", ops: []*history.Op{put, ok(history.Many, "")}, message: ""},
-		{workload: "register", ops: []*history.Op{put, empty}, message: "1 writes and 0 reads succeeded"},
-		{workload: "register", ops: []*history.Op{get, ok(history.Del, "")}, message: "0 writes and 1 reads succeeded"},
-		{workload: "register", ops: append(most, put, get), message: "2 of 102 operations"},
-		{workload: "set", ops: []*history.Op{ok(history.Add, ""), ok(history.List, "")}, message: ""},
-		{
+		"write and read": {workload: "register", ops: []*history.Op{put, get}, message: ""},
+		"batch read":     {workload: "register", ops: []*history.Op{put, ok(history.Many, "")}, message: ""},
+		"only empty reads": {
+			workload: "register", ops: []*history.Op{put, empty}, message: "1 writes and 0 reads succeeded",
+		},
+		"only deletes": {
+			workload: "register", ops: []*history.Op{get, ok(history.Del, "")}, message: "0 writes and 1 reads succeeded",
+		},
+		"most fail": {workload: "register", ops: append(most, put, get), message: "2 of 102 operations"},
+		"set listed": {
+			workload: "set", ops: []*history.Op{ok(history.Add, ""), ok(history.List, "")}, message: "",
+		},
+		"set never listed": {
 			workload: "set",
 			ops:      []*history.Op{ok(history.Add, ""), get, failed(ok(history.List, ""))},
 			message:  "no list succeeded",
 		},
-		{
+		"set listed too early": {
 			workload: "set",
 			ops:      []*history.Op{ok(history.Add, ""), early, failed(ok(history.List, ""))},
 			message:  "1 acknowledged elements",
 		},
-		{
+		"stale read failed": {
 			workload: "stale",
 			ops:      []*history.Op{put, get, failed(ok(history.Get, "stale"))},
 			message:  "no stale get succeeded",
 		},
-		{workload: "stale", ops: []*history.Op{put, ok(history.Get, "stale")}, message: ""},
-		{workload: "stale", ops: []*history.Op{put, get}, message: "no stale get succeeded"},
-		{workload: "lock", ops: []*history.Op{ok(history.Add, ""), ok(history.Drop, ""), get}, message: ""},
-		{workload: "lock", ops: []*history.Op{ok(history.Add, ""), get}, message: "no drop succeeded"},
-		{workload: "once", ops: []*history.Op{ok(history.Swap, ""), get}, message: ""},
-		{workload: "once", ops: []*history.Op{put, get}, message: "no swap succeeded"},
-		{workload: "list", ops: []*history.Op{put, ok(history.List, "")}, message: ""},
-		{workload: "list", ops: []*history.Op{put, get}, message: "no list succeeded"},
+		"stale read":    {workload: "stale", ops: []*history.Op{put, ok(history.Get, "stale")}, message: ""},
+		"no stale read": {workload: "stale", ops: []*history.Op{put, get}, message: "no stale get succeeded"},
+		"lock released": {
+			workload: "lock", ops: []*history.Op{ok(history.Add, ""), ok(history.Drop, ""), get}, message: "",
+		},
+		"lock never released": {
+			workload: "lock", ops: []*history.Op{ok(history.Add, ""), get}, message: "no drop succeeded",
+		},
+		"swap":       {workload: "once", ops: []*history.Op{ok(history.Swap, ""), get}, message: ""},
+		"no swap":    {workload: "once", ops: []*history.Op{put, get}, message: "no swap succeeded"},
+		"listing":    {workload: "list", ops: []*history.Op{put, ok(history.List, "")}, message: ""},
+		"no listing": {workload: "list", ops: []*history.Op{put, get}, message: "no list succeeded"},
 	} {
-		h := &history.History{Header: history.Header{Workload: c.workload, Nemesis: "none"}, Ops: c.ops, End: &history.End{}}
-		got := strings.Join(coverage(h)(nil), "\n")
-		if c.message == "" {
-			require.Empty(t, got, c.workload)
-			continue
-		}
-		require.Contains(t, got, c.message, c.workload)
+		t.Run(name, func(t *testing.T) {
+			h := &history.History{Header: history.Header{Workload: c.workload, Nemesis: "none"}, Ops: c.ops, End: &history.End{}}
+			got := strings.Join(coverage(h)(nil), "\n")
+			if c.message == "" {
+				require.Empty(t, got)
+				return
+			}
+			require.Contains(t, got, c.message)
+		})
 	}
 }

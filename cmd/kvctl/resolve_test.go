@@ -10,17 +10,19 @@ func TestDescribeDiscard(t *testing.T) {
 	absent := keyState{known: true}
 	ours := keyState{known: true, version: 1}
 	theirs := keyState{known: true, version: 2}
-	for _, test := range []struct {
+	for name, test := range map[string]struct {
 		before, after keyState
 		kept          string
 	}{
-		{before: ours, after: theirs, kept: "origin"},
-		{before: absent, after: theirs, kept: "origin"},
-		{before: ours, after: ours, kept: "cluster"},
-		{before: ours, after: absent, kept: "none"},
-		{before: ours, after: keyState{}, kept: "unknown"},
-		{before: keyState{}, after: ours, kept: "unknown"},
+		"write reverted":        {before: ours, after: theirs, kept: "origin"},
+		"delete reverted":       {before: absent, after: theirs, kept: "origin"},
+		"value unchanged":       {before: ours, after: ours, kept: "cluster"},
+		"key gone":              {before: ours, after: absent, kept: "none"},
+		"later state unknown":   {before: ours, after: keyState{}, kept: "unknown"},
+		"earlier state unknown": {before: keyState{}, after: ours, kept: "unknown"},
 	} {
-		require.Equal(t, test.kept, describeDiscard(test.before, test.after).kept, "%+v", test)
+		t.Run(name, func(t *testing.T) {
+			require.Equal(t, test.kept, describeDiscard(test.before, test.after).kept)
+		})
 	}
 }

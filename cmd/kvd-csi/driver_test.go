@@ -91,110 +91,110 @@ func TestVolumes(t *testing.T) {
 
 func testRefusals(t *testing.T, h *host) {
 	h.kvctl("grant", "team/reader", "runs:read", "gone:read")
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		account    string
 		attributes attributes
 		code       codes.Code
 		remedy     string
 	}{
-		{
+		"account without grants": {
 			account:    "other/default",
 			attributes: dataset,
 			code:       codes.PermissionDenied,
 			remedy:     "kvctl grant other/default data:read",
 		},
-		{
+		"grant for another namespace": {
 			account:    "team/reader",
 			attributes: dataset,
 			code:       codes.PermissionDenied,
 			remedy:     "kvctl grant team/reader data:read",
 		},
-		{
+		"writable volume of a reader": {
 			account:    "team/reader",
 			attributes: runs,
 			code:       codes.PermissionDenied,
 			remedy:     "readOnly: true on the volume, or add runs:read,write",
 		},
-		{
+		"unknown namespace": {
 			account:    "team/reader",
 			attributes: attributes{"namespace": "gone"},
 			code:       codes.NotFound,
 			remedy:     "kvctl namespace ls",
 		},
-		{
+		"unknown revision": {
 			account:    trainer,
 			attributes: attributes{"namespace": "data", "revision": "v2"},
 			code:       codes.NotFound,
 			remedy:     "kvctl revisions -n data",
 		},
-		{
+		"revision without an origin": {
 			account:    trainer,
 			attributes: attributes{"namespace": "runs", "revision": "v1"},
 			code:       codes.NotFound,
 			remedy:     "with an origin",
 		},
-		{
+		"misspelled prefix": {
 			account:    trainer,
 			attributes: attributes{"namespace": "data", "prefix": "trian"},
 			code:       codes.NotFound,
 			remedy:     "kvctl ls -n data",
 		},
-		{
+		"misspelled attribute": {
 			account:    trainer,
 			attributes: attributes{"namespace": "data", "revison": "v1"},
 			code:       codes.InvalidArgument,
 			remedy:     `unknown attribute "revison"`,
 		},
-		{
+		"empty revision": {
 			account:    trainer,
 			attributes: attributes{"namespace": "data", "revision": ""},
 			code:       codes.InvalidArgument,
 			remedy:     "name a tag",
 		},
-		{
+		"setuid mode": {
 			account:    trainer,
 			attributes: attributes{"namespace": "data", "fileMode": "4755"},
 			code:       codes.InvalidArgument,
 			remedy:     "such as 0644",
 		},
-		{
+		"URL as a namespace": {
 			account:    trainer,
 			attributes: attributes{"namespace": "file:///etc"},
 			code:       codes.InvalidArgument,
 			remedy:     "invalid namespace",
 		},
-		{
+		"URL as a prefix": {
 			account:    trainer,
 			attributes: attributes{"namespace": "runs", "prefix": "a://b"},
 			code:       codes.InvalidArgument,
 			remedy:     "invalid prefix",
 		},
-		{
+		"prefix outside the namespace": {
 			account:    trainer,
 			attributes: attributes{"namespace": "data", "prefix": "../secret"},
 			code:       codes.InvalidArgument,
 			remedy:     "invalid prefix",
 		},
-		{
+		"client volume with a namespace": {
 			account:    trainer,
 			attributes: attributes{"namespace": "runs", "client": "true"},
 			code:       codes.InvalidArgument,
 			remedy:     "second volume",
 		},
-		{
+		"writable client volume": {
 			account:    trainer,
 			attributes: attributes{"client": "true"},
 			code:       codes.InvalidArgument,
 			remedy:     "set readOnly: true",
 		},
-		{account: trainer, code: codes.InvalidArgument, remedy: `"url" is missing`},
-		{
+		"no attributes": {account: trainer, code: codes.InvalidArgument, remedy: `"url" is missing`},
+		"malformed URL": {
 			account:    trainer,
 			attributes: attributes{"url": "s3:/b"},
 			code:       codes.InvalidArgument,
 			remedy:     "must start with s3://",
 		},
-		{
+		"URL outside the stores": {
 			account:    trainer,
 			attributes: attributes{"url": "file:///etc"},
 			code:       codes.InvalidArgument,
@@ -204,7 +204,7 @@ func testRefusals(t *testing.T, h *host) {
 		err := h.newPod(c.account, c.attributes).publish()
 		t.Log(err)
 		require.Equal(t, c.code, status.Code(err), "%v", err)
-		require.ErrorContains(t, err, c.remedy)
+		require.ErrorContains(t, err, c.remedy, name)
 	}
 	expired := h.newPod(trainer, dataset)
 	expired.renew(-time.Hour)

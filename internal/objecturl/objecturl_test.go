@@ -71,17 +71,19 @@ func TestSplit(t *testing.T) {
 }
 
 func TestIntersect(t *testing.T) {
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		start, dir, want string
 		overlaps         bool
 	}{
-		{start: "s3://b/t/train/cats/", dir: "s3://b/t/", want: "train/cats/", overlaps: true},
-		{start: "s3://b/t/tr", dir: "s3://b/t/train/", want: "", overlaps: true},
-		{start: "s3://b/t/val/", dir: "s3://b/t/train/", want: "", overlaps: false},
-		{start: "s3://b/t/", dir: "s3://b/t2/", want: "", overlaps: false},
+		"inside":         {start: "s3://b/t/train/cats/", dir: "s3://b/t/", want: "train/cats/", overlaps: true},
+		"partial name":   {start: "s3://b/t/tr", dir: "s3://b/t/train/", want: "", overlaps: true},
+		"sibling":        {start: "s3://b/t/val/", dir: "s3://b/t/train/", want: "", overlaps: false},
+		"longer sibling": {start: "s3://b/t/", dir: "s3://b/t2/", want: "", overlaps: false},
 	} {
-		prefix, overlaps := Intersect(c.start, c.dir)
-		require.Equal(t, c.want, prefix, c)
-		require.Equal(t, c.overlaps, overlaps, c)
+		t.Run(name, func(t *testing.T) {
+			prefix, overlaps := Intersect(c.start, c.dir)
+			require.Equal(t, c.want, prefix)
+			require.Equal(t, c.overlaps, overlaps)
+		})
 	}
 }

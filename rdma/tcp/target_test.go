@@ -11,21 +11,25 @@ import (
 // A target without TLS counts as confidential only if the listener and every advertised address are
 // loopback.
 func TestLoopbackOnly(t *testing.T) {
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		listening string
 		addrs     []string
 		want      bool
 	}{
-		{listening: "127.0.0.1:7000", addrs: []string{"127.0.0.1:7000"}, want: true},
-		{listening: "[::1]:7000", addrs: []string{"[::1]:7000"}, want: true},
-		{listening: "0.0.0.0:7000", addrs: []string{"127.0.0.1:7000"}, want: false},
-		{listening: "[::]:7000", addrs: []string{"[::1]:7000"}, want: false},
-		{listening: "10.0.0.1:7000", addrs: []string{"10.0.0.1:7000"}, want: false},
-		{listening: "127.0.0.1:7000", addrs: []string{"10.0.0.1:7000"}, want: false}, // a forwarded port
-		{listening: "127.0.0.1:7000", addrs: []string{"127.0.0.1:7000", "10.0.0.1:7000"}, want: false},
-		{listening: "127.0.0.1:7000", addrs: []string{"kvd-1.example:7000"}, want: false},
+		"IPv4 loopback":  {listening: "127.0.0.1:7000", addrs: []string{"127.0.0.1:7000"}, want: true},
+		"IPv6 loopback":  {listening: "[::1]:7000", addrs: []string{"[::1]:7000"}, want: true},
+		"IPv4 wildcard":  {listening: "0.0.0.0:7000", addrs: []string{"127.0.0.1:7000"}, want: false},
+		"IPv6 wildcard":  {listening: "[::]:7000", addrs: []string{"[::1]:7000"}, want: false},
+		"routable":       {listening: "10.0.0.1:7000", addrs: []string{"10.0.0.1:7000"}, want: false},
+		"forwarded port": {listening: "127.0.0.1:7000", addrs: []string{"10.0.0.1:7000"}, want: false},
+		"also advertised as routable": {
+			listening: "127.0.0.1:7000", addrs: []string{"127.0.0.1:7000", "10.0.0.1:7000"}, want: false,
+		},
+		"host name": {listening: "127.0.0.1:7000", addrs: []string{"kvd-1.example:7000"}, want: false},
 	} {
-		require.Equal(t, c.want, loopbackOnly(c.listening, c.addrs), "%+v", c)
+		t.Run(name, func(t *testing.T) {
+			require.Equal(t, c.want, loopbackOnly(c.listening, c.addrs))
+		})
 	}
 }
 

@@ -177,21 +177,23 @@ func TestSkippedNames(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []Entry{objects[100], objects[101], objects[len(objects)-1]}, byPosition)
 
-	for _, test := range []struct {
+	for name, test := range map[string]struct {
 		view  View
 		count int64
 		first Entry
 	}{
-		{view: v, count: 2, first: early},
-		{view: v.After(objects[101].Key), count: 1, first: late},
-		{view: v.After(objects[101].Key).Before(late.Name()), count: 0, first: Entry{}},
+		"whole index":     {view: v, count: 2, first: early},
+		"after the first": {view: v.After(objects[101].Key), count: 1, first: late},
+		"between the two": {view: v.After(objects[101].Key).Before(late.Name()), count: 0, first: Entry{}},
 	} {
-		array, err := test.view.Array(t.Context())
-		require.NoError(t, err)
-		require.Equal(t, test.count, array.Summary.Skipped)
-		first, err := test.view.FirstSkipped(t.Context())
-		require.NoError(t, err)
-		require.Equal(t, test.first, first)
+		t.Run(name, func(t *testing.T) {
+			array, err := test.view.Array(t.Context())
+			require.NoError(t, err)
+			require.Equal(t, test.count, array.Summary.Skipped)
+			first, err := test.view.FirstSkipped(t.Context())
+			require.NoError(t, err)
+			require.Equal(t, test.first, first)
+		})
 	}
 }
 

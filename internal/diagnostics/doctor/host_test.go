@@ -100,21 +100,25 @@ func TestContainer(t *testing.T) {
 			return ""
 		}
 	}
-	for _, c := range []struct {
+	for name, c := range map[string]struct {
 		files map[string]string
 		env   string
 		want  string
 	}{
-		{files: nil, env: "", want: ""},
-		{files: nil, env: "KUBERNETES_SERVICE_HOST", want: "kubernetes"},
-		{files: map[string]string{"proc/self/cgroup": "0::/kubepods/pod1"}, env: "", want: "kubernetes"},
-		{files: map[string]string{"run/.containerenv": ""}, env: "", want: "podman"},
-		{files: map[string]string{".dockerenv": ""}, env: "", want: "docker"},
-		{files: nil, env: "container", want: "x"},
+		"no container":    {files: nil, env: "", want: ""},
+		"pod by variable": {files: nil, env: "KUBERNETES_SERVICE_HOST", want: "kubernetes"},
+		"pod by cgroup": {
+			files: map[string]string{"proc/self/cgroup": "0::/kubepods/pod1"}, env: "", want: "kubernetes",
+		},
+		"podman":            {files: map[string]string{"run/.containerenv": ""}, env: "", want: "podman"},
+		"docker":            {files: map[string]string{".dockerenv": ""}, env: "", want: "docker"},
+		"named by variable": {files: nil, env: "container", want: "x"},
 	} {
-		s := fakeHostView(files(c.files))
-		s.env = env(c.env)
-		require.Equal(t, c.want, s.container(), "%+v", c)
+		t.Run(name, func(t *testing.T) {
+			s := fakeHostView(files(c.files))
+			s.env = env(c.env)
+			require.Equal(t, c.want, s.container())
+		})
 	}
 }
 

@@ -89,47 +89,47 @@ func TestOpenUploadsCountTowardTheDirtyLimit(t *testing.T) {
 
 func TestWaitingWriteIsToldTheCause(t *testing.T) {
 	const mib = 1 << 20
-	for _, test := range []struct {
+	for name, test := range map[string]struct {
 		dirtyLimit, quota uint64
 		dirty, open       int64
 		want              string
 	}{
-		{
+		"open files fill a quota above the dirty limit": {
 			dirtyLimit: mib,
 			quota:      8 * mib,
 			dirty:      0,
 			open:       8 * mib,
 			want:       "storage quota is 8.0 MiB; finish or abort.*--storage-quota",
 		},
-		{
+		"open files fill a quota below the dirty limit": {
 			dirtyLimit: 64 * mib,
 			quota:      8 * mib,
 			dirty:      0,
 			open:       8 * mib,
 			want:       "storage quota is 8.0 MiB; finish or abort.*--storage-quota",
 		},
-		{
+		"open files reach the hard limit": {
 			dirtyLimit: mib,
 			quota:      0,
 			dirty:      0,
 			open:       1024 * mib,
 			want:       "hard limit.* is 1.0 GiB; finish or abort.*--dirty-limit",
 		},
-		{
+		"mostly open files fill the quota": {
 			dirtyLimit: 4 * mib,
 			quota:      8 * mib,
 			dirty:      mib,
 			open:       7 * mib,
 			want:       "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota",
 		},
-		{
+		"mostly queued files fill the quota": {
 			dirtyLimit: 64 * mib,
 			quota:      8 * mib,
 			dirty:      7 * mib,
 			open:       mib,
 			want:       "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota",
 		},
-		{
+		"queued files reach the dirty limit": {
 			dirtyLimit: mib,
 			quota:      8 * mib,
 			dirty:      mib,
@@ -137,13 +137,15 @@ func TestWaitingWriteIsToldTheCause(t *testing.T) {
 			want:       "dirty limit is 1.0 MiB; kvctl -n runs flush.*--dirty-limit",
 		},
 	} {
-		ns := &kvdv1.NamespaceInfo{Name: "runs", DirtyLimitBytes: test.dirtyLimit, StorageQuotaBytes: test.quota}
-		limits := meta.WriteLimitsOf(ns, nil)
-		r := room{dirtyLimit: limits.Dirty, hardLimit: limits.Hard, dirty: test.dirty, open: test.open}
-		c := kv.Claim{Bytes: 1}
-		answer, _ := r.decide(c)
-		require.Equal(t, mustWait, answer, "%+v", test)
-		require.Regexp(t, test.want, errNoRoom(ns, r, c, "").Error())
+		t.Run(name, func(t *testing.T) {
+			ns := &kvdv1.NamespaceInfo{Name: "runs", DirtyLimitBytes: test.dirtyLimit, StorageQuotaBytes: test.quota}
+			limits := meta.WriteLimitsOf(ns, nil)
+			r := room{dirtyLimit: limits.Dirty, hardLimit: limits.Hard, dirty: test.dirty, open: test.open}
+			c := kv.Claim{Bytes: 1}
+			answer, _ := r.decide(c)
+			require.Equal(t, mustWait, answer)
+			require.Regexp(t, test.want, errNoRoom(ns, r, c, "").Error())
+		})
 	}
 }
 

@@ -139,23 +139,25 @@ func specFor(cfg Config) *kvdv1.ClusterSpec {
 // A cluster starts with the largest odd replication factor that its nodes and its configuration allow.
 // It has a target only if that is less than the configured factor.
 func TestSpecReplication(t *testing.T) {
-	for _, tc := range []struct{ nodes, configured, initial, target uint32 }{
-		{nodes: 1, configured: 1, initial: 1, target: 0},
-		{nodes: 1, configured: 3, initial: 1, target: 3},
-		{nodes: 1, configured: 5, initial: 1, target: 5},
-		{nodes: 2, configured: 1, initial: 1, target: 0},
-		{nodes: 2, configured: 3, initial: 1, target: 3},
-		{nodes: 3, configured: 3, initial: 3, target: 0},
-		{nodes: 3, configured: 5, initial: 3, target: 5},
-		{nodes: 4, configured: 3, initial: 3, target: 0},
-		{nodes: 4, configured: 5, initial: 3, target: 5},
-		{nodes: 7, configured: 7, initial: 7, target: 0},
+	for name, tc := range map[string]struct{ nodes, configured, initial, target uint32 }{
+		"single node":             {nodes: 1, configured: 1, initial: 1, target: 0},
+		"one node of three":       {nodes: 1, configured: 3, initial: 1, target: 3},
+		"one node of five":        {nodes: 1, configured: 5, initial: 1, target: 5},
+		"two nodes, unreplicated": {nodes: 2, configured: 1, initial: 1, target: 0},
+		"two nodes of three":      {nodes: 2, configured: 3, initial: 1, target: 3},
+		"three replicas":          {nodes: 3, configured: 3, initial: 3, target: 0},
+		"three nodes of five":     {nodes: 3, configured: 5, initial: 3, target: 5},
+		"spare node":              {nodes: 4, configured: 3, initial: 3, target: 0},
+		"four nodes of five":      {nodes: 4, configured: 5, initial: 3, target: 5},
+		"seven replicas":          {nodes: 7, configured: 7, initial: 7, target: 0},
 	} {
-		cfg := (&env{t: t}).newCluster(int(tc.nodes))[0].config
-		cfg.Replication = tc.configured
-		m := specFor(cfg)
-		require.NoError(t, (&datadir.Identity{Spec: m, NodeID: 1}).Validate())
-		require.Equal(t, []uint32{tc.initial, tc.target}, []uint32{m.GetReplication(), m.GetTargetReplication()}, "%+v", tc)
+		t.Run(name, func(t *testing.T) {
+			cfg := (&env{t: t}).newCluster(int(tc.nodes))[0].config
+			cfg.Replication = tc.configured
+			m := specFor(cfg)
+			require.NoError(t, (&datadir.Identity{Spec: m, NodeID: 1}).Validate())
+			require.Equal(t, []uint32{tc.initial, tc.target}, []uint32{m.GetReplication(), m.GetTargetReplication()})
+		})
 	}
 }
 
