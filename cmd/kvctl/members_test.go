@@ -9,7 +9,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // The cluster protocol version is the minimum over all members, or unknown if one is unreachable.
@@ -91,7 +90,6 @@ func TestMembersGossipDisabled(t *testing.T) {
 
 // If the meta group has no leader, kvctl members says so both while waiting and in the final error.
 func TestMembersWithoutLeader(t *testing.T) {
-	testutil.Slow(t)
 	t.Parallel()
 	for _, args := range [][]string{
 		{"members"}, {"drain", "1", "--yes"}, {"decommission", "1", "--yes"}, {"rebalance"}, {"namespace", "ls"},

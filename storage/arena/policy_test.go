@@ -259,7 +259,6 @@ func TestWritesDisplaceOnlyInactiveNamespaces(t *testing.T) {
 }
 
 func TestLoweredQuotaReleasesMemory(t *testing.T) {
-	testutil.Slow(t)
 	w := filled(t, 500)
 	w.n.SetQuota(testLimit / 4)
 	w.wait(9)
@@ -281,7 +280,6 @@ func TestArenaFollowsItsLimit(t *testing.T) {
 }
 
 func TestReleaseMovesTables(t *testing.T) {
-	testutil.Slow(t)
 	w := filled(t, 500)
 	before := w.route(0)
 	require.Positive(t, candidate{owner: w.n, region: w.shards[0].table.region}.release(w.clock.Now(), 0))

@@ -9,7 +9,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -32,7 +31,6 @@ var orders = map[string]func(*rand.Rand, []Key) []Key{
 }
 
 func TestShareThatFitsHits(t *testing.T) {
-	testutil.Slow(t)
 	for name, order := range orders {
 		for _, share := range []float64{0.8, 0.25} {
 			t.Run(fmt.Sprint(name, "/", share), func(t *testing.T) {

@@ -11,7 +11,6 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/kvd-io/kvd/internal/test/memfs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func keepingConfig(fs vfs.FS) Config {
@@ -105,7 +104,6 @@ func TestItemsAfter(t *testing.T) {
 // A crash while receiving a snapshot leaves either the new state, or the old state and a transfer
 // that can be completed.
 func TestCrashWhileReceiving(t *testing.T) {
-	testutil.Slow(t)
 	src := peerState(t, 50)
 	want := pairsOf(t, src)
 	c := &crashPoints{mem: memfs.New(), every: 1, images: make(chan *memfs.FS, 1000)}

@@ -16,7 +16,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/test/memfs"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // editLast rewrites, in place, the last file in dir whose name contains the given substring.
@@ -170,7 +169,6 @@ func TestScrub(t *testing.T) {
 // A full disk must never be mistaken for corruption, which would make the node rebuild its data
 // from its peers.
 func TestOpenOnFullDisk(t *testing.T) {
-	testutil.Slow(t)
 	mem := memfs.New()
 	appendData(t, openChecked(t, testConfig(mem)), 1, []byte("data"))
 	writes := kindOf("", errorfs.OpCreate, errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFileSync,

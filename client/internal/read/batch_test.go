@@ -44,7 +44,6 @@ func TestQueuedGetsShareBatch(t *testing.T) {
 
 // Batching lets 16 concurrent callers average at most 1.3 READs per get.
 func TestSharedConfirmations(t *testing.T) {
-	testutil.Slow(t)
 	for _, shards := range []int{1, 8, 128} {
 		t.Run(fmt.Sprint(shards, " shards"), func(t *testing.T) {
 			f := start(t, clienttest.Options{Shards: shards}, netOptions{run: clienttest.Delayed(t, 300*time.Microsecond)}, nil)

@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func sampleAttributes() http.Header {
@@ -50,7 +49,6 @@ func requireHeaders(t *testing.T, req *http.Request, want http.Header) {
 }
 
 func TestOriginAttributes(t *testing.T) {
-	testutil.Slow(t)
 	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
@@ -122,7 +120,6 @@ func TestAttributesReachTheOrigin(t *testing.T) {
 }
 
 func TestUnknownStorageClassIsRefused(t *testing.T) {
-	testutil.Slow(t)
 	t.Parallel()
 	ctx := t.Context()
 	c := startNode(t, false)
@@ -150,7 +147,6 @@ func TestUnknownStorageClassIsRefused(t *testing.T) {
 }
 
 func TestRenameCopiesInsideTheBucket(t *testing.T) {
-	testutil.Slow(t)
 	t.Parallel()
 	ctx := t.Context()
 	c := startNode(t, false)

@@ -326,7 +326,6 @@ func TestRevisionBuckets(t *testing.T) {
 }
 
 func TestPartlyListedRevisionIsRefused(t *testing.T) {
-	testutil.Slow(t)
 	t.Parallel()
 	c := startCluster(t, true)
 	e := c.serve(t, Config{})

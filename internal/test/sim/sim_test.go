@@ -244,7 +244,6 @@ func TestSeedsDiffer(t *testing.T) {
 
 // The liveness check must fail if the nodes remain partitioned from each other.
 func TestNoProgressWithoutRepair(t *testing.T) {
-	testutil.Slow(t)
 	const seed, steps = 3, 500
 	healed := Run(t, seed, Options{Steps: steps})
 	require.Empty(t, healed.Violations, "the seed must pass when the faults are removed")

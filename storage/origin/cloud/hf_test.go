@@ -426,7 +426,6 @@ func TestHubListsOneCommit(t *testing.T) {
 
 // Only a shallow listing shows that the Hub puts directories first.
 func TestHubIsKnownToBeUnsorted(t *testing.T) {
-	testutil.Slow(t)
 	h := startHub(t, "org/name")
 	h.SetOptions(hubtest.Options{PageSize: 20})
 	keys := []string{"data/z/z"}

@@ -11,7 +11,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 
@@ -101,7 +100,6 @@ func TestBootstrap(t *testing.T) {
 }
 
 func TestBootstrapBlocked(t *testing.T) {
-	testutil.Slow(t)
 	for name, change := range map[string]func(*env, *node){
 		"different settings":   func(_ *env, n *node) { n.config.Shards++ },
 		"no expected size":     func(_ *env, n *node) { n.config.BootstrapExpect = 0 },
@@ -162,7 +160,6 @@ func TestSpecReplication(t *testing.T) {
 }
 
 func TestEmptySeedsWaitForExistingCluster(t *testing.T) {
-	testutil.Slow(t)
 	// survivor returns a node that outlives the three seeds, which have lost their disks.
 	survivor := func(e *env, role kvdv1.Role) (seeds []*node, other *node) {
 		seeds = e.startCluster(3)
