@@ -311,7 +311,10 @@ func TestRunsWithoutFaults(t *testing.T) {
 		},
 		"too short": {nemesis: "kill", length: 2 * time.Second, message: "--time 2s: too short"},
 		"too short for the available fault": {
-			nemesis: "halves,kill", length: 2 * time.Second, message: "too short", skipped: []string{"halves"},
+			nemesis: "halves,kill",
+			length:  2 * time.Second,
+			message: "too short",
+			skipped: []string{"halves"},
 		},
 		"all faults unavailable": {
 			nemesis: "network",

@@ -170,13 +170,22 @@ func TestFromRPC(t *testing.T) {
 			text:      "not a kvd node",
 		},
 		"deadline": {
-			err: status.Error(codes.DeadlineExceeded, "x"), class: ErrUnavailable, ambiguous: true, text: "did not respond",
+			err:       status.Error(codes.DeadlineExceeded, "x"),
+			class:     ErrUnavailable,
+			ambiguous: true,
+			text:      "did not respond",
 		},
 		"denied": {
-			err: status.Error(codes.PermissionDenied, "no"), class: ErrDenied, ambiguous: false, text: "no",
+			err:       status.Error(codes.PermissionDenied, "no"),
+			class:     ErrDenied,
+			ambiguous: false,
+			text:      "no",
 		},
 		"data loss": {
-			err: status.Error(codes.DataLoss, "bad checksum"), class: ErrCorrupt, ambiguous: true, text: "bad checksum",
+			err:       status.Error(codes.DataLoss, "bad checksum"),
+			class:     ErrCorrupt,
+			ambiguous: true,
+			text:      "bad checksum",
 		},
 		"known reason": {
 			err:       failWith(codes.Internal, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_CORRUPT}),
