@@ -160,8 +160,10 @@ func (d *differential) replaceOutside() {
 // renameReplaced renames a file whose object is newer than the mount knows, or the directory that has it.
 func (d *differential) renameReplaced(name, newer string) {
 	from := name
+	refusal := syscall.ESTALE
 	if dir := path.Dir(name); dir != "." && d.rng.IntN(2) == 0 {
 		from = dir
+		refusal = syscall.EIO
 	}
 	to := d.unusedName()
 	rename := func(root string) error { return syscall.Rename(path.Join(root, from), path.Join(root, to)) }
@@ -169,7 +171,7 @@ func (d *differential) renameReplaced(name, newer string) {
 	m := d.hosts[d.current]
 	if err := rename(m.dir); err != nil {
 		// The cluster has no cached copy of the version that it knows. It may have copied other files by then.
-		require.ErrorIs(d.t, err, syscall.ESTALE)
+		require.ErrorIs(d.t, err, refusal)
 		require.NoError(d.t, os.RemoveAll(m.path(to)))
 		require.NoError(d.t, d.flush())
 		writeFile(d.t, path.Join(d.local, name), newer)

@@ -2,6 +2,7 @@ package filesystem
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -328,7 +329,13 @@ func (fs *FS) renameDir(n *inode, from, to dentry) error {
 		}
 		defer f.reopenRenamedLocked()
 	}
-	return fs.move(n, from, to, fs.tree.renameDir)
+	err := fs.move(n, from, to, fs.tree.renameDir)
+	if err != nil && errnoOf(err) == syscall.ESTALE {
+		// On ESTALE, the kernel would repeat the rename, find the files copied so far, and report
+		// ENOTEMPTY. Programs take that to mean that someone else has completed the destination.
+		return fmt.Errorf("%w: %s", syscall.EIO, err.Error())
+	}
+	return err
 }
 
 // move renames the inode n from one dentry to another. It calls rename with the old and new key, or

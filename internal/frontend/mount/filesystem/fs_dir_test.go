@@ -222,6 +222,17 @@ func TestDirectoryWithASkippedNameIsNotRenamed(t *testing.T) {
 	require.Equal(t, contents{"dir/f": ""}, s.all())
 }
 
+// The kernel repeats a call that fails with ESTALE, and would then report that the destination is not empty.
+func TestDirectoryRenameReportsAReplacedObjectAsEIO(t *testing.T) {
+	b := startBucket(t)
+	b.Put("dir/f", []byte("listed"))
+	s := b.writeBack()
+	_, err := s.client.Refresh(t.Context(), nil, client.RefreshOptions{})
+	require.NoError(t, err)
+	b.Put("dir/f", []byte("replaced outside"))
+	require.ErrorIs(t, s.mount().rename("dir", "moved"), syscall.EIO)
+}
+
 // In an outage, each further rename would wait for the timeout.
 func TestDirectoryRenameStopsAtFirstFailure(t *testing.T) {
 	withFakeClock(t, func(t *testing.T) {
