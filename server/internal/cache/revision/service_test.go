@@ -125,6 +125,7 @@ func (f *fixture) startPausedRefresh(s *Service) (j *kvdv1.Job, resume func()) {
 	f.setObjects("a", "b", "c", "d")
 	return j, func() {
 		cancel()
+		time.Sleep(heartbeatInterval) // The job backs off if its update conflicts with a heartbeat.
 		synctest.Wait()
 	}
 }
