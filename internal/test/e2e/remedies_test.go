@@ -196,7 +196,7 @@ func TestRemediesForTheBucket(t *testing.T) {
 	operator, team := s.operator(), s.newTeam("team", grantURL)
 	guide := s.guide("reference/uploads.md")
 	team.run("echo weights >model.pt")
-	team.follow(s.guide("using/checkpoints.md"), `kvctl -n \S+ put .*`)
+	team.follow(s.guide("using/checkpoints.md"), `kvctl put \$BUCKET.*`)
 	team.follow(s.guide("using/checkpoints.md"), `kvctl flush \$BUCKET\S+`)
 	operator.follow(guide, `kvctl namespace set \S+ --rollback-after \w+`)
 
