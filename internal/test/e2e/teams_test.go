@@ -75,12 +75,15 @@ func TestJobsOfTwoTeams(t *testing.T) {
 
 	victim.causeConflict()
 	conflict := vision.fail(flush)
-	before := copiesOf(t, doomed[0])
-	phase(victim.save)
+	// The file to lose has the key of the conflict. The parts of any other would be sent to the
+	// bucket at once, and its upload could then complete without the holders.
 	testutil.Eventually(t, "a dirty file on the cache nodes", func() bool {
-		require.NoError(t, victim.save(ctx))
+		before := copiesOf(t, doomed[0])
+		_, err := victim.Put(ctx, []byte("config"), contentsOf("config", fileSize))
+		require.NoError(t, err)
 		return slices.ContainsFunc(copiesOf(t, doomed[0]), func(path string) bool { return !slices.Contains(before, path) })
 	})
+	phase(victim.save)
 
 	for _, n := range doomed {
 		require.NoError(t, n.Kill())

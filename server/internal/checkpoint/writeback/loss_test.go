@@ -90,6 +90,31 @@ func TestReturningHolderEndsALoss(t *testing.T) {
 	})
 }
 
+// Parts are sent before a change's turn, so its upload can outlive its holders.
+func TestPartsInTheOriginEndALoss(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.elect()
+		w.setFault(func(_, key string) error {
+			if key == "config" {
+				return origin.ErrUnavailable
+			}
+			return nil
+		})
+		w.put("config", "small")
+		w.putLarge("model", "weights", "")
+		w.settle()
+		w.setDown("weights", true)
+		w.settle()
+		require.EqualValues(w.t, 1, w.backlog().LostChanges)
+		outdated := w.planRollback()
+
+		w.setFault(nil)
+		w.settle()
+		require.False(w.t, w.rollBack(outdated).Done)
+		require.Equal(w.t, map[string]string{"config": "small", "model": "weights"}, w.contents())
+	})
+}
+
 // confirmedDuringScan reports a piece as unreachable the first time that it is asked, and then as safe.
 type confirmedDuringScan struct {
 	pieces.Committer
