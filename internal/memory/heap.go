@@ -6,6 +6,9 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // gcPercent is the default GOGC. It can be high because the runtime's memory limit also triggers
@@ -54,6 +57,19 @@ func ShareHeap(ctx context.Context, limit uint64, share func(whole uint64) uint6
 	}
 	apply()
 	afterEachCollection(ctx, apply)
+	go collectWhileOver(ctx, func() uint64 { return share(limit) })
+}
+
+// collectWhileOver collects garbage periodically whenever the runtime's limit exceeds share, until ctx is done. Pooled
+// buffers count as live until the second collection after their use, and an idle process collects only every two
+// minutes, so it would otherwise keep memory that belongs to others.
+func collectWhileOver(ctx context.Context, share func() uint64) {
+	const interval = 10 * time.Second
+	for syncutil.Sleep(ctx, interval) {
+		if uint64(debug.SetMemoryLimit(-1)) > share() {
+			runtime.GC()
+		}
+	}
 }
 
 // afterEachCollection calls f after each garbage collection, until ctx is done.
