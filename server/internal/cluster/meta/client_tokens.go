@@ -90,15 +90,15 @@ func parseScope(scope string) (string, error) {
 	return scope, nil
 }
 
-func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
-	// If an earlier attempt of this request created the token, return that token. A second proposal
-	// would have a different creation time, and would be rejected as a conflicting token.
+// hasCreated reports whether an attempt at req has created its token.
+func (c *Client) hasCreated(req *kvdv1.CreateTokenRequest) bool {
 	have := c.Tokens.Find(req.GetId())
-	if have != nil && have.Name() == req.GetName() &&
-		bytes.Equal(have.Record.GetSecretSha256(), req.GetSecretSha256()) {
-		return &kvdv1.CreateTokenResponse{Token: have.Record.GetInfo()}, nil
-	}
-	if len(c.Tokens.Records()) >= maxTokens {
+	return have != nil && have.Name() == req.GetName() &&
+		bytes.Equal(have.Record.GetSecretSha256(), req.GetSecretSha256())
+}
+
+func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
+	if len(c.Tokens.Records()) >= maxTokens && !c.hasCreated(req) {
 		return nil, errTooManyTokens
 	}
 	now := clock.Latest(c.Clock).UnixMilli()
@@ -111,7 +111,9 @@ func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest)
 	if err != nil {
 		return nil, err
 	}
-	if r.Existed {
+	// A retry conflicts with the token of an earlier attempt, because their creation times differ. Only
+	// now is that attempt certain to have been applied.
+	if r.Existed && !c.hasCreated(req) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 			"token %s already exists (ID %s); revoke it or choose another name", r.Info.GetName(), r.Info.GetId())
 	}
