@@ -373,7 +373,11 @@ func TestCachesShareTheDiskBudget(t *testing.T) {
 	}
 	testutil.Eventually(t, "the stopped cache is evicted", func() bool {
 		var total int
-		_, err := fmt.Sscan(shell(t, localRoot(t), "du -sB1"), &total)
+		out, err := exec.Command("du", "-sB1", localRoot(t)).Output()
+		if err != nil {
+			return false // du fails if a file is evicted while it counts.
+		}
+		_, err = fmt.Sscan(string(out), &total)
 		return err == nil && total > 40*mib && total <= 80*mib
 	})
 }
