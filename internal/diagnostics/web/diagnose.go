@@ -47,8 +47,8 @@ const maxReasons = 4
 
 var displayOrder = []health.Verdict{health.Unavailable, health.Degraded, health.Healthy, health.Info}
 
-// diagnose returns at least one finding, the most urgent first. Among equally urgent ones, those about
-// jobs come first. An idle namespace has none.
+// diagnose returns at least one finding, the most urgent first. Among equally urgent ones, the cluster's
+// comes before those about jobs. An idle namespace has none.
 func diagnose(v *view) []finding {
 	var writes, jobs, traffic, fallbacks []finding
 	clients := 0
