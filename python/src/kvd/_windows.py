@@ -78,6 +78,8 @@ class FetchMonitor:
 
     def _check(self, window: int | None, sample_size: int) -> None:
         parts = [monitor for monitor in _shuffled.copy() if monitor._latest >= self._began]
+        if any(part._has_warned for part in parts):
+            return
         sizes = {part._samples.digest: part._samples.size for part in parts}
         size = sum(sizes.values())
         client = self._samples.client
@@ -90,8 +92,7 @@ class FetchMonitor:
         used = sum(loader.samples for loader in stats.loaders) * sample_size
         if not used or fetched <= _MAX_FETCHED_PER_USED * used:
             return
-        for part in parts:
-            part._has_warned = True
+        self._has_warned = True
         # Two windows are cached at a time, and the nodes' shares of them are uneven.
         log.warning(
             "this job fetches about %d times the bytes that it uses from the origin, because it "
