@@ -20,6 +20,9 @@ type counts map[string]int
 // The names of the totals. Bytes exclude member lists, which are counted by number: every host must
 // learn of every other, so a list's size has to grow with the job. Each RPC method also has counts
 // of its own, so that a small cost which grows quickly cannot hide behind a large one.
+//
+// Cached chunks count only as bytes of Fetch, and not as those of a server. Every host reads the
+// listing from the owner of its chunk, and chance decides whether that is a server.
 const (
 	readerConnections = "connections from clients"
 	nodeConnections   = "connections between nodes"
@@ -43,10 +46,11 @@ var sessionMethods = []string{"OpenSession", "Routes", "ReportReads"}
 // An rpcCounter counts the RPCs that a host's nodes serve. Every message between two processes
 // belongs to such an RPC.
 type rpcCounter struct {
-	mu        sync.Mutex
-	counts    counts
-	requests  int
-	listBytes int
+	mu       sync.Mutex
+	counts   counts
+	requests int
+	// excludedBytes is the size of the member lists and cached chunks that were sent.
+	excludedBytes int
 }
 
 type methodKey struct{}
@@ -71,7 +75,10 @@ func (c *rpcCounter) HandleRPC(ctx context.Context, event stats.RPCStats) {
 		if listBytes > 0 {
 			c.counts[memberLists]++
 			c.counts[method+": member lists"]++
-			c.listBytes += listBytes
+			c.excludedBytes += listBytes
+		}
+		if method == "Fetch" {
+			c.excludedBytes += e.Length
 		}
 		c.addMessage(method, e.Length-listBytes)
 	}
@@ -158,13 +165,13 @@ func (m *meter) read(h *host) counts {
 	rpcs := m.rpcs[h.name]
 	rpcs.mu.Lock()
 	c := maps.Clone(rpcs.counts)
-	requests, listBytes := rpcs.requests, rpcs.listBytes
+	requests, excludedBytes := rpcs.requests, rpcs.excludedBytes
 	rpcs.mu.Unlock()
 
 	c[nodeConnections] = int(h.traffic.dialed.Load())
 	if h.isServer {
 		c[serverRequests] = requests
-		c[serverBytes] = int(h.traffic.sent.Load()) - listBytes
+		c[serverBytes] = int(h.traffic.sent.Load()) - excludedBytes
 		c[serverKeys] = h.node.Load().KeysRead()
 		c[logEntries] = h.node.Load().LogEntries()
 	}
