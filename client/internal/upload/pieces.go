@@ -58,6 +58,8 @@ type pieceSink struct {
 	seals   sync.WaitGroup  // counts the running Seal requests that must succeed before the commit
 	tasks   *sync.WaitGroup // counts all goroutines of the sink
 	attempt atomic.Uint64
+	// slowTimer is restarted when the sink begins to wait for flights, and whenever one succeeds.
+	slowTimer *time.Timer
 
 	failedMu sync.Mutex
 	failed   []uint64 // the IDs of the nodes to which a write has failed
@@ -100,7 +102,6 @@ type flight struct {
 	piece  *openPiece
 	batch  *batch
 	chunks *kvdv1.ChunkBatch
-	began  time.Time
 	cancel context.CancelFunc
 
 	done      chan struct{} // closed once err and culprit are final
@@ -130,6 +131,7 @@ func newPieceSink(u *Upload) *pieceSink {
 		batches:      make(chan *batch),
 		drains:       make(chan struct{}),
 		tasks:        &u.tasks,
+		slowTimer:    time.NewTimer(slowAfter),
 		delays:       backoff.Backoff{Min: 10 * time.Millisecond, Max: time.Second},
 	}
 	s.tasks.Go(s.run)
@@ -205,8 +207,8 @@ func (s *pieceSink) step() error {
 		case <-answered:
 			batches = nil
 		default:
-			if oldest := s.flights[0]; oldest.piece.leaveIfSlow {
-				slow = time.After(slowAfter - time.Since(oldest.began))
+			if s.flights[0].piece.leaveIfSlow {
+				slow = s.slowTimer.C
 			}
 		}
 	} else if s.current != nil || s.ahead != nil {
@@ -364,7 +366,6 @@ func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, siz
 	f := &flight{
 		piece:   p,
 		batch:   b,
-		began:   time.Now(),
 		cancel:  cancel,
 		done:    make(chan struct{}),
 		culprit: holder.GetNodeId(),
@@ -374,6 +375,9 @@ func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, siz
 		CopyId:      holder.GetId(),
 		FirstChunk:  first,
 		Size:        uint32(size),
+	}
+	if len(s.flights) == 0 {
+		s.slowTimer.Reset(slowAfter)
 	}
 	s.flights = append(s.flights, f)
 	s.tasks.Go(func() {
@@ -388,6 +392,9 @@ func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, siz
 		if f.err == nil && resp.GetFailedNode() != 0 {
 			f.culprit = resp.GetFailedNode()
 			f.err = errors.New(resp.GetFailure())
+		}
+		if f.err == nil {
+			s.slowTimer.Reset(slowAfter)
 		}
 	})
 }

@@ -32,7 +32,8 @@ type pieceCluster struct {
 	t           *testing.T
 	pieceChunks int64
 	failureRate float64
-	writeTime   time.Duration
+	writeTime   time.Duration // for which each write occupies the link
+	link        chan struct{} // has an element while it is occupied
 	loan        loan
 
 	mu     sync.Mutex
@@ -129,7 +130,9 @@ func (c *pieceCluster) Seal(
 func (c *pieceCluster) write(
 	ctx context.Context, _ uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int,
 ) (*kvdv1.WriteChunksResponse, error) {
+	c.link <- struct{}{}
 	syncutil.Sleep(ctx, c.writeTime)
+	<-c.link
 	luck := c.arrive(ctx)
 	defer c.mu.Unlock()
 	if luck < c.failureRate/2 {
@@ -186,6 +189,7 @@ func (c *pieceCluster) requireValue(m layout.Manifest, want []byte) {
 func withPieces(t *testing.T, seed uint64, failureRate float64, f func(*pieceCluster, *Upload)) {
 	testutil.Bubble(t, func(t *testing.T) {
 		c := &pieceCluster{t: t, failureRate: failureRate, pieces: map[int64]*modelPiece{}}
+		c.link = make(chan struct{}, 1)
 		c.rng = rand.New(rand.NewPCG(seed, 1))
 		c.pieceChunks = []int64{1, 3, 8, layout.PieceChunks}[seed%4]
 		up := c.uploader()
@@ -255,5 +259,21 @@ func TestWriterStaysIfAllHoldersAreSlow(t *testing.T) {
 		require.Equal(c.t, []uint64{1, 2, 3}, u.up.slow.recent().nodes())
 		time.Sleep(slowMemory)
 		require.Empty(c.t, u.up.slow.recent())
+	})
+}
+
+func TestWriterStaysWhileItsBatchesQueue(t *testing.T) {
+	const largePieces = 3 // a seed with which all batches fit in one piece
+	withPieces(t, largePieces, 0, func(c *pieceCluster, u *Upload) {
+		c.writeTime = slowAfter - time.Second
+		value := bytes.Repeat([]byte("w"), maxBatches*layout.RunChunks*testChunkSize)
+		began := time.Now()
+		_, err := u.Write(value)
+		require.NoError(c.t, err)
+		m, err := u.Finish()
+		require.NoError(c.t, err)
+		c.requireValue(m, value)
+		require.Empty(c.t, u.up.slow.recent())
+		require.Equal(c.t, maxBatches*c.writeTime, time.Since(began).Round(time.Second))
 	})
 }

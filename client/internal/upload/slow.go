@@ -12,8 +12,9 @@ import (
 // # Slow holders
 //
 // A node with a degraded link answers every ping and fails no request, so only the writer notices
-// it. A writer whose batch is not confirmed within slowAfter leaves the piece as it does after a
-// failure, and asks the leader for other holders.
+// it. If none of an upload's flights succeeds for slowAfter, the writer leaves the piece as it does
+// after a failure, and asks the leader for other holders. The age of a flight would be a poor
+// signal, because on a busy link it includes the wait behind the upload's other flights.
 //
 // The writer cannot tell which holder is slow, or whether it is itself. So it suspects all that it
 // reaches over the network, and the leader prefers the nodes that have been suspected least often.
