@@ -90,8 +90,8 @@ func TestRenameHoldsUpOnlyItsDirectory(t *testing.T) {
 	b.Put("runs/old/model", []byte("weights"))
 	ns := b.namespace()
 	m := ns.mount("--ttl=1h")
-	shell(t, m.dir, "mkdir other; echo 1 >other/log; cat runs/old/model; test ! -e runs/new")
-	// The copy of an object that only the bucket has needs the bucket, so the rename waits.
+	shell(t, m.dir, "mkdir other; echo 1 >other/log; ls runs/old; test ! -e runs/new")
+	// Nobody has read the model, so its copy needs the bucket, and the rename waits.
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	failed := b.server.Counts().Failed
 	renamed := make(chan error, 1)
@@ -99,7 +99,11 @@ func TestRenameHoldsUpOnlyItsDirectory(t *testing.T) {
 	testutil.Eventually(t, "the rename waits", func() bool { return b.server.Counts().Failed > failed+10 })
 
 	shell(t, m.dir, "echo 2 >>other/log; echo 3 >other/new; mkdir other/dir; rm other/new")
-	require.Empty(t, renamed)
+	select {
+	case err := <-renamed:
+		t.Fatalf("the rename returned %v while the bucket was unavailable", err)
+	default:
+	}
 	b.server.SetFaults(s3test.Faults{})
 	require.NoError(t, <-renamed)
 	require.Equal(t, "1\n2\nweights", shell(t, m.dir, "cat other/log runs/new/model"))
