@@ -630,3 +630,37 @@ func TestBackupOmitsWriteBackKeys(t *testing.T) {
 		require.Equal(t, 3, keys, "the catalog, its head and one index")
 	})
 }
+
+func TestListingOmitsDirectoriesThatAnUploadLeavesEmpty(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		release := w.holdUploads()
+		w.store("run/deleted/model", nil)
+		w.store("run/nested/shards/0", nil)
+		w.store("run/saved/model", nil)
+		w.remove("run/deleted/model", "run/nested/shards/0")
+		// The uploads have made the first three directories, and another program the last.
+		for _, name := range []string{"deleted", "nested", "saved", "theirs"} {
+			require.NoError(t, os.MkdirAll(filepath.Join(w.dir, "run", name), 0o700))
+		}
+		require.Equal(t, []string{"run/saved/model*", "run/theirs/"}, w.names("run/"))
+		require.Equal(t, []string{"run/saved/", "run/theirs/"}, w.names("run/", client.Delimiter([]byte("/"))))
+
+		release()
+		require.Equal(t, []string{"run/saved/model", "run/theirs/"}, w.names("run/"))
+	})
+}
+
+func TestWrittenMarkerOutlastsItsFiles(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		// An earlier cluster has written the marker, so only the origin knows of it.
+		dir, err := origin.DirStore(w.dir).Open("")
+		require.NoError(t, err)
+		_, err = dir.Put(w.ctx, origin.Write{Key: "run/"}, nil)
+		require.NoError(t, err)
+
+		w.store("run/model", nil)
+		w.remove("run/model")
+		w.flush()
+		require.Equal(t, []string{"run/"}, w.names("run/"))
+	})
+}

@@ -154,7 +154,7 @@ func (w *walker) enter(ctx context.Context, dir string) error {
 		w.progress()
 	}
 	if empty && dir != "" && strings.HasPrefix(dir, w.query.Prefix) {
-		children = []Object{dirMarker(dir, info)}
+		children = []Object{dirMarker(dir, f, info)}
 	}
 	slices.SortFunc(children, func(a, b Object) int { return strings.Compare(a.Key, b.Key) })
 	w.levels[len(w.levels)-1].pending = children

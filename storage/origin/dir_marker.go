@@ -17,8 +17,15 @@ const markerAttribute = "user.kvd.marker"
 
 const markerVersion = "directory"
 
-func dirMarker(key string, info fs.FileInfo) Object {
-	return Object{Key: key, Version: markerVersion, ModTime: info.ModTime()}
+func markerVersionOf(dir *os.File) string {
+	if hasMarkerAttribute(dir) {
+		return markerVersion
+	}
+	return ImplicitMarkerVersion
+}
+
+func dirMarker(key string, dir *os.File, info fs.FileInfo) Object {
+	return Object{Key: key, Version: markerVersionOf(dir), ModTime: info.ModTime()}
 }
 
 func hasMarkerAttribute(dir *os.File) bool {
@@ -45,7 +52,7 @@ func (d *dirDriver) statMarker(ctx context.Context, key string) (Object, error) 
 		if err != nil {
 			return Object{}, err
 		}
-		return dirMarker(key, info), nil
+		return dirMarker(key, dir, info), nil
 	})
 }
 
@@ -69,7 +76,7 @@ func (d *dirDriver) putMarker(ctx context.Context, key, source string) (version 
 		}
 		defer dir.Close()
 		_ = unix.Fsetxattr(int(dir.Fd()), markerAttribute, []byte("1"), 0) // see markerAttribute
-		return markerVersion, settle(root, key)
+		return markerVersionOf(dir), settle(root, key)
 	})
 }
 

@@ -6,6 +6,11 @@ import "strings"
 // directory exists. In a file system, an empty directory is its own marker.
 func IsMarker(key string) bool { return strings.HasSuffix(key, "/") }
 
+// ImplicitMarkerVersion is the version of an implicit marker: an empty directory of a file system whose
+// marker was never written. It exists only until a key under it is written, and does not return when
+// that key is deleted.
+const ImplicitMarkerVersion = "empty directory"
+
 func checkKeyOrMarker(key string) error { return CheckKey(strings.TrimSuffix(key, "/")) }
 
 // withoutMarkerData hides the placeholder text that some tools store in markers.

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
@@ -89,6 +90,7 @@ type Item struct {
 
 	originVersion []byte // set by a listing of the origin itself
 	originTime    int64  // in a direct namespace, the origin's time, from which ModTime may differ
+	implicit      bool   // the item is an implicit marker; see origin.ImplicitMarkerVersion
 }
 
 // isMarker reports whether the item is a directory marker.
@@ -256,12 +258,13 @@ func (f *originFinder) item(e index.Entry) Item {
 	key := []byte(e.Key)
 	r := f.record(key, e)
 	return Item{
-		Key:     key,
-		Version: r.Version,
-		Size:    e.Size,
-		ModTime: e.ModTime,
-		ETag:    r.Manifest.ETag(),
-		Handle:  r.Manifest.Encode(),
+		Key:      key,
+		Version:  r.Version,
+		Size:     e.Size,
+		ModTime:  e.ModTime,
+		ETag:     r.Manifest.ETag(),
+		Handle:   r.Manifest.Encode(),
+		implicit: e.Version == origin.ImplicitMarkerVersion,
 	}
 }
 

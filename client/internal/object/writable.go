@@ -297,7 +297,9 @@ func (f *writableFinder) merge(
 				takeWritten()
 			}
 			if len(pending) == 0 || !bytes.Equal(pending[0].Key, it.Key) {
-				merged = append(merged, it)
+				if !hidesMarker(pending, it) {
+					merged = append(merged, it)
+				}
 				continue
 			}
 			if pending[0].deleted && it.IsPrefix {
@@ -319,6 +321,15 @@ func (f *writableFinder) merge(
 		takeWritten()
 	}
 	return yield(merged), nil
+}
+
+// hidesMarker reports whether an item of the origin is an implicit marker with a write-back key under it.
+// following holds the write-back keys that sort after the item.
+//
+// A file system cannot create or remove a directory and its only file in one step, so an upload leaves the
+// directory empty for a moment. Listing its marker would bring back a directory that a job has deleted.
+func hidesMarker(following []overlayItem, it Item) bool {
+	return it.implicit && len(following) > 0 && bytes.HasPrefix(following[0].Key, it.Key)
 }
 
 // isEmpty reports whether no key has the prefix.
