@@ -349,18 +349,35 @@ func TestCallsWaitUnlessKilled(t *testing.T) {
 	require.Equal(t, "old", ns.stored("b"))
 }
 
-func TestKilledCallerInAnotherContainer(t *testing.T) {
-	testutil.Slow(t)
-	c := ownCluster(t, 1)
-	ns := c.namespace(t, admin.NamespaceSpec{})
+// mountInContainer mounts ns from a new PID namespace, and returns the directory. The mount appears here but
+// cannot see this process or its children.
+func mountInContainer(t *testing.T, ns *namespace) string {
 	dir := tempDir(t)
-	// Only the PID namespace differs, so the mount appears here but cannot see this process's children.
 	container := startJob(t, "/", "unshare", "--pid", "--kill-child", kvdBin, "mount", ns.name, dir, ns.endpoints())
-	defer func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) }()
+	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
 	testutil.Eventually(t, "the mount appears", func() bool {
 		container.requireRunning()
 		return isMounted(t, dir)
 	})
+	return dir
+}
+
+func TestReplacingFromAnotherContainer(t *testing.T) {
+	ns := newNamespace(t)
+	ns.put("model", "old")
+	dir := mountInContainer(t, ns)
+	require.ErrorIs(t, os.WriteFile(dir+"/model", []byte("new"), 0o644), syscall.EPERM)
+	require.Equal(t, "old", ns.stored("model"))
+
+	shell(t, dir, "printf new >model.tmp; mv model.tmp model")
+	require.Equal(t, "new", ns.stored("model"))
+}
+
+func TestKilledCallerInAnotherContainer(t *testing.T) {
+	testutil.Slow(t)
+	c := ownCluster(t, 1)
+	ns := c.namespace(t, admin.NamespaceSpec{})
+	dir := mountInContainer(t, ns)
 	require.NoError(t, c.Node(1).Kill())
 	reader := startJob(t, "/", "cat", dir+"/f")
 	time.Sleep(time.Second)
@@ -373,13 +390,7 @@ func TestInterruptedAppendInAnotherContainer(t *testing.T) {
 	testutil.Slow(t)
 	c := ownCluster(t, 1)
 	ns := c.namespace(t, admin.NamespaceSpec{})
-	dir := tempDir(t)
-	container := startJob(t, "/", "unshare", "--pid", "--kill-child", kvdBin, "mount", ns.name, dir, ns.endpoints())
-	defer func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) }()
-	testutil.Eventually(t, "the mount appears", func() bool {
-		container.requireRunning()
-		return isMounted(t, dir)
-	})
+	dir := mountInContainer(t, ns)
 	// A write soon waits for a commit. Python would repeat it after EINTR.
 	writer := startJob(t, dir, "python3", "-c", `if True:
 		import errno, os, signal, sys

@@ -18,6 +18,8 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.EACCES
 	case errors.Is(err, errSymlinkName), errors.Is(err, errIntoItself):
 		return syscall.EINVAL
+	case errors.Is(err, errUnknownOpener):
+		return syscall.EPERM
 	case errors.Is(err, client.ErrChanged), errors.Is(err, client.ErrOriginConflict):
 		return syscall.ESTALE
 	case errors.Is(err, fuseconn.ErrInspectTimeout):

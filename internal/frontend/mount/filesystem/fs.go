@@ -3,7 +3,6 @@ package filesystem
 import (
 	"cmp"
 	"errors"
-	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -47,9 +46,8 @@ type FS struct {
 	logLimiter *rate.Limiter
 	// skipLimiter limits warnings of hidden names. Only the log reports those, so failures must not
 	// use up their share.
-	skipLimiter   *rate.Limiter
-	hiddenWarning sync.Once                  // logs that /proc does not show a writer
-	owner         atomic.Pointer[fuse.Owner] // the user and group that own all files
+	skipLimiter *rate.Limiter
+	owner       atomic.Pointer[fuse.Owner] // the user and group that own all files
 
 	files   fileTable
 	handles registry[handle]

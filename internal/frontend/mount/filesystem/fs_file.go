@@ -41,6 +41,12 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 		return fs.status("open", f.node, err)
 	}
 	h := newHandle(f, in.Flags, caller)
+	// An empty file has no contents to lose, and programs open their lock files with O_TRUNC.
+	hasContents := fs.inodes.copyOf(f.node).size > 0
+	if hasContents && canOverwrite(in.Flags) && h.opener == fuseconn.UnknownProcess {
+		fs.release(h)
+		return fs.status("open", f.node, errUnknownOpener)
+	}
 	if in.Flags&syscall.O_TRUNC != 0 {
 		if err := f.resize(func(int64) int64 { return 0 }); err != nil {
 			fs.release(h)
@@ -94,12 +100,6 @@ func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	}
 	if !h.writable {
 		out.OpenFlags |= fuse.FOPEN_NOFLUSH
-	}
-	if h.writable && h.opener == fuseconn.UnknownProcess {
-		fs.hiddenWarning.Do(func() {
-			fs.cfg.Logger.Warn("cannot see a process that is writing, so it can leave half a file if it is killed; " +
-				"run the mount in that process's PID namespace or in the host's")
-		})
 	}
 }
 

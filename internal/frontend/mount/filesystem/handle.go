@@ -19,7 +19,8 @@ import (
 // that called open, the opener, dies by a signal, its uncommitted replacement of an existing file is
 // discarded. A killed save thus keeps the old checkpoint. A replacement is a set of changes that
 // truncates or overwrites committed contents. A file that the opener has created, appends to, or has
-// as its standard output or error keeps what was written.
+// as its standard output or error keeps what was written. The mount cannot tell how a process in another
+// PID namespace ends, so it does not let such a process open a file to replace its contents.
 //
 // FUSE does not say when a program has finished a file. The kernel sends FLUSH for every close of
 // every descriptor: for a duplicate, in a forked child that exits, and in a process that is being
@@ -72,6 +73,9 @@ import (
 
 var errKilled = errors.New("the process that opened the file was killed")
 
+var errUnknownOpener = errors.New("the mount cannot see the process, so it could not keep the old contents " +
+	"if that were killed; write a new file and rename it, or run the mount in the host's PID namespace")
+
 // A handle is the result of one call to open. Several descriptors and processes can share it
 // through dup and fork. The overview at the top of this file says which of their closes commit the
 // file. It is safe for concurrent use.
@@ -91,6 +95,12 @@ type handle struct {
 // wantsWrite reports whether an open with the given flags can change the file.
 func wantsWrite(flags uint32) bool {
 	return flags&syscall.O_ACCMODE != syscall.O_RDONLY || flags&(syscall.O_TRUNC|syscall.O_CREAT) != 0
+}
+
+// canOverwrite reports whether an open with the given flags can change the file other than by appending.
+func canOverwrite(flags uint32) bool {
+	onlyAppends := flags&(syscall.O_APPEND|syscall.O_TRUNC) == syscall.O_APPEND
+	return wantsWrite(flags) && !onlyAppends
 }
 
 // newHandle returns the handle of an open by caller. flags has O_CREAT only if that created f.

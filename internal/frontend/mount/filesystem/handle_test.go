@@ -111,6 +111,34 @@ func TestKilledOpener(t *testing.T) {
 	}
 }
 
+func TestUnknownOpenerCannotReplace(t *testing.T) {
+	c := startCluster(t)
+	for _, test := range []struct {
+		name   string
+		stored contents
+		flags  int
+		want   string
+		err    error
+	}{
+		{name: "truncate", stored: contents{"f": "old"}, flags: replacing, want: "old", err: syscall.EPERM},
+		{name: "overwrite", stored: contents{"f": "old"}, flags: updating, want: "old", err: syscall.EPERM},
+		{name: "truncate an empty file", stored: contents{"f": ""}, flags: replacing, want: "new"},
+		{name: "append", stored: contents{"f": "old"}, flags: appending, want: "oldnew"},
+		{name: "create", flags: replacing, want: "new"},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			s := c.namespace(t, admin.NamespaceSpec{})
+			s.put(test.stored)
+			m := s.mount()
+			m.caller = fuse.Caller{} // the kernel sends no ID for a process in another PID namespace
+			require.ErrorIs(t, m.writeFile("f", test.flags, "new"), test.err)
+			require.Equal(t, test.want, s.get("f"))
+			require.Equal(t, test.want, m.mustReadFile("f"))
+			m.requireNothingOpen()
+		})
+	}
+}
+
 func TestAbortedOpenChangesNothing(t *testing.T) {
 	s := replicated(t)
 	s.put(contents{"existing": "old"})
