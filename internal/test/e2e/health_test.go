@@ -5,6 +5,7 @@ package e2e
 import (
 	"encoding/json"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -17,6 +18,10 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
+// relayWarning matches what kvctl prints if a node starts to listen between refusing a direct connection
+// and the attempt through another node.
+var relayWarning = regexp.MustCompile(`(?m)^kvctl: warning: cannot reach some nodes directly;.*\n`)
+
 // health runs kvctl cluster health and checks that its exit code, report and stderr agree.
 func (c *cluster) health(t testing.TB, args ...string) (health.Report, result) {
 	t.Helper()
@@ -25,12 +30,13 @@ func (c *cluster) health(t testing.TB, args ...string) (health.Report, result) {
 	require.NoError(t, json.Unmarshal([]byte(r.stdout), &report), "%s", r.text())
 	require.Equal(t, map[health.Verdict]int{health.Healthy: 0, health.Degraded: 10, health.Unavailable: 5}[report.Verdict],
 		r.code, r.text())
+	stderr := relayWarning.ReplaceAllString(r.stderr, "")
 	if report.Verdict == health.Healthy {
-		require.Empty(t, r.stderr)
+		require.Empty(t, stderr)
 	} else {
-		require.True(t, strings.HasPrefix(r.stderr, "kvctl: "+string(report.Verdict)+": "), r.stderr)
-		require.Contains(t, r.stderr, report.Reasons[0].Text)
-		require.Equal(t, 1, strings.Count(r.stderr, "\n"), r.stderr)
+		require.True(t, strings.HasPrefix(stderr, "kvctl: "+string(report.Verdict)+": "), stderr)
+		require.Contains(t, stderr, report.Reasons[0].Text)
+		require.Equal(t, 1, strings.Count(stderr, "\n"), stderr)
 	}
 	return report, r
 }
