@@ -244,17 +244,23 @@ func TestUploadGivesUpOnHolders(t *testing.T) {
 	})
 }
 
+// save uploads a value and checks the result. It returns the time taken, in whole seconds.
+func (c *pieceCluster) save(u *Upload, value []byte) time.Duration {
+	began := time.Now()
+	_, err := u.Write(value)
+	require.NoError(c.t, err)
+	m, err := u.Finish()
+	require.NoError(c.t, err)
+	c.requireValue(m, value)
+	return time.Since(began).Round(time.Second)
+}
+
 func TestWriterStaysIfAllHoldersAreSlow(t *testing.T) {
 	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
 		c.writeTime = 10 * slowAfter
 		value := []byte("weights")
-		began := time.Now()
-		_, err := u.Write(value)
-		require.NoError(c.t, err)
-		m, err := u.Finish()
-		require.NoError(c.t, err)
-		c.requireValue(m, value)
-		require.Equal(c.t, maxSlowSets*slowAfter+c.writeTime, time.Since(began).Round(time.Second))
+		took := c.save(u, value)
+		require.Equal(c.t, maxSlowSets*slowAfter+c.writeTime, took)
 
 		require.Equal(c.t, []uint64{1, 2, 3}, u.up.slow.recent().nodes())
 		time.Sleep(slowMemory)
@@ -267,13 +273,8 @@ func TestWriterStaysWhileItsBatchesQueue(t *testing.T) {
 	withPieces(t, largePieces, 0, func(c *pieceCluster, u *Upload) {
 		c.writeTime = slowAfter - time.Second
 		value := bytes.Repeat([]byte("w"), maxBatches*layout.RunChunks*testChunkSize)
-		began := time.Now()
-		_, err := u.Write(value)
-		require.NoError(c.t, err)
-		m, err := u.Finish()
-		require.NoError(c.t, err)
-		c.requireValue(m, value)
+		took := c.save(u, value)
 		require.Empty(c.t, u.up.slow.recent())
-		require.Equal(c.t, maxBatches*c.writeTime, time.Since(began).Round(time.Second))
+		require.Equal(c.t, maxBatches*c.writeTime, took)
 	})
 }
