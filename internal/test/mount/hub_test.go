@@ -167,7 +167,10 @@ func TestHubThroughCluster(t *testing.T) {
 	for _, n := range c.Nodes() {
 		require.NoError(t, n.AwaitServing(ctx))
 	}
-	require.EqualValues(t, size, readTag(1).Bytes, "a tag keeps its bytes without the cache")
+	// A node that stands in for a chunk's owner reads only the requested range, which the owner later reads again.
+	extra := readTag(1).Bytes - int64(size)
+	require.GreaterOrEqual(t, extra, int64(0), "a tag keeps its bytes without the cache")
+	require.Less(t, extra, int64(mib))
 }
 
 // This test needs the real Hub, or a mirror in HF_ENDPOINT.
