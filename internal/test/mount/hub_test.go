@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/test/hubtest"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -167,10 +168,9 @@ func TestHubThroughCluster(t *testing.T) {
 	for _, n := range c.Nodes() {
 		require.NoError(t, n.AwaitServing(ctx))
 	}
-	// A node that stands in for a chunk's owner reads only the requested range, which the owner later reads again.
-	extra := readTag(1).Bytes - int64(size)
-	require.GreaterOrEqual(t, extra, int64(0), "a tag keeps its bytes without the cache")
-	require.Less(t, extra, int64(mib))
+	// A mount would turn from a node that is still starting to another, and both could read the same bytes.
+	c.awaitHealth(t, health.Healthy)
+	require.EqualValues(t, size, readTag(1).Bytes, "a tag keeps its bytes without the cache")
 }
 
 // This test needs the real Hub, or a mirror in HF_ENDPOINT.

@@ -67,7 +67,7 @@ func TestGrowingMovesNoReplica(t *testing.T) {
 	s.addCacheNodes(32 - lossServers)
 	running.awaitEpoch()
 	running.finish()
-	require.Equal(t, 32, s.awaitHealth(s.cluster, health.Healthy).Reachable)
+	require.Equal(t, 32, s.cluster.awaitHealth(t, health.Healthy).Reachable)
 	require.Equal(t, before, s.configurations())
 }
 
@@ -160,7 +160,7 @@ func (s *lossScenario) loseCacheNodes() {
 	s.rng.Shuffle(len(s.caches), func(i, j int) { s.caches[i], s.caches[j] = s.caches[j], s.caches[i] })
 	s.kill(s.caches[5:]...)
 	s.save(s.runs.Client, "without-cache-nodes")
-	s.awaitHealth(s.cluster, health.Healthy, health.CacheNodeAway)
+	s.cluster.awaitHealth(s.t, health.Healthy, health.CacheNodeAway)
 	require.Equal(s.t, before, s.configurations())
 }
 
@@ -168,13 +168,13 @@ func (s *lossScenario) loseOneServer() {
 	s.rng.Shuffle(len(s.servers), func(i, j int) { s.servers[i], s.servers[j] = s.servers[j], s.servers[i] })
 	s.kill(s.servers[0])
 	s.save(s.runs.Client, "without-a-server")
-	s.awaitHealth(s.cluster, health.Degraded, health.QuorumAtRisk)
+	s.cluster.awaitHealth(s.t, health.Degraded, health.QuorumAtRisk)
 }
 
 func (s *lossScenario) loseSecondServer() {
 	s.kill(s.servers[1])
 	s.startReaders(s.cluster.Endpoints()[:lossServers]).finish()
-	s.awaitHealth(s.cluster, health.Unavailable, health.NoQuorum)
+	s.cluster.awaitHealth(s.t, health.Unavailable, health.NoQuorum)
 
 	ctx, cancel := context.WithTimeout(s.t.Context(), 2*time.Second)
 	defer cancel()
@@ -186,13 +186,13 @@ func (s *lossScenario) loseSecondServer() {
 func (s *lossScenario) loseLastServer() {
 	s.kill(s.servers[2])
 	s.startReaders(append(s.cluster.Endpoints()[:lossServers], s.caches[0].Address)).finish()
-	s.awaitHealth(s.cluster, health.Unavailable)
+	s.cluster.awaitHealth(s.t, health.Unavailable)
 }
 
 func (s *lossScenario) restartServers() {
 	s.start(s.servers...)
 	s.save(s.runs.Client, "with-the-servers-back")
-	s.awaitHealth(s.cluster, health.Healthy)
+	s.cluster.awaitHealth(s.t, health.Healthy)
 }
 
 func (s *lossScenario) loseEverything() {
@@ -210,12 +210,12 @@ func (s *lossScenario) loseEverything() {
 	s.startReaders(s.cluster.Endpoints()[:lossServers]).finish()
 	require.Equal(s.t, lists, s.samplesServer.Counts().Lists)
 
-	s.awaitHealth(s.cluster, health.Degraded, health.PossibleLoss)
+	s.cluster.awaitHealth(s.t, health.Degraded, health.PossibleLoss)
 	require.NoError(s.t, frontend.AcknowledgeLoss(s.t.Context(), s.runs.Client))
 	require.Equal(s.t, absent, s.runs.stored("lost"))
 	requireSame(s.t, checkpointOf("with-the-servers-back"), s.runs.stored("with-the-servers-back"))
 	require.ErrorIs(s.t, s.runs.Flush(s.t.Context(), nil, nil), client.ErrFenced)
-	s.awaitHealth(s.cluster, health.Degraded, health.FencedClients)
+	s.cluster.awaitHealth(s.t, health.Degraded, health.FencedClients)
 
 	require.NoError(s.t, s.runs.Close())
 	cfg := s.cluster.config()
@@ -224,7 +224,7 @@ func (s *lossScenario) loseEverything() {
 	s.runs.Client, err = client.Dial(s.t.Context(), cfg)
 	require.NoError(s.t, err)
 	s.save(s.runs.Client, "in-the-successor")
-	require.Equal(s.t, len(all), s.awaitHealth(s.cluster, health.Healthy).Reachable)
+	require.Equal(s.t, len(all), s.cluster.awaitHealth(s.t, health.Healthy).Reachable)
 }
 
 func (s *lossScenario) replaceWhilePaused() {
@@ -241,7 +241,7 @@ func (s *lossScenario) replaceWhilePaused() {
 	runs, err := client.Dial(s.t.Context(), cfg)
 	require.NoError(s.t, err)
 	defer func() { _ = runs.Close() }()
-	s.awaitHealth(successor, health.Degraded, health.PossibleLoss)
+	successor.awaitHealth(s.t, health.Degraded, health.PossibleLoss)
 	require.NoError(s.t, frontend.AcknowledgeLoss(s.t.Context(), runs))
 	s.save(runs, "in-the-second-successor")
 
@@ -249,7 +249,7 @@ func (s *lossScenario) replaceWhilePaused() {
 	s.signal(syscall.SIGCONT)
 	_, err = s.runs.Put(s.t.Context(), []byte("refused"), []byte("x"))
 	require.ErrorContains(s.t, err, "was replaced")
-	s.awaitHealth(s.cluster, health.Unavailable, health.Replaced)
+	s.cluster.awaitHealth(s.t, health.Unavailable, health.Replaced)
 	s.startReaders(successor.Endpoints()).finish()
 	after := s.runsServer.Counts()
 	require.Equal(s.t, before.Puts+before.Uploads+before.Parts, after.Puts+after.Uploads+after.Parts)
@@ -318,13 +318,13 @@ func (s *lossScenario) configurations() (replicas []string) {
 }
 
 // awaitHealth waits for a verdict that has at least the given reasons.
-func (s *lossScenario) awaitHealth(c *cluster, verdict health.Verdict, codes ...health.Code) health.Report {
-	s.t.Helper()
-	operator := c.admin(s.t)
+func (c *cluster) awaitHealth(t *testing.T, verdict health.Verdict, codes ...health.Code) health.Report {
+	t.Helper()
+	operator := c.admin(t)
 	// Each report makes requests to every node.
 	for deadline := time.Now().Add(testutil.WaitTimeout); ; time.Sleep(500 * time.Millisecond) {
-		state, err := operator.Report(s.t.Context())
-		require.NoError(s.t, err)
+		state, err := operator.Report(t.Context())
+		require.NoError(t, err)
 		report := health.Check(state, health.DefaultLimits)
 		lacks := func(code health.Code) bool {
 			return !slices.ContainsFunc(report.Reasons, func(r health.Reason) bool { return r.Code == code })
@@ -332,7 +332,7 @@ func (s *lossScenario) awaitHealth(c *cluster, verdict health.Verdict, codes ...
 		if report.Verdict == verdict && !slices.ContainsFunc(codes, lacks) {
 			return report
 		}
-		require.True(s.t, time.Now().Before(deadline), "want %s with %v, got %+v", verdict, codes, report)
+		require.True(t, time.Now().Before(deadline), "want %s with %v, got %+v", verdict, codes, report)
 	}
 }
 
