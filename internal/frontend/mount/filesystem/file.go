@@ -152,10 +152,15 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 	case !f.dirtyLocked() && !n.unlinked && n.changed <= opened:
 		return false
 	}
+	closeReader(r)
+	return true
+}
+
+// closeReader closes r unless it is nil.
+func closeReader(r *client.Reader) {
 	if r != nil {
 		_ = r.Close()
 	}
-	return true
 }
 
 // loadLocked opens f.base unless it is already open or the file has uncommitted changes. It returns

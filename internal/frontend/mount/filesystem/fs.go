@@ -86,6 +86,7 @@ func New(cfg Config, kernel Kernel) *FS {
 		logError:   func(op string, n *inode, err error) { fs.status(op, n, err) },
 	}
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
+	fs.retries = retryTable{files: &fs.files, pending: map[retryID]*retry{}}
 	fs.renames = newRenameLock(fs.inodes)
 	var service lockService = noopLockService{}
 	if sharesLocks(cfg) {
@@ -143,13 +144,12 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	started := fs.inodes.currentSeq()
-	found, err := fs.find(fuseconn.Thread(in.Pid), key, fs.lookupFor(l))
+	known := fs.inodes.at(l)
+	n, err := fs.lookupAs(fuseconn.Thread(in.Pid), l, key)
 	if err != nil {
 		return fs.status("look up a name", l.parent, err)
 	}
-	fs.followAt(l, found)
-	known := fs.inodes.at(l)
-	if n := fs.inodes.observe(l, found, started); n != nil {
+	if n != nil {
 		if n != known {
 			fs.prefetchDirAttr(n)
 		}
@@ -163,6 +163,37 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 		out.SetEntryTimeout(fs.absentTTL(l.parent))
 	}
 	return fuse.OK
+}
+
+// lookupAs is like lookup, but continues caller's retry if there is one.
+func (fs *FS) lookupAs(caller fuseconn.Thread, l dentry, key string) (*inode, error) {
+	id := retryID{caller, key}
+	if !fs.retries.resume(id) {
+		return fs.lookup(l, key)
+	}
+	n, f, err := fs.lookupAndOpen(l, key)
+	if f == nil {
+		fs.retries.end(id)
+		return n, err
+	}
+	fs.retries.hold(id, f)
+	return n, nil
+}
+
+// lookup returns the inode at l with one more reference for the kernel, or nil if there is none.
+func (fs *FS) lookup(l dentry, key string) (*inode, error) {
+	started := fs.inodes.currentSeq()
+	found, err := fs.find(key, fs.lookupFor(l))
+	if err != nil {
+		return nil, err
+	}
+	return fs.observe(l, found, started), nil
+}
+
+// observe is like inodeTable.observe, but an open file that has only grown keeps its inode.
+func (fs *FS) observe(l dentry, found *attr, started seqNum) *inode {
+	fs.followAt(l, found)
+	return fs.inodes.observe(l, found, started)
 }
 
 // lookupFor returns the cheaper way to look up l. Each file's creation begins with the lookup of a
@@ -206,22 +237,8 @@ func (fs *FS) prefetchDirAttr(n *inode) {
 }
 
 // find returns the attributes of the file, directory or symbolic link whose path is key, or nil if
-// there is none. If the kernel is repeating caller's open after ESTALE, find returns the version
-// that the repeated open will get. Otherwise it calls lookup.
-func (fs *FS) find(caller fuseconn.Thread, key string, lookup func(path string) (attr, error)) (*attr, error) {
-	if fs.retries.takeAbsent(caller, key) {
-		// The calling thread tried to open a file that had been removed, and the mount answered
-		// ESTALE. The kernel retries such an open only once, starting with this lookup. If the file
-		// exists again, open it now and keep the Reader for the retried open. Otherwise another
-		// host could remove the file again between the lookup and the open, as is common with lock
-		// files, and the program would get ESTALE.
-		if r, err := fs.tree.open(key); err == nil {
-			fs.retries.put(caller, key, r)
-		}
-	}
-	if info, ok := fs.retries.peek(caller, key); ok {
-		return new(fileAttr(info)), nil
-	}
+// lookup finds none.
+func (fs *FS) find(key string, lookup func(path string) (attr, error)) (*attr, error) {
 	found, err := lookup(key)
 	if errors.Is(err, client.ErrInvalidKey) && fs.logLimiter.Allow() {
 		fs.cfg.Logger.Warn("hiding a name that the mount cannot serve", "key", key, "err", err)

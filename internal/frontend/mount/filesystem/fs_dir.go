@@ -161,8 +161,7 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 			break
 		}
 		if current {
-			fs.followAt(l, &e.attr)
-			n := fs.inodes.observe(l, &e.attr, d.listed)
+			n := fs.observe(l, &e.attr, d.listed)
 			fs.fillEntry(reply, n)
 			reply.SetEntryTimeout(ttl)
 			if fs.inodes.isLookupExpired(d.listed) {

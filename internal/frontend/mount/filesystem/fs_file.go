@@ -5,9 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"sync"
 	"syscall"
-	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
@@ -59,33 +57,42 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 
 // revalidate checks that f is still the current version of its file. If other hosts have
 // only appended to the file, revalidate extends f. If the file was replaced or removed, revalidate
-// returns errLookUpAgain, on which the kernel repeats the lookup and the open, and saves what it
-// found in fs.retries for those requests.
+// returns errLookUpAgain, which starts a retry.
 func (fs *FS) revalidate(f *file, caller fuseconn.Thread) error {
-	key := fs.inodes.key(f.node)
-	started := fs.inodes.currentSeq()
-	r := fs.retries.take(caller, key)
-	if r == nil {
-		var err error
-		r, err = fs.tree.open(key)
-		if err != nil && !errors.Is(err, client.ErrNotFound) {
-			return err
-		}
+	id := retryID{caller, fs.inodes.key(f.node)}
+	held := fs.retries.end(id)
+	if held == f && f.failure() == nil {
+		return nil
 	}
+	started := fs.inodes.currentSeq()
+	r, err := fs.tree.open(id.key)
+	if err != nil && !errors.Is(err, client.ErrNotFound) {
+		return err
+	}
+	if fs.makeCurrent(f, r, started) {
+		return nil
+	}
+	fs.retries.begin(id)
+	return errLookUpAgain
+}
+
+// makeCurrent extends f by what other hosts have appended, and reports whether an open can be served
+// from it. r and opened are as for file.useIfCurrent, but makeCurrent always takes ownership of r.
+func (fs *FS) makeCurrent(f *file, r *client.Reader, opened seqNum) bool {
 	if r != nil && tagOf(r.Info().ETag) != fs.inodes.copyOf(f.node).tag {
 		// Another host has changed the file. If this mount has buffered appends, commit them now.
 		// The commit also brings the other host's appends into the inode, so that this open sees
 		// them.
 		fs.logError("commit a log", f.node, f.commitAppends())
 	}
-	if f.useIfCurrent(r, started) {
-		return nil
+	if f.useIfCurrent(r, opened) {
+		return true
 	}
 	if r != nil && fs.isWritten(f.node) && f.grow(r) {
-		return nil
+		return true
 	}
-	fs.retries.put(caller, key, r)
-	return errLookUpAgain
+	closeReader(r)
+	return false
 }
 
 func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
@@ -253,87 +260,6 @@ func (fs *FS) release(h *handle) {
 	// No program waits for the release of a handle, so status is called only to log any error.
 	fs.status("close", h.file.node, h.release())
 	fs.files.release(h.file)
-}
-
-// retryTimeout is how long a retryTable keeps a Reader for an open that the kernel has yet to
-// repeat.
-const retryTimeout = time.Second
-
-// A retryTable makes the kernel's retry of an open succeed. An open that finds a newer version of a
-// file fails with ESTALE, and the kernel then repeats the lookup and the open, but only once. If
-// the file changed again in between, the program would get the error. The table therefore keeps a
-// Reader of the newer version, from which both repeated requests are answered.
-//
-// If the first open found that the file was gone, the table records that instead, and the repeated
-// lookup stores a Reader if the file exists again. A retryTable is safe for concurrent use.
-type retryTable struct {
-	mu      sync.Mutex
-	readers map[retry]*client.Reader
-}
-
-type retry struct {
-	caller fuseconn.Thread
-	key    string
-}
-
-// put is called when caller's open of key has failed with ESTALE, which makes the kernel retry it.
-// put keeps r for up to retryTimeout, so that the retry gets the version that r reads. It takes
-// ownership of r, which is nil if the key was absent.
-func (t *retryTable) put(caller fuseconn.Thread, key string, r *client.Reader) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	id := retry{caller, key}
-	if t.readers == nil {
-		t.readers = map[retry]*client.Reader{}
-	}
-	if old := t.readers[id]; old != nil {
-		_ = old.Close()
-	}
-	t.readers[id] = r
-	time.AfterFunc(retryTimeout, func() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		if t.readers[id] != r {
-			return
-		}
-		delete(t.readers, id)
-		if r != nil {
-			_ = r.Close()
-		}
-	})
-}
-
-// takeAbsent reports whether caller's previous open of key found no file, and if so removes that
-// entry from the table.
-func (t *retryTable) takeAbsent(caller fuseconn.Thread, key string) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	id := retry{caller, key}
-	if r, ok := t.readers[id]; !ok || r != nil {
-		return false
-	}
-	delete(t.readers, id)
-	return true
-}
-
-func (t *retryTable) peek(caller fuseconn.Thread, key string) (client.Info, bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	r := t.readers[retry{caller, key}]
-	if r == nil {
-		return client.Info{}, false
-	}
-	return r.Info(), true
-}
-
-// take removes and returns the Reader that was kept for caller's repeated open of key, or returns
-// nil if there is none.
-func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	r := t.readers[retry{caller, key}]
-	delete(t.readers, retry{caller, key})
-	return r
 }
 
 // AbortOpen releases the handle of an open whose reply the kernel has rejected, as when the caller

@@ -382,7 +382,7 @@ func (fs *FS) refreshNames(locked *inode) error {
 // that name. Invalidating all names without checking would drop the page cache and break getcwd.
 func (fs *FS) checkName(node *inode) error {
 	n := fs.inodes.copyOf(node)
-	found, err := fs.find(0, fs.inodes.key(n.parent)+n.name, fs.tree.lookup)
+	found, err := fs.find(fs.inodes.key(n.parent)+n.name, fs.tree.lookup)
 	if err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -49,6 +50,65 @@ func TestRepeatedOpenSucceeds(t *testing.T) {
 			s.delete("f")
 			require.NoError(t, open(fresh.NodeId), name)
 		}
+	})
+}
+
+// The ranks of a job share a log, so it changes through this mount too while an open is repeated.
+func TestRepeatedOpenBesideALocalWriter(t *testing.T) {
+	for _, test := range []struct {
+		name string
+		// What another process on the same host appends around the repeated lookup.
+		before, during, after string
+	}{
+		{name: "before the lookup", before: "c"},
+		{name: "during the lookup", during: "c"},
+		{name: "after the lookup", after: "c"},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			s := replicated(t)
+			m := s.mount()
+			neighbor := new(*m)
+			neighbor.caller, _ = startProcess(t)
+			var opened fuse.OpenOut
+			open := func(node uint64) error {
+				return errorOf(m.fs.Open(nil, &fuse.OpenIn{InHeader: m.header(node)}, &opened))
+			}
+			s.put(contents{"log": "a"})
+			cached := m.mustLookup("log")
+			s.put(contents{"log": "ab"})
+			require.ErrorIs(t, open(cached.NodeId), syscall.ESTALE)
+
+			require.NoError(t, neighbor.writeFile("log", appending, test.before))
+			writing := neighbor.startWriting("log", appending, test.during)
+			fresh := m.mustLookup("log")
+			require.NoError(t, writing.close())
+			require.NoError(t, neighbor.writeFile("log", appending, test.after))
+
+			require.NoError(t, open(fresh.NodeId))
+			f := &descriptor{m: m, node: fresh.NodeId, handle: opened.Fh}
+			require.Equal(t, "abc", f.mustRead())
+			require.NoError(t, f.close())
+			m.requireNothingOpen()
+		})
+	}
+}
+
+// A process can be killed between the lookup and the open that the kernel repeats for it.
+func TestAbandonedRetryClosesItsFile(t *testing.T) {
+	withFakeClock(t, func(t *testing.T) {
+		s := replicated(t)
+		m := s.mount()
+		s.put(contents{"f": "first"})
+		cached := m.header(m.mustLookup("f").NodeId)
+		s.put(contents{"f": "second"})
+		require.ErrorIs(t, errorOf(m.fs.Open(nil, &fuse.OpenIn{InHeader: cached}, &fuse.OpenOut{})), syscall.ESTALE)
+		// Linux looks the name up once to check its cached entry, and once more to replace it.
+		m.mustLookup("f")
+		m.mustLookup("f")
+
+		time.Sleep(retryTimeout)
+		synctest.Wait()
+		m.requireNothingOpen()
 	})
 }
 

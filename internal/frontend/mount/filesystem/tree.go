@@ -49,6 +49,8 @@ type attr struct {
 	modTime   int64 // in Unix milliseconds
 }
 
+func (a attr) isRegular() bool { return !a.isDir && !a.isSymlink }
+
 // sameKind reports whether a and b describe the same kind of entry: a file, a symbolic link, a
 // directory or a directory's alias. Entries of one name and kind have the same key.
 func (a attr) sameKind(b attr) bool {
