@@ -21,66 +21,75 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Gets that arrive while a batch is in flight share the next batch's quorum check.
-func TestQueuedGetsShareBatch(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{run: clienttest.Delayed(t, 50*time.Microsecond)}, nil)
-		f.Put(theKey, "1")
-		f.want(t, theKey, "1")
-		errs := make([]error, 16)
-		s := f.during(func() {
-			var wg sync.WaitGroup
-			for i := range errs {
-				wg.Go(func() { errs[i] = f.getTheKey() })
-				synctest.Wait()
-			}
-			wg.Wait()
-		})
-		require.NoError(t, errors.Join(errs...))
-		require.EqualValues(t, 16, s.ObjectReads)
-		require.EqualValues(t, 4, s.RecordReads, "two batches each to the leader and one voter")
-	})
+// putKeys stores n keys, each with itself as its value, and lets the Reader learn their locations.
+func (f *fixture) putKeys(t *testing.T, n int) (keys []string) {
+	for i := range n {
+		key := fmt.Sprint("key ", i)
+		f.Put(key, key)
+		f.want(t, key, key)
+		keys = append(keys, key)
+	}
+	return keys
 }
 
-// Batching lets 16 concurrent callers average at most 1.3 READs per get.
-func TestSharedConfirmations(t *testing.T) {
+// checkKey gets a key of putKeys. Any goroutine may call it.
+func (f *fixture) checkKey(t *testing.T, key string) {
+	value, err := f.get(t, key)
+	if err != nil || value != key {
+		t.Errorf("get %q: %q, %v", key, value, err)
+	}
+}
+
+// Gets that arrive while a batch is in flight share the next batch's quorum check, whatever their
+// shards. The end-to-end tests check how much free-running callers share.
+func TestQueuedGetsShareBatch(t *testing.T) {
+	const gets = 16
+	// The first get sends a batch each to its leader and one voter. All others share one more batch
+	// to each node that they need.
+	const firstBatches = 2
+	for _, test := range []struct{ shards, nodesRead int }{
+		{shards: 1, nodesRead: 2},
+		{shards: 8, nodesRead: 3},
+		{shards: 128, nodesRead: 3},
+	} {
+		runVirtual(t, fmt.Sprint(test.shards, " shards"), func(t *testing.T) {
+			net := netOptions{run: clienttest.Delayed(t, 50*time.Microsecond)}
+			f := start(t, clienttest.Options{Shards: test.shards}, net, nil)
+			keys := f.putKeys(t, gets)
+			s := f.during(func() {
+				var wg sync.WaitGroup
+				for _, key := range keys {
+					wg.Go(func() { f.checkKey(t, key) })
+					synctest.Wait()
+				}
+				wg.Wait()
+			})
+			require.EqualValues(t, gets, s.ObjectReads)
+			require.EqualValues(t, firstBatches+test.nodesRead, s.RecordReads, "one READ for each batch")
+		})
+	}
+}
+
+// Batches are reused, and must still give each of many free-running callers its own value.
+func TestConcurrentGetsReturnTheirOwnValues(t *testing.T) {
+	const callers, getsPerCaller = 16, 200
 	for _, shards := range []int{1, 8, 128} {
-		t.Run(fmt.Sprint(shards, " shards"), func(t *testing.T) {
-			f := start(t, clienttest.Options{Shards: shards}, netOptions{run: clienttest.Delayed(t, 300*time.Microsecond)}, nil)
-			var keys [][]byte
-			for i := range 64 {
-				k := fmt.Sprint("key ", i)
-				f.Put(k, k)
-				f.want(t, k, k)
-				keys = append(keys, []byte(k))
-			}
-			const callers, each = 16, 200
-			// Batch sizes depend on the OS scheduler, so take the best of several measurements.
-			best := 9.0
-			for round := 0; round < 10 && best > 1.3; round++ {
-				s := f.during(func() {
-					var wg sync.WaitGroup
-					for w := range callers {
-						wg.Go(func() {
-							for i := range each {
-								k := keys[(w*7+i)%len(keys)]
-								v, err := f.read(context.Background(), k)
-								if err != nil || string(v.Data) != string(k) {
-									t.Errorf("get %q: %q, %v", k, v.Data, err)
-									return
-								}
-							}
-						})
-					}
-					wg.Wait()
-				})
-				require.EqualValues(t, callers*each, s.gets(Linearizable, "fake"))
-				perGet := float64(s.totalReads()) / (callers * each)
-				t.Logf("%.3f READs per get, %.3f confirmations per get", perGet, float64(s.Confirmations)/(callers*each))
-				require.GreaterOrEqual(t, s.ObjectReads, uint64(callers*each))
-				best = min(best, perGet)
-			}
-			require.LessOrEqual(t, best, 1.3)
+		runVirtual(t, fmt.Sprint(shards, " shards"), func(t *testing.T) {
+			net := netOptions{run: clienttest.Delayed(t, 300*time.Microsecond)}
+			f := start(t, clienttest.Options{Shards: shards}, net, nil)
+			keys := f.putKeys(t, 4*callers)
+			s := f.during(func() {
+				var wg sync.WaitGroup
+				for caller := range callers {
+					wg.Go(func() {
+						for i := range getsPerCaller {
+							f.checkKey(t, keys[(caller+i)%len(keys)])
+						}
+					})
+				}
+				wg.Wait()
+			})
+			require.EqualValues(t, callers*getsPerCaller, s.gets(Linearizable, "fake"))
 		})
 	}
 }
