@@ -307,8 +307,11 @@ func TestPiecesLeaveDrainingPartners(t *testing.T) {
 		for _, id := range partners {
 			require.NoError(t, w.admin.Decommission(w.ctx, id))
 		}
+		// A replica of the first partner may have begun to move to the second. That node then keeps its
+		// empty replica for a grace period, and is removed only afterward.
+		const emptyReplicaGrace = time.Minute
 		for _, id := range partners {
-			within(t, time.Minute, "the removal", func() bool {
+			within(t, emptyReplicaGrace+time.Minute, "the removal", func() bool {
 				return w.nodes[0].cluster.Registry.Find(id).GetState() == meta.Removed
 			})
 			w.awaitHolders(0, "a node was removed too early", func(nodes []uint64) bool {
