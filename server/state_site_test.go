@@ -325,6 +325,18 @@ func (c *stateCluster) save(runs *client.Client, key string) error {
 	return err
 }
 
+// requireSaveTimesOut requires that the cluster refuses a new key until the client gives up.
+func (c *stateCluster) requireSaveTimesOut(runs *client.Client, key string) {
+	c.t.Helper()
+	err := c.save(runs, key)
+	// The client cannot know the outcome if its deadline passes before the last refusal arrives.
+	if !errors.Is(err, client.ErrOutcomeUnknown) {
+		require.ErrorIs(c.t, err, client.ErrUnavailable)
+	}
+	_, err = runs.Get(c.ctx, []byte(key))
+	require.ErrorIs(c.t, err, client.ErrNotFound)
+}
+
 func (c *stateCluster) flush(runs *client.Client, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(c.ctx, limit)
 	defer cancel()

@@ -266,8 +266,7 @@ func TestReplacedClusterRefusesWritesWhileTheStateIsSilent(t *testing.T) {
 		runs := old.dial("runs")
 		setHook(old.states, neverAnswer)
 		s.start(1).awaitReasons()
-		err := old.save(runs, "refused")
-		require.True(t, client.Retryable(err), err)
+		old.requireSaveTimesOut(runs, "refused")
 	})
 }
 
@@ -299,10 +298,10 @@ func TestUnreachableState(t *testing.T) {
 				require.NoError(t, err)
 				setHook(c.states, hook)
 				runs := c.dial("runs")
-				if err := c.save(runs, "waits"); name == "hung" {
-					require.ErrorIs(t, err, client.ErrUnavailable)
+				if name == "hung" {
+					c.requireSaveTimesOut(runs, "waits")
 				} else {
-					require.NoError(t, err)
+					require.NoError(t, c.save(runs, "waits"))
 				}
 				_, err = c.dial("data").Tag(c.ctx, "late", "")
 				require.ErrorIs(t, err, client.ErrNotSaved)
