@@ -123,17 +123,14 @@ var (
 	ErrValueTooLarge = conn.ErrValueTooLarge
 	// ErrUnknownRevision means that no revision has the given ID or tag. It may have been collected.
 	ErrUnknownRevision = conn.ErrUnknownRevision
-	// ErrNotListed means that a key or prefix is outside the prefixes that a revision lists. It is not
+	// ErrNotListed means that a key or prefix is outside the prefix that a revision lists. It is not
 	// ErrNotFound, because the revision does not say whether the origin had such objects.
 	ErrNotListed = conn.ErrNotListed
 	// ErrInvalidTag means that a name cannot be used as a tag. It wraps ErrInvalid.
 	ErrInvalidTag = conn.ErrInvalidTag
-	// ErrDamagedIndex means that a revision's listing cannot be read. A refresh replaces it. It wraps
-	// ErrCorrupt.
+	// ErrDamagedIndex means that a revision's listing cannot be read. Listing the unchanged URL again
+	// repairs it. It wraps ErrCorrupt.
 	ErrDamagedIndex = conn.ErrDamagedIndex
-	// ErrMassRemoval means that a refresh was stopped because it would have removed more than half of
-	// the objects with its prefix, as it would if the origin were not mounted.
-	ErrMassRemoval = conn.ErrMassRemoval
 	// ErrUnknownNamespace means that the namespace does not exist.
 	ErrUnknownNamespace = conn.ErrUnknownNamespace
 	// ErrAlreadyExists means that a namespace, token or tag name is taken.

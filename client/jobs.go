@@ -18,7 +18,7 @@ import (
 // that started it therefore only stops the wait; see [Client.CancelJob].
 type Job struct {
 	ID       string    `json:"id"`
-	Kind     string    `json:"kind"` // list, refresh, warm, measure, evict or find
+	Kind     string    `json:"kind"` // list, warm, measure, evict or find
 	Prefix   string    `json:"prefix"`
 	Node     uint64    `json:"node"`
 	Started  time.Time `json:"started"`
@@ -34,12 +34,7 @@ type Job struct {
 	Skipped        int64  `json:"skipped"`
 	SkippedExample string `json:"skipped_example,omitempty"`
 
-	// A listing counts the objects that differ from the previous revision.
-	Added   int64 `json:"added"`
-	Changed int64 `json:"changed"`
-	Removed int64 `json:"removed"`
-
-	// Overlaps lists the other namespaces in which a refresh or an eviction has succeeded.
+	// Overlaps lists the other namespaces in which an eviction has succeeded.
 	Overlaps []Overlap `json:"overlaps,omitempty"`
 
 	// The remaining fields describe a warm-up. While it lists the origin, only TotalObjects is set.
@@ -68,9 +63,6 @@ func jobOf(j *kvdv1.Job) Job {
 		Bytes:          p.GetBytes(),
 		Skipped:        p.GetSkipped(),
 		SkippedExample: p.GetSkippedExample(),
-		Added:          p.GetAdded(),
-		Changed:        p.GetChanged(),
-		Removed:        p.GetRemoved(),
 		TotalObjects:   p.GetTotalObjects(),
 		TotalBytes:     p.GetTotalBytes(),
 		Failed:         p.GetFailed(),
@@ -92,49 +84,17 @@ func (c *Client) runJob(ctx context.Context, op string, want *kvdv1.Job, progres
 	return jobOf(j), err
 }
 
-// RefreshOptions configures [Client.Refresh].
-type RefreshOptions struct {
-	// Force allows the refresh to remove more than half of the prefix's objects.
-	Force bool
-	// Progress, if set, is called several times per second and never concurrently. It must not block.
-	Progress func(Job)
-}
-
-// Refresh lists a prefix of a cache namespace's origin again. If anything has changed, it creates a
-// revision and makes it the current one, atomically. Once it returns, reads of the current revision
-// see every change that the origin had when it was called. Unchanged objects stay cached, and dirty
-// writes and deletes keep hiding what the origin has. A repository of the Hugging Face Hub is listed as
-// a whole whatever the prefix, so that each revision is of one commit.
+// Evict removes the objects under a prefix of a cache namespace from memory and disk: the versions in any
+// revision, and those that the origin has now, which it lists and counts. The revisions stay readable. It
+// requires write permission.
 //
-// If Config.Namespace is a URL, Refresh does the same in every [Overlap], and fails if any of them does.
-// Each namespace changes on its own, so some may have been refreshed despite an error.
-//
-// It requires write permission. Without Force it returns [ErrMassRemoval] if most objects are gone.
-// If the cluster cannot save the revision in its state, Refresh succeeds and logs a warning. To be sure
-// that a revision outlives the cluster, call [Client.Tag], which returns [ErrNotSaved] instead.
-func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return Job{}, err
-	}
-	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: c.fullPrefix(prefix), Force: opts.Force}
-	job, err := c.runJobEverywhere(ctx, "refresh", want, opts.Progress)
-	if err != nil {
-		return job, err
-	}
-	return job, c.objects.Prune(ctx, c.fullPrefix(prefix))
-}
-
-// Evict removes the listed objects under a prefix of a cache namespace from memory and disk. It also
-// removes the listings at or under the prefix from the current revision, unless a shorter prefix is
-// listed. It does not contact the origin. It requires write permission. Like [Client.Refresh], it
-// extends to every [Overlap].
+// If Config.Namespace is a URL, Evict does the same in every [Overlap], and fails if any of them does.
 func (c *Client) Evict(ctx context.Context, prefix []byte) (Job, error) {
 	c, err := c.connect(ctx)
 	if err != nil {
 		return Job{}, err
 	}
-	return c.runJobEverywhere(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: c.fullPrefix(prefix)}, nil)
+	return c.runJobEverywhere(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: c.fullPrefix(prefix)})
 }
 
 // WarmOptions configures [Client.Warm].
@@ -143,13 +103,13 @@ type WarmOptions struct {
 	BytesPerSecond int64
 	// MeasureOnly fetches nothing and only reports Job.CachedBytes.
 	MeasureOnly bool
-	// Progress is as in [RefreshOptions].
+	// Progress, if set, is called several times per second and never concurrently. It must not block.
 	Progress func(Job)
 }
 
-// Warm makes the nodes fetch the current revision's objects with the prefix, in parallel. No data
-// passes through the caller, and cached chunks are skipped. Like [Client.List], it lists the origin
-// only if the prefix has not been listed. A view from [Client.At] warms its own revision instead, or
+// Warm makes the nodes fetch the objects with the prefix, in parallel. No data passes through the
+// caller, and cached chunks are skipped. Like [Client.Listing], it first lists the origin.
+// A view from [Client.At] warms its own revision instead, or
 // returns [ErrNotListed]. If the revision has a tag, the nodes also fetch the versions that the origin
 // has kept of replaced and deleted objects.
 //
@@ -164,16 +124,23 @@ func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job
 	if opts.MeasureOnly {
 		want.Kind = kvdv1.Job_KIND_MEASURE
 	}
-	if c.revision != nil {
-		listing, err := c.Listing(ctx, prefix)
-		if err == nil {
-			err = c.requireInCache(ctx, listing.origin, listing.snapshot)
+	listing, err := c.listing(ctx, prefix, nil, func(j *kvdv1.Job) {
+		if opts.Progress != nil {
+			opts.Progress(Job{Kind: "list", Prefix: string(want.Prefix), TotalObjects: j.GetProgress().GetObjects()})
 		}
-		if err != nil {
-			return Job{}, fmt.Errorf("warm: %w", err)
-		}
-		want.Progress = &kvdv1.JobProgress{Revision: listing.Revision()}
+	})
+	if err == nil {
+		err = c.requireInCache(ctx, listing.origin, listing.snapshot)
 	}
+	if err != nil {
+		return Job{}, fmt.Errorf("warm: %w", err)
+	}
+	if listing.Revision() == "" { // there are no objects
+		want.StartedUnixMs = time.Now().UnixMilli()
+		want.FinishedUnixMs = want.StartedUnixMs
+		return jobOf(want), nil
+	}
+	want.Progress = &kvdv1.JobProgress{Revision: listing.Revision()}
 	return c.runJob(ctx, "warm", want, opts.Progress)
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
-// maxOverlapJobs limits the listings that one refresh of a wide URL runs at once, and so the nodes' memory.
+// maxOverlapJobs limits the listings that one eviction of a wide URL runs at once, and so the nodes' memory.
 const maxOverlapJobs = 16
 
 // An Overlap is another cache namespace whose origin contains, or lies inside, a part of the Client's
@@ -28,9 +28,9 @@ type Overlap struct {
 // whether or not the overlap has listed the prefix, because objects are also cached without a listing.
 //
 // The jobs start together, so that they continue if the caller stops waiting.
-func (c *Client) runJobEverywhere(ctx context.Context, op string, want *kvdv1.Job, progress func(Job)) (Job, error) {
+func (c *Client) runJobEverywhere(ctx context.Context, op string, want *kvdv1.Job) (Job, error) {
 	if !objecturl.Is(c.cfg.Namespace) {
-		return c.runJob(ctx, op, want, progress)
+		return c.runJob(ctx, op, want, nil)
 	}
 	origin, err := c.objects.Origin(op)
 	if err != nil {
@@ -44,7 +44,7 @@ func (c *Client) runJobEverywhere(ctx context.Context, op string, want *kvdv1.Jo
 	var overlapErr error
 	var others sync.WaitGroup
 	others.Go(func() { done, overlapErr = runInOverlaps(ctx, origin, op, want, overlaps) })
-	job, err := c.runJob(ctx, op, want, progress)
+	job, err := c.runJob(ctx, op, want, nil)
 	others.Wait()
 	job.Overlaps = done
 	if err == nil && overlapErr != nil {
@@ -63,7 +63,7 @@ func runInOverlaps(
 	running.SetLimit(maxOverlapJobs)
 	for i, o := range overlaps {
 		running.Go(func() error {
-			same := &kvdv1.Job{Kind: want.GetKind(), Prefix: o.GetPrefix(), Force: want.GetForce()}
+			same := &kvdv1.Job{Kind: want.GetKind(), Prefix: o.GetPrefix()}
 			jobs[i], errs[i] = origin.RunJobIn(ctx, op, o.GetNamespaceId(), same, nil)
 			return nil
 		})
@@ -73,7 +73,7 @@ func runInOverlaps(
 	var failures []error
 	for i, o := range overlaps {
 		if errs[i] != nil {
-			failures = append(failures, fmt.Errorf("the cache of %s may be out of date: %w", o.GetUrl(), errs[i]))
+			failures = append(failures, fmt.Errorf("the cache of %s may still have the objects: %w", o.GetUrl(), errs[i]))
 			continue
 		}
 		done = append(done, Overlap{Namespace: o.GetNamespace(), URL: o.GetUrl(), Job: jobOf(jobs[i])})

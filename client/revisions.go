@@ -25,7 +25,7 @@ func ForPrefix(prefix []byte) ReadOption { return ReadOption{prefix: string(pref
 // At returns a view that reads exactly one revision: the keys and versions that a dataset had when it
 // was listed. The dataset is the Client's URL, or the prefix given to [ForPrefix]. The name is one of:
 //
-//   - Empty, for the dataset's current revision. At lists the origin if nobody has yet.
+//   - Empty, for what the origin has now. At lists it, as [Client.Listing] does.
 //   - A tag of the dataset, or of a URL that contains it. If two of them have the tag, At returns
 //     [ErrInvalidTag].
 //   - An ID. That is a hash of a URL and its objects, and so is the same on every host and cluster. If
@@ -43,8 +43,7 @@ func ForPrefix(prefix []byte) ReadOption { return ReadOption{prefix: string(pref
 //
 // The view shares c's connections and caches. It is valid until c is closed, and its own Close does
 // nothing. Using it keeps the revision from being collected. It needs no quorum. At needs one only to
-// list the origin, for a tag or the current revision if the consistency is Linearizable, and by default for the current
-// revision of a writable namespace.
+// store a new revision, or if the consistency is Linearizable and the name is not an ID.
 func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Client, error) {
 	c, err := c.connect(ctx)
 	if err != nil {
@@ -55,9 +54,6 @@ func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Clie
 		return nil, err
 	}
 	consistency := c.consistency(opts, read.Newest)
-	if name == "" {
-		consistency = c.readOptions(opts).Consistency
-	}
 	prefix := ""
 	for _, o := range opts {
 		prefix = cmp.Or(o.prefix, prefix)
@@ -109,14 +105,14 @@ func (c *Client) openRevision(
 	ctx context.Context, origin object.Origin, name, scope string, consistency read.Consistency,
 ) (*revision.Snapshot, error) {
 	if name == "" {
-		current, err := origin.Current(ctx, []byte(scope), consistency)
+		listed, err := origin.List(ctx, scope, consistency, nil)
 		if err != nil {
 			return nil, err
 		}
-		if current.ID == "" {
+		if listed.ID == "" {
 			return nil, fmt.Errorf("%w: %s%s has no objects", ErrUnknownRevision, c.Origin(), scope)
 		}
-		return current.Narrow(ctx, scope)
+		return listed, nil
 	}
 	if name == c.Revision() {
 		return c.revision, nil
@@ -147,7 +143,7 @@ func (c *Client) ownPrefix(prefix []byte) string {
 }
 
 // Revision returns the ID of the revision that a view from [Client.At] reads. It returns "" for a
-// Client from [Dial], which follows the current revision.
+// Client from [Dial], which is live.
 func (c *Client) Revision() string {
 	if c.revision == nil {
 		return ""
@@ -165,9 +161,13 @@ type Listing struct {
 	listed   index.Revision
 }
 
-// Listing opens the listing of a prefix in a cache namespace. Like [Client.List], it first lists the
-// origin if the current revision does not cover the prefix. If c is a view of one revision, Listing
-// instead returns [ErrNotListed], even if that revision lists a part of the prefix.
+// Listing returns a revision of a prefix in a cache namespace, from a listing of the origin that began
+// after the call. Concurrent callers share listings, but can get different revisions if the origin is
+// changing. Read permission is enough. Listing logs the progress if it takes long, and a warning if it
+// finds writes that have not reached the origin. During an outage it waits, and names the stored revisions.
+//
+// If c is a view of one revision, Listing returns what that has under the prefix, or [ErrNotListed] if it
+// does not list all of the prefix.
 //
 // To open the same listing in another process, pass its Revision to [Client.At], with [ForPrefix].
 func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption) (*Listing, error) {
@@ -175,17 +175,27 @@ func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption)
 	if err != nil {
 		return nil, err
 	}
+	return c.listing(ctx, prefix, opts, nil)
+}
+
+func (c *Client) listing(
+	ctx context.Context, prefix []byte, opts []ReadOption, progress func(*kvdv1.Job),
+) (*Listing, error) {
 	origin, err := c.objects.Origin("list")
 	if err != nil {
 		return nil, err
 	}
 	prefix = c.fullPrefix(prefix)
-	snapshot, err := origin.Listed(ctx, prefix, c.readOptions(opts).Consistency)
-	if err != nil {
-		return nil, err
+	var snapshot *revision.Snapshot
+	switch {
+	case c.revision == nil:
+		snapshot, err = origin.List(ctx, string(prefix), c.consistency(opts, read.Newest), progress)
+	case c.revision.View().Covers(string(prefix)):
+		c.revision.Hold()
+		snapshot, err = c.revision.Narrow(ctx, string(prefix))
+	default:
+		err = fmt.Errorf("list all of %q: %w in revision %s", prefix, ErrNotListed, c.revision.ID)
 	}
-	snapshot.Hold()
-	snapshot, err = snapshot.Narrow(ctx, string(prefix))
 	if err != nil {
 		return nil, err
 	}
@@ -346,18 +356,17 @@ func (c *Client) intersect(prefix string, s *revision.Snapshot) (string, error) 
 // RevisionInfo describes a revision.
 type RevisionInfo struct {
 	ID      string    `json:"id"`
-	Current bool      `json:"current"`
 	Tags    []string  `json:"tags"`
 	Prefix  string    `json:"prefix"` // relative to the Client's URL
 	Created time.Time `json:"created"`
 	Objects int64     `json:"objects"`
 	Bytes   int64     `json:"bytes"`
-	// IndexBytes is the size of one replica of the revision's indexes, which it may share with others.
+	// IndexBytes is the size of one replica of the revision's index, which it may share with others.
 	IndexBytes int64 `json:"index_bytes"`
 }
 
-// Revisions returns the revisions of the Client's URL and of the prefixes under it, starting with the
-// one that was listed last. Of a revision of a wider URL, it describes the part under the Client's.
+// Revisions returns the revisions of the Client's URL and of the prefixes under it. Those of one prefix
+// start with the latest. Of a revision of a wider URL, it describes the part under the Client's.
 func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionInfo, error) {
 	c, err := c.connect(ctx)
 	if err != nil {
@@ -394,7 +403,7 @@ func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionI
 		if !c.overlaps(r.GetPrefix()) {
 			continue
 		}
-		info, err := c.describeRevision(ctx, origin, catalog, r)
+		info, err := c.describeRevision(ctx, origin, r)
 		if err != nil {
 			return nil, err
 		}
@@ -404,31 +413,21 @@ func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionI
 	return infos, nil
 }
 
-// describeRevision describes as much of r as lies under the Client's URL, or all of it if its indexes
+// describeRevision describes as much of r as lies under the Client's URL, or all of it if its index
 // cannot be read in this namespace.
-func (c *Client) describeRevision(
-	ctx context.Context, origin object.Origin, catalog *kvdv1.Catalog, r *kvdv1.Revision,
-) (RevisionInfo, error) {
-	parts := revision.PartsOf(catalog, r)
+func (c *Client) describeRevision(ctx context.Context, origin object.Origin, r *kvdv1.Revision) (RevisionInfo, error) {
 	info := RevisionInfo{
-		ID:      r.GetId(),
-		Current: len(parts) > 0 && r.GetRetiredUnixMs() == 0,
-		Prefix:  c.ownPrefix(r.GetPrefix()),
-		Created: object.Time(r.GetCreatedUnixMs()),
-		Objects: r.GetObjects(),
-		Bytes:   r.GetBytes(),
+		ID:         r.GetId(),
+		Prefix:     c.ownPrefix(r.GetPrefix()),
+		Created:    object.Time(r.GetCreatedUnixMs()),
+		Objects:    r.GetObjects(),
+		Bytes:      r.GetBytes(),
+		IndexBytes: r.GetIndexBytes(),
 	}
-	counted := map[uint64]bool{}
-	for _, p := range parts {
-		if !counted[p.GetIndex()] {
-			counted[p.GetIndex()] = true
-			info.IndexBytes += p.GetIndexBytes()
-		}
-	}
-	if len(parts) == 0 || len(r.GetPrefix()) >= len(c.prefix) {
+	if r.GetIndex() == 0 || len(r.GetPrefix()) >= len(c.prefix) {
 		return info, nil
 	}
-	narrowed, err := origin.Snapshot(catalog, r).Describe(ctx, string(c.prefix))
+	narrowed, err := origin.Snapshot(r).Describe(ctx, string(c.prefix))
 	if revision.Unreadable(err) {
 		return info, nil
 	}
@@ -446,7 +445,6 @@ func mergeRevision(infos []RevisionInfo, info RevisionInfo) []RevisionInfo {
 		infos = append(infos, info)
 	}
 	merged := &infos[i]
-	merged.Current = merged.Current || info.Current
 	if info.Created.Before(merged.Created) {
 		merged.Created = info.Created
 	}
@@ -454,34 +452,6 @@ func mergeRevision(infos []RevisionInfo, info RevisionInfo) []RevisionInfo {
 	slices.Sort(merged.Tags)
 	merged.Tags = slices.Compact(merged.Tags)
 	return infos
-}
-
-// ListingInfo describes the latest listing of a prefix, whether or not it found a change.
-type ListingInfo struct {
-	Prefix  string    `json:"prefix"`  // relative to the Client's URL
-	Listed  time.Time `json:"listed"`  // when it began
-	Skipped int64     `json:"skipped"` // names in the origin that are not valid keys
-}
-
-// Listings returns the listings that reads under the Client's URL use, in order of their prefixes.
-func (c *Client) Listings(ctx context.Context, opts ...ReadOption) ([]ListingInfo, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	catalog, err := c.catalog(ctx, "list prefixes", c.readOptions(opts).Consistency)
-	var infos []ListingInfo
-	for _, l := range catalog.GetListings() {
-		if !c.overlaps(l.GetPrefix()) {
-			continue
-		}
-		prefix := c.ownPrefix(l.GetPrefix())
-		if prefix == "" {
-			infos = nil // of the listings that contain the URL, only the narrowest is used
-		}
-		infos = append(infos, ListingInfo{Prefix: prefix, Listed: object.Time(l.GetStartedUnixMs()), Skipped: l.GetSkipped()})
-	}
-	return infos, err
 }
 
 // Tag gives a name to a revision, which is named as for [Client.At], and returns its ID. A tagged
@@ -541,7 +511,7 @@ func (c *Client) requireInCache(ctx context.Context, origin object.Origin, s *re
 	_, err := origin.Open(ctx, s.ID, s.Prefix, read.Newest)
 	if errors.Is(err, ErrUnknownRevision) {
 		return fmt.Errorf("%w %q: %s%s has changed since, and only the readers of a revision file know its contents; "+
-			"use the current revision for this operation", ErrUnknownRevision, s.ID, c.Origin(), s.Prefix)
+			"name no revision for this operation", ErrUnknownRevision, s.ID, c.Origin(), s.Prefix)
 	}
 	return err
 }

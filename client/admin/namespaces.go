@@ -36,8 +36,6 @@ type NamespaceSpec struct {
 	// RollbackAfter makes a Writable namespace roll back by itself once a write has counted as lost for
 	// that long. See "kvctl resolve --rollback". Zero means never.
 	RollbackAfter time.Duration
-	// RefreshEvery makes a cache namespace refresh its listed prefixes periodically. Zero means never.
-	RefreshEvery time.Duration
 	// MemoryQuota limits the namespace's memory on each node, in bytes. Zero means no limit.
 	MemoryQuota uint64
 	// StorageQuota limits the total size of keys and values, in bytes and before replication. With
@@ -63,7 +61,6 @@ type Namespace struct {
 	Written                    bool
 	DirtyLimit                 uint64
 	RollbackAfter              time.Duration
-	RefreshEvery               time.Duration
 	MemoryQuota, StorageQuota  uint64
 	Evict                      bool
 	RequireTLS, PlaintextReads bool
@@ -108,7 +105,6 @@ func (a *Client) CreateNamespace(ctx context.Context, spec NamespaceSpec) (Names
 			MemoryQuotaBytes: spec.MemoryQuota, StorageQuotaBytes: spec.StorageQuota, Evict: spec.Evict,
 			Writable: spec.Writable, DirtyLimitBytes: spec.DirtyLimit,
 			RollbackAfterMs: uint64(spec.RollbackAfter.Milliseconds()),
-			RefreshEveryMs:  uint64(spec.RefreshEvery.Milliseconds()),
 			RequireTls:      spec.RequireTLS, PlaintextReads: spec.PlaintextReads,
 		})
 		if err != nil {
@@ -203,7 +199,6 @@ func (a *Client) Namespace(ctx context.Context, name string) (Namespace, error) 
 type NamespaceUpdate struct {
 	DefaultTTL                *time.Duration // applies to later writes
 	MemoryQuota, StorageQuota *uint64
-	RefreshEvery              *time.Duration
 	DirtyLimit                *uint64
 	RollbackAfter             *time.Duration
 }
@@ -215,9 +210,6 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 	}
 	if u.RollbackAfter != nil {
 		req.RollbackAfterMs = new(uint64(u.RollbackAfter.Milliseconds()))
-	}
-	if u.RefreshEvery != nil {
-		req.RefreshEveryMs = new(uint64(u.RefreshEvery.Milliseconds()))
 	}
 	if u.DefaultTTL != nil {
 		if *u.DefaultTTL < 0 {
@@ -288,7 +280,6 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		DirtyLimit:     n.GetDirtyLimitBytes(),
 		RollbackAfter:  time.Duration(n.GetRollbackAfterMs()) * time.Millisecond,
 		PossibleLoss:   n.GetPossibleLoss(),
-		RefreshEvery:   time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
 		RequireTLS:     n.GetRequireTls(),
 		PlaintextReads: n.GetPlaintextReads(),
 	}

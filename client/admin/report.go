@@ -48,8 +48,6 @@ type NodeReport struct {
 	// case.
 	Gossip   *kvdv1.LivenessResponse
 	NoGossip bool
-	// Listings covers the cache namespaces whose catalogs this node leads.
-	Listings []*kvdv1.ListingStatus
 	// Backlogs covers the writable namespaces whose upload queues this node leads.
 	Backlogs []*kvdv1.Backlog
 	// FencedClients names some of the node's clients that get [client.ErrFenced].
@@ -199,9 +197,6 @@ func fetchReplicas(ctx context.Context, r *conn.Remote) ([]*kvdv1.ShardReplica, 
 func fillOrigins(ctx context.Context, r *conn.Remote, n *NodeReport) {
 	resp, _ := r.Cluster.Usage(ctx, &kvdv1.UsageRequest{})
 	for _, u := range resp.GetNamespaces() {
-		if u.GetListings() != nil {
-			n.Listings = append(n.Listings, u.GetListings())
-		}
 		if u.GetBacklog() != nil {
 			n.Backlogs = append(n.Backlogs, u.GetBacklog())
 		}

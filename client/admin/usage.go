@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"sync"
-	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
@@ -15,16 +14,12 @@ import (
 // Usage describes a namespace's use of the whole cluster.
 type Usage struct {
 	// Keys and StoredBytes count keys and values once, regardless of replication. For a cache
-	// namespace they describe the current revision.
+	// namespace they describe the latest revisions.
 	Keys, StoredBytes uint64
 	MemoryBytes       uint64
 	DiskTierBytes     uint64 // cache namespaces only
 	// Bytes read by clients since each node started, by where they were found.
 	ReadFromMemory, ReadFromDisk, ReadFromOrigin uint64
-	// Listed is when the oldest listing of a cache namespace began, or zero if it has none.
-	Listed time.Time
-	// RefreshError explains a failed refresh that no successful one has followed.
-	RefreshError string
 	// Backlog is set for a writable namespace with an origin, if the node that leads its queue responded.
 	Backlog *client.Backlog
 }
@@ -66,10 +61,6 @@ func (a *Client) Usage(ctx context.Context) (usage map[uint32]Usage, missing []s
 			u.ReadFromMemory += share.GetHitBytes()
 			u.ReadFromDisk += share.GetMissBytes() - share.GetOriginBytes()
 			u.ReadFromOrigin += share.GetOriginBytes()
-			if l := share.GetListings(); l != nil {
-				u.Listed = time.Now().Add(-time.Duration(l.GetAgeMs()) * time.Millisecond)
-				u.RefreshError = l.GetRefreshError()
-			}
 			if b := share.GetBacklog(); b != nil {
 				u.Backlog = new(conn.BacklogOf(b))
 			}

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/stack"
 )
 
@@ -38,23 +37,6 @@ func Immutable(c *client.Client) bool { return stack.Of(c).Objects.Info().Immuta
 func CheckKey(c *client.Client, key []byte) error {
 	layers := stack.Of(c)
 	return layers.Objects.CheckPut(layers.Key(key))
-}
-
-// IsListed reports whether a current revision has all keys with a prefix. It does not list the origin.
-func IsListed(ctx context.Context, c *client.Client, prefix []byte) (bool, error) {
-	layers, err := stack.Of(c).Connect(ctx)
-	if err != nil {
-		return false, err
-	}
-	origin, err := layers.Objects.Origin("find listing")
-	if err != nil {
-		return false, err
-	}
-	head, err := origin.Head(ctx, read.Newest)
-	if err != nil {
-		return false, err
-	}
-	return head.View().Covers(string(layers.Prefix) + string(prefix)), nil
 }
 
 // CacheListings returns a view of a cache namespace that remembers what the origin had in the directories

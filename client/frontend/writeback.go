@@ -3,7 +3,6 @@ package frontend
 import (
 	"context"
 	"slices"
-	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
@@ -16,34 +15,6 @@ import (
 // otherwise empty unless [client.Client.WritesBack].
 func Timeline(c *client.Client) client.Timeline {
 	return conn.FormatTimeline(stack.Of(c).Objects.Info().Timeline)
-}
-
-// HasUnlistedWrites reports whether the current revision may lack writes or deletes, because they had not
-// reached the origin when one of its prefixes was last listed. It returns false if nobody has written
-// under the Client's URL.
-func HasUnlistedWrites(ctx context.Context, c *client.Client) (bool, error) {
-	return stack.Of(c).Objects.HasUnlistedWrites(ctx, c.Prefix())
-}
-
-// unlistedTimeout limits how long [WarnOfUnlistedWrites] delays a job, which can run without a quorum or an origin.
-const unlistedTimeout = time.Second
-
-// WarnOfUnlistedWrites logs a warning if it finds that the current revision of a prefix predates a write there. Call
-// it after opening that revision. It sends no request unless [IsWritten].
-//
-// Refreshing instead would publish a dataset that may still be half written.
-func WarnOfUnlistedWrites(ctx context.Context, c *client.Client, prefix string) {
-	if !IsWritten(c, prefix) {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, unlistedTimeout)
-	defer cancel()
-	layers := stack.Of(c)
-	prefix = c.Prefix() + prefix
-	if unlisted, _ := layers.Objects.HasUnlistedWrites(ctx, prefix); unlisted {
-		layers.Cluster.Config().Logger.Warn("the dataset may lack what was written after it was listed; "+
-			"to include that, run kvctl flush and kvctl refresh on its URL", "url", c.Origin()+prefix)
-	}
 }
 
 // ListInWriteOrder returns the keys under prefix, without values, from the oldest to the newest. It is

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -11,7 +10,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
@@ -87,23 +85,17 @@ func newWarm(s *settings) *cobra.Command {
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "warm [URL | PREFIX]",
 		Short: "Fetch objects into the cache",
-		Long: `Make all nodes fetch their share of the objects under URL. Afterwards, they can be listed and
-read without the bucket. Cached objects are skipped, and objects that cannot be read are counted.
-In a cluster, the job continues if the command is interrupted; see kvctl jobs.
+		Long: `List the objects under URL, unless a revision is named, and make all nodes fetch their share.
+Afterwards, that revision can be read without the bucket. Cached objects are skipped, and objects that
+cannot be read are counted. In a cluster, fetching continues if the command is interrupted; see kvctl jobs.
 
-A cluster lists the bucket only once; run kvctl refresh first to include later changes. The command
-exits with code 8 if the objects do not all fit in the cache.`,
+The command exits with code 8 if the objects do not all fit in the cache.`,
 		Example: `  kvctl warm s3://bucket/imagenet
   kvctl warm s3://bucket/imagenet --rate 200MiB
   kvctl warm s3://bucket/imagenet --revision run-42
   kvctl -n imagenet warm train/ --status`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		opts.BytesPerSecond = int64(min(rate, math.MaxInt64))
-		if revision == "" && !opts.MeasureOnly {
-			if err := frontend.CatchUp(ctx, c, prefix); err != nil {
-				return err
-			}
-		}
 		warm := func(ctx context.Context, c *client.Client) error { return s.warm(ctx, cmd, c, prefix, opts) }
 		return s.atRevision(revision, string(prefix), client.DefaultConsistency, warm)(ctx, c)
 	})
@@ -143,8 +135,8 @@ func (s *settings) warm(
 	case err != nil:
 		return s.explainJob(j, err)
 	case j.TotalObjects == 0:
-		return fmt.Errorf("warm: %w: %s has no objects with prefix %q; %s",
-			client.ErrNotFound, c.Origin(), c.Prefix()+string(prefix), s.refreshHint())
+		return fmt.Errorf("warm: %w: %s has no objects with prefix %q",
+			client.ErrNotFound, c.Origin(), c.Prefix()+string(prefix))
 	case opts.MeasureOnly:
 		return s.printResult(cmd, j, "%s of %s is cached (%s)",
 			sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
@@ -158,59 +150,13 @@ func (s *settings) warm(
 		sizeText(j.FetchedBytes))
 }
 
-func (s *settings) refreshHint() string {
-	return "if the bucket has changed since it was listed, run " + cliflags.Kvctl(s.namespace) + " refresh"
-}
-
-func newRefresh(s *settings) *cobra.Command {
-	var opts client.RefreshOptions
-	cmd := s.onPrefix(&cobra.Command{
-		Use:   "refresh [URL | PREFIX]",
-		Short: "List the bucket again and create a revision",
-		Long: `List the objects under URL again. If objects were added, replaced or deleted, the result becomes
-the current revision, all at once. Readers of an earlier revision are not affected. Unchanged objects
-stay cached, and no data is fetched. Requires write permission.
-
-With a URL, every other cache of those objects that you may use is refreshed too, and the command
-fails if one cannot be. With a namespace's name, only that one is.`,
-		Example: `  kvctl refresh s3://bucket/imagenet
-  kvctl -n imagenet refresh train/`,
-	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
-		bar := newProgress(cmd.ErrOrStderr(), "refresh")
-		opts.Progress = func(j client.Job) { bar.note("listed %s", plural(uint64(j.Objects), "object")) }
-		j, err := c.Refresh(ctx, prefix, opts)
-		bar.finish()
-		for _, o := range j.Overlaps {
-			fmt.Fprintf(cmd.ErrOrStderr(), "also refreshed %s%s for its other users: %s\n",
-				o.URL, o.Job.Prefix, changesText(o.Job))
-		}
-		if err != nil {
-			return s.explainJob(j, err)
-		}
-		warnSkipped(cmd, j.Skipped, j.SkippedExample)
-		if j.Objects == 0 && j.Removed == 0 {
-			fmt.Fprintf(cmd.ErrOrStderr(), "warning: %s has no objects with prefix %q\n",
-				c.Origin(), c.Prefix()+string(prefix))
-		}
-		return s.printResult(cmd, j, "listed %s: %s\nrevision %s",
-			plural(uint64(j.Objects), "object"), changesText(j), cmp.Or(j.Revision, "none"))
-	})
-	cmd.Flags().BoolVar(&opts.Force, "force", false, "proceed even if more than half of the objects are gone")
-	return cmd
-}
-
-func changesText(j client.Job) string {
-	return fmt.Sprintf("%s added, %s changed, %s removed",
-		humanize.Comma(j.Added), humanize.Comma(j.Changed), humanize.Comma(j.Removed))
-}
-
 func newEvict(s *settings) *cobra.Command {
 	return s.onPrefix(&cobra.Command{
 		Use:   "evict URL | PREFIX",
 		Short: "Remove objects from the cache",
-		Long: `Remove the listed objects under URL from memory and disk. Also remove their listing from the
-current revision, unless a shorter prefix is listed. The bucket is not changed,
-and the next read fetches from it again. Requires write permission.
+		Long: `Remove the objects under URL from memory and disk: the versions in any revision, and those that
+the bucket has now. The bucket and the revisions are not changed, and the next read fetches from the
+bucket again. Requires write permission.
 
 With a URL, it also evicts the copies that are cached for other grants.`,
 		Example: `  kvctl evict s3://bucket/imagenet
@@ -218,18 +164,12 @@ With a URL, it also evicts the copies that are cached for other grants.`,
 		Args: exactArgs("URL"),
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		r, err := c.Evict(ctx, prefix)
-		total := r.Objects
 		for _, o := range r.Overlaps {
-			total += o.Job.Objects
 			fmt.Fprintf(cmd.ErrOrStderr(), "also evicted %s of %s%s for its other users\n",
 				plural(uint64(o.Job.Objects), "object"), o.URL, o.Job.Prefix)
 		}
 		if err != nil {
 			return s.explainJob(r, err)
-		}
-		if total == 0 {
-			fmt.Fprintf(cmd.ErrOrStderr(), "no listed object starts with %q; to evict objects that were read "+
-				"without a listing, run %s refresh %[1]q and evict again\n", prefix, cliflags.Kvctl(s.namespace))
 		}
 		return s.printResult(cmd, r, "evicted %s", plural(uint64(r.Objects), "object"))
 	})

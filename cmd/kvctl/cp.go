@@ -143,7 +143,7 @@ func (c copier) listSources(j *job, prefix string) ([]client.Item, error) {
 	items, skipped, err := frontend.ListInWriteOrder(j.ctx, j.client, []byte(prefix), nil)
 	if err == nil && skipped.Count > 0 {
 		return nil, fmt.Errorf("mv %q would leave behind %s that kvd cannot serve, such as %s; "+
-			"fix that in the bucket and run kvctl refresh on its URL, or rename the directory there",
+			"fix that in the bucket, or rename the directory there",
 			prefix, plural(uint64(skipped.Count), "name"), skipped.Example)
 	}
 	return items, err

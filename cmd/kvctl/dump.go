@@ -31,7 +31,7 @@ func newDump(s *settings) *cobra.Command {
 PREFIX up to its last slash. A file is replaced atomically once its digest has been verified.
 Files that already match are kept, so a second run resumes the first.
 
-Under a URL that no client writes to, all values come from one revision, even during a refresh.
+Under a URL that no client writes to, all values come from one revision, even if the bucket changes.
 
 Nothing is written outside DIR. Keys that are not plain relative paths are reported as failed.`,
 		Example: `  kvctl dump s3://bucket/imagenet/train ./train
@@ -92,8 +92,6 @@ func (s *settings) dumpSource(ctx context.Context, c *client.Client, revision, p
 			return nil, err
 		}
 		c = view
-	} else if err := frontend.CatchUp(ctx, c, []byte(prefix)); err != nil {
-		return nil, err
 	}
 	if written, err := frontend.CheckWritten(ctx, c, prefix); err != nil || written || c.Writable() {
 		return c, err

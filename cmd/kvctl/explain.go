@@ -232,8 +232,7 @@ func printResidency(out io.Writer, origin string, r *diag.Residency) {
 		}
 		_, _ = fmt.Fprintln(out, "\nThe following lines describe the object's manifest, which is replicated.")
 	case origin != "":
-		_, _ = fmt.Fprintf(out, "origin: %s has no such object; if it was added after the listing, run kvctl refresh\n",
-			origin)
+		_, _ = fmt.Fprintf(out, "origin: %s has no such object\n", origin)
 	}
 }
 

@@ -44,10 +44,8 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 				open := func() (*client.Reader, error) { return c.Open(ctx, []byte(args[0]), client.WithConsistency(l)) }
 				err := readCurrent(open, func(r *client.Reader) error { return s.writeValue(cmd, args[0], r, file) })
 				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" && revision == "" {
-					err = fmt.Errorf("%w in %s; %s", err, c.Origin()+c.Prefix(), s.refreshHint())
-				} else if errors.Is(err, client.ErrChanged) && c.Origin() != "" && revision == "" {
-					err = fmt.Errorf("%w; %s", err, s.refreshHint())
-				} else if errors.Is(err, client.ErrChanged) && c.Origin() == "" {
+					err = fmt.Errorf("%w in %s", err, c.Origin()+c.Prefix())
+				} else if errors.Is(err, client.ErrChanged) && revision == "" {
 					err = fmt.Errorf("%w; run the command again to read the new version", err)
 				}
 				if err != nil {

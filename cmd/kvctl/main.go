@@ -108,7 +108,7 @@ func exitCode(err error) int {
 		errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
 		return exitNotFound
 	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists),
-		errors.Is(err, client.ErrMassRemoval), errors.Is(err, client.ErrLocked), errors.Is(err, client.ErrLockLost),
+		errors.Is(err, client.ErrLocked), errors.Is(err, client.ErrLockLost),
 		errors.Is(err, client.ErrOriginConflict), errors.Is(err, client.ErrDirty):
 		return exitConflict
 	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied),
@@ -239,7 +239,7 @@ Exit codes:
 	complete("output", "table", "json")
 	cliflags.GroupCommands(root, "Cache a dataset", newWarm(s), newEvict(s), s.withDataset(newJobs(s)))
 	cliflags.GroupCommands(root, "Manage a dataset's revisions",
-		newRefresh(s), s.withDataset(newRevisions(s)), s.withDataset(newTag(s)), s.withDataset(newDiff(s)))
+		s.withDataset(newRevisions(s)), s.withDataset(newTag(s)), s.withDataset(newDiff(s)))
 	cliflags.GroupCommands(root, "Upload checkpoints", newFlush(s), s.withURLs(s.keyOrDataset, newResolve(s)))
 	cliflags.GroupCommands(root, "Read and write keys",
 		s.withURLs(s.oneKey, newGet(s)),

@@ -97,8 +97,6 @@ Without a URL, the namespace stores values in the cluster itself.`,
 func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 	f := cmd.Flags()
 	f.DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (0: no expiration)")
-	f.DurationVar(&spec.RefreshEvery, "refresh-every", 0,
-		"how often a cache namespace lists its listed prefixes again (0: never)")
 	f.Var((*cliflags.Bytes)(&spec.DirtyLimit), "dirty-limit",
 		"how much written data the origin may lack before writes wait for it (0: follows the nodes' drives)")
 	f.DurationVar(&spec.RollbackAfter, "rollback-after", 0,
@@ -121,7 +119,7 @@ func newNamespaceSet(s *settings) *cobra.Command {
 	var spec admin.NamespaceSpec
 	cmd := &cobra.Command{
 		Use:   "set NAME | URL",
-		Short: "Change a namespace's limits, default TTL, refresh interval or automatic rollback",
+		Short: "Change a namespace's limits, default TTL or automatic rollback",
 		Long: `Change the given settings and keep the others. Lowering the storage quota deletes keys only if
 the namespace was created with --evict.`,
 		Example: `  kvctl namespace set imagenet --memory-quota 32GiB
@@ -130,7 +128,6 @@ the namespace was created with --evict.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			update := admin.NamespaceUpdate{
 				DefaultTTL:    ifChanged(cmd, "default-ttl", &spec.DefaultTTL),
-				RefreshEvery:  ifChanged(cmd, "refresh-every", &spec.RefreshEvery),
 				MemoryQuota:   ifChanged(cmd, "memory-quota", &spec.MemoryQuota),
 				StorageQuota:  ifChanged(cmd, "storage-quota", &spec.StorageQuota),
 				DirtyLimit:    ifChanged(cmd, "dirty-limit", &spec.DirtyLimit),
@@ -138,7 +135,7 @@ the namespace was created with --evict.`,
 			}
 			if update == (admin.NamespaceUpdate{}) {
 				return usagef("nothing to change: expected --memory-quota, --storage-quota, --dirty-limit, " +
-					"--rollback-after, --default-ttl or --refresh-every")
+					"--rollback-after or --default-ttl")
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.UpdateNamespace(ctx, args[0], update)
@@ -307,7 +304,6 @@ type namespaceJSON struct {
 	Immutable     bool       `json:"immutable"`
 	OneSided      bool       `json:"one_sided"`
 	DefaultTTL    string     `json:"default_ttl,omitempty"`
-	RefreshEvery  string     `json:"refresh_every,omitempty"`
 	MemoryQuota   uint64     `json:"memory_quota_bytes,omitempty"`
 	StorageQuota  uint64     `json:"storage_quota_bytes,omitempty"`
 	Evict         bool       `json:"evict"`
@@ -324,9 +320,6 @@ type usageJSON struct {
 	ReadFromMemory uint64 `json:"memory_read_bytes"`
 	ReadFromDisk   uint64 `json:"disk_read_bytes"`
 	ReadFromOrigin uint64 `json:"origin_read_bytes"`
-
-	Listed       time.Time `json:"listed,omitzero"`
-	RefreshError string    `json:"refresh_error,omitempty"`
 
 	Backlog *client.Backlog `json:"backlog,omitempty"`
 }
@@ -349,7 +342,6 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 				Evict:         n.Evict,
 				RequireTLS:    n.RequireTLS,
 				PlainReads:    n.PlaintextReads,
-				RefreshEvery:  ttlText(n.RefreshEvery),
 				Writable:      n.Writable,
 				DirtyLimit:    n.DirtyLimit,
 				RollbackAfter: ttlText(n.RollbackAfter),
@@ -396,7 +388,6 @@ func settingsText(n admin.Namespace) string {
 	add(n.PossibleLoss != "", "may have lost writes")
 	add(n.DirtyLimit > 0, "dirty limit "+humanize.IBytes(n.DirtyLimit))
 	add(n.RollbackAfter > 0, "rolls back "+ttlText(n.RollbackAfter)+" after a loss")
-	add(n.RefreshEvery > 0, "refreshed every "+ttlText(n.RefreshEvery))
 	add(n.Immutable, "immutable")
 	add(!n.OneSided, "two-sided only")
 	add(n.DefaultTTL > 0, "default TTL "+ttlText(n.DefaultTTL))
@@ -408,19 +399,12 @@ func settingsText(n admin.Namespace) string {
 	return strings.Join(lines, "\n")
 }
 
-// keysText gives the number of keys and, for a cache namespace, how current that number is.
+// keysText gives the number of keys, which a cache namespace knows only from its revisions.
 func keysText(n admin.Namespace, u admin.Usage) string {
-	if n.Origin != "" && u.Listed.IsZero() {
+	if n.Origin != "" && u.Keys == 0 {
 		return "not listed"
 	}
-	text := humanize.Comma(int64(u.Keys))
-	if !u.Listed.IsZero() {
-		text += "\nlisted " + age(u.Listed) + " ago"
-	}
-	if u.RefreshError != "" {
-		text += "\nrefresh failed"
-	}
-	return text
+	return humanize.Comma(int64(u.Keys))
 }
 
 // storedText gives the stored size and, for a writable cache namespace, what the origin lacks.

@@ -113,19 +113,7 @@ func (s *settings) restore(cmd *cobra.Command, name string, r *restoreRun) error
 	if err := s.printRestored(cmd, r, time.Since(start)); err != nil {
 		return err
 	}
-	r.adviseRefresh(cmd.ErrOrStderr())
 	return omittedError("restore: restored", r.result.Omitted)
-}
-
-// adviseRefresh names the next step if the backup has a cache namespace.
-func (r *restoreRun) adviseRefresh(out io.Writer) {
-	for _, ns := range r.result.Namespaces {
-		if ns.GetOrigin() != "" {
-			fmt.Fprintln(out, "note: the restored listings may lack checkpoints and other recent objects; "+
-				"next, run kvctl refresh URL for each URL that jobs use")
-			return
-		}
-	}
 }
 
 func (r *restoreRun) open(cmd *cobra.Command, name string) error {

@@ -20,11 +20,11 @@ import (
 // addRevisionFlag adds --revision to a command that reads.
 func addRevisionFlag(cmd *cobra.Command, revision *string) {
 	cmd.Flags().Var((*revisionName)(revision), "revision",
-		"read this revision, by ID, tag, or path or URL of a file (default: the current one)")
+		"read this revision, by ID, tag, or path or URL of a file (default: what the bucket has now)")
 }
 
 // revisionName is the value of --revision. It rejects an empty name, so that a script with an unset
-// variable does not read the current revision.
+// variable does not read other data.
 type revisionName string
 
 func (r *revisionName) String() string { return string(*r) }
@@ -40,16 +40,6 @@ func (r *revisionName) Set(name string) error {
 
 func (s *settings) revisionFiles() revisionfile.Store {
 	return revisionfile.Store{Config: s.config(), Local: s.isLocal()}
-}
-
-// openRevision returns a view of the named revision of the client's URL, or else of the current one.
-func (s *settings) openRevision(ctx context.Context, c *client.Client, name string) (*client.Client, error) {
-	if name == "" {
-		if err := frontend.CatchUp(ctx, c, nil); err != nil {
-			return nil, err
-		}
-	}
-	return s.revisionFiles().At(ctx, c, name)
 }
 
 // atRevision adapts f, which reads a key or prefix, so that it receives a view of the revision, if one is named.
@@ -92,11 +82,11 @@ func newRevisions(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "revisions [URL]",
 		Short: "List the revisions of a dataset, or save one as a file",
-		Long: `A revision is an immutable listing of one URL. The current ones are marked with *. The second table
-shows when each prefix was last listed.
+		Long: `A revision is an immutable listing of one URL. A dataset, snapshot, warm-up or tag that names
+no revision lists the bucket, and adds one if anything has changed.
 
-The current revision, tagged ones and those in use are kept. Others are kept for 30 days after they
-were last current, unless their listings take too much space.
+Tagged revisions are kept. Others are kept for 30 days after their last use, unless they take too
+much space.
 
 With --save, write a revision to a file instead. Its path or URL works in place of a tag, on any host
 or cluster. A path must contain a slash, as in ./data.rev.`,
@@ -119,11 +109,7 @@ or cluster. A path must contain a slash, as in ./data.rev.`,
 				if err != nil {
 					return err
 				}
-				listings, err := c.Listings(ctx, client.WithConsistency(l))
-				if err != nil {
-					return err
-				}
-				return s.printRevisions(cmd, revisions, listings)
+				return s.printRevisions(cmd, revisions)
 			})
 		},
 	}
@@ -143,7 +129,7 @@ func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error
 	ctx, cancel := s.waitContext(cmd)
 	defer cancel()
 	return s.withStreamingClient(ctx, func(ctx context.Context, c *client.Client) error {
-		view, err := s.openRevision(ctx, c, revision)
+		view, err := s.revisionFiles().At(ctx, c, revision)
 		if err != nil {
 			return err
 		}
@@ -160,30 +146,17 @@ func (s *settings) saveRevision(cmd *cobra.Command, revision, file string) error
 	})
 }
 
-func (s *settings) printRevisions(
-	cmd *cobra.Command, revisions []client.RevisionInfo, listings []client.ListingInfo,
-) error {
+func (s *settings) printRevisions(cmd *cobra.Command, revisions []client.RevisionInfo) error {
 	out := cmd.OutOrStdout()
 	if s.output == "json" {
-		return printJSON(out, map[string]any{
-			"revisions": append([]client.RevisionInfo{}, revisions...), "listings": append([]client.ListingInfo{}, listings...),
-		})
+		return printJSON(out, map[string]any{"revisions": append([]client.RevisionInfo{}, revisions...)})
 	}
 	t := newTable(out, "revision", "age", "objects", "size", "prefix", "tags")
 	for _, r := range revisions {
-		if r.Current {
-			r.ID += " *"
-		}
 		t.AppendRow([]any{
 			r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), prefixText(r.Prefix),
 			strings.Join(r.Tags, "\n"),
 		})
-	}
-	t.Render()
-	fmt.Fprintln(out) // execute reports write errors
-	t = newTable(out, "prefix", "listed", "skipped names")
-	for _, l := range listings {
-		t.AppendRow([]any{prefixText(l.Prefix), age(l.Listed) + " ago", l.Skipped})
 	}
 	t.Render()
 	return nil
@@ -194,9 +167,8 @@ func newTag(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "tag [URL] NAME [REVISION]",
 		Short: "Name a revision of a dataset",
-		Long: `Give a name to a revision, by default the current one, and keep the revision until the name is
-deleted. The URL is listed first if necessary. Everyone who may read it, or a part of it, can use the
-tag there.
+		Long: `Give a name to a revision, by default a new listing of the URL, and keep the revision until the name
+is deleted. Everyone who may read the URL, or a part of it, can use the tag there.
 
 In a bucket with versioning, a tagged revision stays readable after its objects are
 replaced or deleted. The output says whether that holds. A tag fixes keys and bytes, but not content
@@ -216,7 +188,7 @@ types or metadata. Requires write permission.`,
 					}
 					return s.printResult(cmd, map[string]any{"tag": name, "deleted": true}, "deleted tag %s", name)
 				}
-				view, err := s.openRevision(ctx, c, optionalArg(args, 1))
+				view, err := s.revisionFiles().At(ctx, c, optionalArg(args, 1))
 				if err != nil {
 					return err
 				}
@@ -226,9 +198,6 @@ types or metadata. Requires write permission.`,
 				}
 				if err != nil {
 					return err
-				}
-				if len(args) == 1 {
-					s.warnUnlistedWrites(ctx, cmd, c)
 				}
 				warnAmbiguousTag(ctx, cmd, c, name)
 				versioning, err := frontend.VersioningOf(ctx, c)
@@ -250,20 +219,12 @@ func warnAmbiguousTag(ctx context.Context, cmd *cobra.Command, c *client.Client,
 	}
 }
 
-// warnUnlistedWrites warns unless the current revision is known to have all writes.
-func (s *settings) warnUnlistedWrites(ctx context.Context, cmd *cobra.Command, c *client.Client) {
-	if unlisted, err := frontend.HasUnlistedWrites(ctx, c); unlisted || err != nil {
-		fmt.Fprintf(cmd.ErrOrStderr(), "warning: the revision may lack what was written after its last refresh; "+
-			"to include that, run %s flush and %[1]s refresh before you tag\n", cliflags.Kvctl(s.namespace))
-	}
-}
-
 func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning frontend.Versioning) error {
 	result := map[string]any{"tag": name, "revision": id, "versioning": versioning}
 	text := fmt.Sprintf("tagged revision %s as %s", id, name)
 	if versioning.Enabled {
 		text += "\nthe bucket keeps old versions, so from now on the tag keeps its bytes until the bucket expires them" +
-			"\nbytes that the bucket has already dropped stay lost; to rule that out, run kvctl refresh before you tag"
+			"\nbytes that the bucket has already dropped stay lost"
 	}
 	err := s.printResult(cmd, result, "%s", text)
 	if warning := versioning.Warning(); warning != "" {
@@ -278,7 +239,7 @@ func newDiff(s *settings) *cobra.Command {
 		Use:   "diff [URL] FROM [TO]",
 		Short: "Show the objects that differ between two revisions",
 		Long: `Print each object that was added, changed or removed between two revisions, named by ID, tag or
-file. TO is the current revision by default. With -o json, print one object per line.`,
+file. TO is a new listing by default. With -o json, print one object per line.`,
 		Example: `  kvctl diff s3://bucket/imagenet run-42
   kvctl diff s3://bucket/imagenet run-41 run-42 --prefix train/`,
 		Args: oneOrTwoArgs("FROM", "TO"),

@@ -43,7 +43,7 @@ func newTokenCreate(s *settings) *cobra.Command {
 		Long: `Create a token and print it. It cannot be displayed again.
 
 The permissions are read, write and admin. Admin includes the others and allows rotate-keys. Write
-allows tagging and refreshing, and on a URL also writing to the bucket under it.
+allows tagging and evicting, and on a URL also writing to the bucket under it.
 
 A grant applies to all that is under a URL, to a namespace by its name, or with * to all named
 namespaces. A token with *:admin is an operator token and has full access.`,

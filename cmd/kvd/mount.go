@@ -374,14 +374,10 @@ func (s *mountSettings) view(
 	case s.revision != "":
 		return files.At(ctx, c, s.revision, client.ForPrefix([]byte(prefix)))
 	}
-	if err := frontend.CatchUp(ctx, c, []byte(prefix)); err != nil {
-		return nil, err
-	}
 	listing, err := c.Listing(ctx, []byte(prefix))
 	if err != nil {
 		return nil, err
 	}
-	frontend.WarnOfUnlistedWrites(ctx, c, prefix)
 	skipped, err := listing.Skipped(ctx)
 	if err != nil {
 		return nil, err

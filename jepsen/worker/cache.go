@@ -132,11 +132,11 @@ func (o Origin) run(ctx context.Context, c *client.Client, op *history.Op) {
 }
 
 func refresh(ctx context.Context, c *client.Client, op *history.Op) error {
-	job, err := c.Refresh(ctx, []byte(history.OriginPrefix), client.RefreshOptions{})
+	listing, err := c.Listing(ctx, []byte(history.OriginPrefix))
 	if err != nil {
 		return err
 	}
-	return epoch(ctx, c, job.Revision, op)
+	return epoch(ctx, c, listing.Revision(), op)
 }
 
 // epoch lists a revision and reads op.Keys from it.

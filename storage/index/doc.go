@@ -6,7 +6,7 @@
 // level, and [Diff] skips the ranges that two listings share.
 //
 // A [Writer] builds an index from sorted entries, and a [Sorter] from entries in any order. A
-// [Reader] reads one through a [File]. A [View] combines the indexes of several prefixes.
+// [Reader] reads one through a [File]. A [View] is a range of its keys.
 //
 // The keys of an index are relative to its base, the URL of a directory. An entry's hash covers its
 // whole URL, so indexes with different bases agree on the ID of a [Revision].

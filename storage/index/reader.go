@@ -196,7 +196,6 @@ func (r *Reader) follow(ctx context.Context, edges []edge, leaves class) ([]*blo
 
 // A search is a lookup on its way from the root to a leaf.
 type search struct {
-	reader   *Reader
 	key      string // if empty, the search is for position
 	position int64
 	result   *Entry

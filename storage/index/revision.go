@@ -49,8 +49,8 @@ func RevisionPrefixes(id, base, key string) []string {
 	return prefixes
 }
 
-// Revision returns the revision of a prefix that v covers. base must be that of v's indexes. It reads
-// two leaves of each.
+// Revision returns the revision of a prefix that v covers. base must be that of v's index. It reads
+// two leaves.
 func (v View) Revision(ctx context.Context, base, prefix string) (Revision, error) {
 	v = v.Prefix(prefix)
 	if strings.HasSuffix(prefix, "/") {

@@ -1693,8 +1693,7 @@ type NamespaceInfo struct {
 	// Limit on the size of all keys and values in the cluster, not counting replication. For a cache
 	// namespace it limits the disk tier. Zero means no limit.
 	StorageQuotaBytes uint64 `protobuf:"varint,11,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
-	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"`                                           // At the storage quota, delete cold keys instead of rejecting writes.
-	RefreshEveryMs    uint64 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"` // How often a cache namespace lists its origin again; zero means never.
+	Evict             bool   `protobuf:"varint,12,opt,name=evict,proto3" json:"evict,omitempty"` // At the storage quota, delete cold keys instead of rejecting writes.
 	// Every grant of write permission on the namespace permits writing to its origin, and clients need not ask
 	// for that when they open it. Otherwise only grants on URLs do.
 	Writable        bool   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`
@@ -1825,13 +1824,6 @@ func (x *NamespaceInfo) GetEvict() bool {
 		return x.Evict
 	}
 	return false
-}
-
-func (x *NamespaceInfo) GetRefreshEveryMs() uint64 {
-	if x != nil {
-		return x.RefreshEveryMs
-	}
-	return 0
 }
 
 func (x *NamespaceInfo) GetWritable() bool {
@@ -2035,7 +2027,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xc2\x05\n" +
+	"intervalMs\"\x98\x05\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2050,8 +2042,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06origin\x18\n" +
 	" \x01(\tR\x06origin\x12.\n" +
 	"\x13storage_quota_bytes\x18\v \x01(\x04R\x11storageQuotaBytes\x12\x14\n" +
-	"\x05evict\x18\f \x01(\bR\x05evict\x12(\n" +
-	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\x12\x1a\n" +
+	"\x05evict\x18\f \x01(\bR\x05evict\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12#\n" +
 	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss\x12&\n" +

@@ -25,11 +25,10 @@ type Job_Kind int32
 
 const (
 	Job_KIND_UNSPECIFIED Job_Kind = 0
-	Job_KIND_LIST        Job_Kind = 1 // List the origin, except for the prefixes that are already listed.
-	Job_KIND_REFRESH     Job_Kind = 2 // List the origin again.
-	Job_KIND_WARM        Job_Kind = 3 // List if necessary, fetch the objects, and measure.
-	Job_KIND_MEASURE     Job_Kind = 4 // List if necessary, and count the bytes that are cached.
-	Job_KIND_EVICT       Job_Kind = 5 // Remove the chunks, and the listings at or under the prefix.
+	Job_KIND_LIST        Job_Kind = 1 // List the origin, and add the result as a revision.
+	Job_KIND_WARM        Job_Kind = 3 // Fetch a revision's objects, and measure.
+	Job_KIND_MEASURE     Job_Kind = 4 // Count a revision's bytes that are cached.
+	Job_KIND_EVICT       Job_Kind = 5 // Remove the chunks from all nodes.
 	Job_KIND_FIND        Job_Kind = 6 // Add the revision with a given ID, from another namespace or from the origin.
 )
 
@@ -38,7 +37,6 @@ var (
 	Job_Kind_name = map[int32]string{
 		0: "KIND_UNSPECIFIED",
 		1: "KIND_LIST",
-		2: "KIND_REFRESH",
 		3: "KIND_WARM",
 		4: "KIND_MEASURE",
 		5: "KIND_EVICT",
@@ -47,7 +45,6 @@ var (
 	Job_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED": 0,
 		"KIND_LIST":        1,
-		"KIND_REFRESH":     2,
 		"KIND_WARM":        3,
 		"KIND_MEASURE":     4,
 		"KIND_EVICT":       5,
@@ -79,21 +76,16 @@ func (x Job_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Job_Kind.Descriptor instead.
 func (Job_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{6, 0}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{4, 0}
 }
 
 // Catalog is all the mutable state of a cache namespace. It is the value of layout.CatalogKey.
 type Catalog struct {
-	state                 protoimpl.MessageState `protogen:"open.v1"`
-	Head                  *Head                  `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
-	Revisions             []*Revision            `protobuf:"bytes,2,rep,name=revisions,proto3" json:"revisions,omitempty"`                                                                    // In the order in which they were last listed or added.
-	Parts                 map[uint64]*IndexPart  `protobuf:"bytes,3,rep,name=parts,proto3" json:"parts,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // Those that the revisions use, by a number from sequence.
-	Listings              []*Listing             `protobuf:"bytes,5,rep,name=listings,proto3" json:"listings,omitempty"`                                                                      // In order of their prefixes.
-	Jobs                  []*Job                 `protobuf:"bytes,6,rep,name=jobs,proto3" json:"jobs,omitempty"`                                                                              // The running and the latest finished jobs, oldest first.
-	Sequence              uint64                 `protobuf:"varint,7,opt,name=sequence,proto3" json:"sequence,omitempty"`                                                                     // The last number given to a job or part.
-	PeriodicRefreshUnixMs int64                  `protobuf:"varint,8,opt,name=periodic_refresh_unix_ms,json=periodicRefreshUnixMs,proto3" json:"periodic_refresh_unix_ms,omitempty"`          // When the last periodic refresh began.
-	// The cluster whose log the watermarks refer to. After a restore or a recovery it is another one.
-	WatermarkClusterId string `protobuf:"bytes,9,opt,name=watermark_cluster_id,json=watermarkClusterId,proto3" json:"watermark_cluster_id,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Head      *Head                  `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
+	Revisions []*Revision            `protobuf:"bytes,2,rep,name=revisions,proto3" json:"revisions,omitempty"` // Those of one prefix are in the order in which they were last added.
+	Jobs      []*Job                 `protobuf:"bytes,6,rep,name=jobs,proto3" json:"jobs,omitempty"`           // The running and the latest finished jobs, oldest first.
+	Sequence  uint64                 `protobuf:"varint,7,opt,name=sequence,proto3" json:"sequence,omitempty"`  // The last number given to a job.
 	// Orders the catalogs that this cluster has loaded from its state. See catalog.Store.Restore.
 	Restored        uint64   `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
 	IncomingIndexes []uint64 `protobuf:"fixed64,11,rep,packed,name=incoming_indexes,json=incomingIndexes,proto3" json:"incoming_indexes,omitempty"` // Those that are being loaded.
@@ -146,20 +138,6 @@ func (x *Catalog) GetRevisions() []*Revision {
 	return nil
 }
 
-func (x *Catalog) GetParts() map[uint64]*IndexPart {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
-func (x *Catalog) GetListings() []*Listing {
-	if x != nil {
-		return x.Listings
-	}
-	return nil
-}
-
 func (x *Catalog) GetJobs() []*Job {
 	if x != nil {
 		return x.Jobs
@@ -172,20 +150,6 @@ func (x *Catalog) GetSequence() uint64 {
 		return x.Sequence
 	}
 	return 0
-}
-
-func (x *Catalog) GetPeriodicRefreshUnixMs() int64 {
-	if x != nil {
-		return x.PeriodicRefreshUnixMs
-	}
-	return 0
-}
-
-func (x *Catalog) GetWatermarkClusterId() string {
-	if x != nil {
-		return x.WatermarkClusterId
-	}
-	return ""
 }
 
 func (x *Catalog) GetRestored() uint64 {
@@ -270,17 +234,14 @@ func (x *Tag) GetRevision() string {
 	return ""
 }
 
-// Head is the part of a Catalog that every read needs. It is also the value of layout.HeadKey.
+// Head is the part of a Catalog that live reads need. It is also the value of layout.HeadKey.
 type Head struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Parts []*IndexPart           `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"` // Those of all current revisions, in order of their prefixes.
-	// Incremented to invalidate what nodes have cached about keys that no part covers.
+	// Incremented to invalidate what nodes and clients have cached about the versions of keys.
 	Invalidations uint64 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"`
-	// Incremented whenever something changes that readers see: the head, revisions, tags or listings.
+	// Incremented whenever something changes that readers see: the head, revisions or tags.
 	// It orders the states of a catalog within one cluster, as mirrors require.
 	Edition uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
-	// The current revisions of the listed prefixes that lie in no other, in order, with only id and prefix.
-	Roots []*Revision `protobuf:"bytes,10,rep,name=roots,proto3" json:"roots,omitempty"`
 	// The directories in which keys may have write-back records, as a dirset.Set.
 	Written []string `protobuf:"bytes,90,rep,name=written,proto3" json:"written,omitempty"`
 	// The directories that other namespaces write to, in the same form. Only the origin knows their objects.
@@ -319,13 +280,6 @@ func (*Head) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *Head) GetParts() []*IndexPart {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
 func (x *Head) GetInvalidations() uint64 {
 	if x != nil {
 		return x.Invalidations
@@ -338,13 +292,6 @@ func (x *Head) GetEdition() uint64 {
 		return x.Edition
 	}
 	return 0
-}
-
-func (x *Head) GetRoots() []*Revision {
-	if x != nil {
-		return x.Roots
-	}
-	return nil
 }
 
 func (x *Head) GetWritten() []string {
@@ -364,14 +311,14 @@ func (x *Head) GetExternal() []string {
 // Revision is an immutable listing of one prefix of the origin.
 type Revision struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
-	Id                string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`               // See index.Revision.
-	Parts             []uint64               `protobuf:"varint,2,rep,packed,name=parts,proto3" json:"parts,omitempty"` // Keys of Catalog.parts, in order of their prefixes.
+	Id                string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // See index.Revision.
 	Objects           int64                  `protobuf:"varint,3,opt,name=objects,proto3" json:"objects,omitempty"`
 	Bytes             int64                  `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	CreatedUnixMs     int64                  `protobuf:"varint,5,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
-	RetiredUnixMs     int64                  `protobuf:"varint,6,opt,name=retired_unix_ms,json=retiredUnixMs,proto3" json:"retired_unix_ms,omitempty"` // When it ceased to be current, or zero while it is.
 	LeasedUntilUnixMs int64                  `protobuf:"varint,7,opt,name=leased_until_unix_ms,json=leasedUntilUnixMs,proto3" json:"leased_until_unix_ms,omitempty"`
-	Prefix            []byte                 `protobuf:"bytes,8,opt,name=prefix,proto3" json:"prefix,omitempty"` // The parts may also have other keys, which do not belong to the revision.
+	Prefix            []byte                 `protobuf:"bytes,8,opt,name=prefix,proto3" json:"prefix,omitempty"` // The index may also have other keys, which do not belong to the revision.
+	Index             uint64                 `protobuf:"fixed64,9,opt,name=index,proto3" json:"index,omitempty"` // See layout.IndexKey.
+	IndexBytes        int64                  `protobuf:"varint,10,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -413,13 +360,6 @@ func (x *Revision) GetId() string {
 	return ""
 }
 
-func (x *Revision) GetParts() []uint64 {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
 func (x *Revision) GetObjects() int64 {
 	if x != nil {
 		return x.Objects
@@ -441,13 +381,6 @@ func (x *Revision) GetCreatedUnixMs() int64 {
 	return 0
 }
 
-func (x *Revision) GetRetiredUnixMs() int64 {
-	if x != nil {
-		return x.RetiredUnixMs
-	}
-	return 0
-}
-
 func (x *Revision) GetLeasedUntilUnixMs() int64 {
 	if x != nil {
 		return x.LeasedUntilUnixMs
@@ -462,148 +395,16 @@ func (x *Revision) GetPrefix() []byte {
 	return nil
 }
 
-// IndexPart assigns to an index the keys with a prefix, unless a longer prefix has a part too.
-type IndexPart struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Index         uint64                 `protobuf:"fixed64,2,opt,name=index,proto3" json:"index,omitempty"` // See layout.IndexKey.
-	IndexBytes    int64                  `protobuf:"varint,3,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *IndexPart) Reset() {
-	*x = IndexPart{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *IndexPart) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*IndexPart) ProtoMessage() {}
-
-func (x *IndexPart) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use IndexPart.ProtoReflect.Descriptor instead.
-func (*IndexPart) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *IndexPart) GetPrefix() []byte {
-	if x != nil {
-		return x.Prefix
-	}
-	return nil
-}
-
-func (x *IndexPart) GetIndex() uint64 {
+func (x *Revision) GetIndex() uint64 {
 	if x != nil {
 		return x.Index
 	}
 	return 0
 }
 
-func (x *IndexPart) GetIndexBytes() int64 {
+func (x *Revision) GetIndexBytes() int64 {
 	if x != nil {
 		return x.IndexBytes
-	}
-	return 0
-}
-
-// Listing records the latest job that listed a prefix, whether or not it found a change.
-type Listing struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Order         uint64                 `protobuf:"varint,2,opt,name=order,proto3" json:"order,omitempty"` // See Job.order.
-	StartedUnixMs int64                  `protobuf:"varint,3,opt,name=started_unix_ms,json=startedUnixMs,proto3" json:"started_unix_ms,omitempty"`
-	Skipped       int64                  `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`                              // The number of names that are not valid keys.
-	RefreshError  string                 `protobuf:"bytes,5,opt,name=refresh_error,json=refreshError,proto3" json:"refresh_error,omitempty"` // Why the latest attempt to replace this listing failed, if it did.
-	Watermark     uint64                 `protobuf:"varint,6,opt,name=watermark,proto3" json:"watermark,omitempty"`                          // See Job.watermark.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Listing) Reset() {
-	*x = Listing{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Listing) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Listing) ProtoMessage() {}
-
-func (x *Listing) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Listing.ProtoReflect.Descriptor instead.
-func (*Listing) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *Listing) GetPrefix() []byte {
-	if x != nil {
-		return x.Prefix
-	}
-	return nil
-}
-
-func (x *Listing) GetOrder() uint64 {
-	if x != nil {
-		return x.Order
-	}
-	return 0
-}
-
-func (x *Listing) GetStartedUnixMs() int64 {
-	if x != nil {
-		return x.StartedUnixMs
-	}
-	return 0
-}
-
-func (x *Listing) GetSkipped() int64 {
-	if x != nil {
-		return x.Skipped
-	}
-	return 0
-}
-
-func (x *Listing) GetRefreshError() string {
-	if x != nil {
-		return x.RefreshError
-	}
-	return ""
-}
-
-func (x *Listing) GetWatermark() uint64 {
-	if x != nil {
-		return x.Watermark
 	}
 	return 0
 }
@@ -615,9 +416,8 @@ type Job struct {
 	Id             uint64   `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"` // Random, so that a repeated request does not start a second job.
 	Kind           Job_Kind `protobuf:"varint,2,opt,name=kind,proto3,enum=kvd.v1.Job_Kind" json:"kind,omitempty"`
 	Prefix         []byte   `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	Force          bool     `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`                                           // Allow a refresh to remove most objects.
 	BytesPerSecond int64    `protobuf:"varint,5,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"` // Limits a warm-up's reads of the origin, unless zero.
-	Order          uint64   `protobuf:"varint,6,opt,name=order,proto3" json:"order,omitempty"`                                           // Where prefixes overlap, the listing with the higher order wins.
+	Order          uint64   `protobuf:"varint,6,opt,name=order,proto3" json:"order,omitempty"`                                           // The job's position among the namespace's jobs.
 	Node           uint64   `protobuf:"varint,7,opt,name=node,proto3" json:"node,omitempty"`
 	// Random, and changed when another node takes the job over. It fences the previous node, and is
 	// the ID of the index that the job writes.
@@ -627,16 +427,13 @@ type Job struct {
 	FinishedUnixMs int64        `protobuf:"varint,11,opt,name=finished_unix_ms,json=finishedUnixMs,proto3" json:"finished_unix_ms,omitempty"` // Zero while the job is running.
 	Error          *ItemError   `protobuf:"bytes,12,opt,name=error,proto3" json:"error,omitempty"`
 	Progress       *JobProgress `protobuf:"bytes,13,opt,name=progress,proto3" json:"progress,omitempty"`
-	// The namespace's watermark before the job got its order; see layout.WatermarkKey. Its listing and
-	// all later ones reflect the writes up to there.
-	Watermark     uint64 `protobuf:"varint,14,opt,name=watermark,proto3" json:"watermark,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -648,7 +445,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -661,7 +458,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Job) GetId() uint64 {
@@ -683,13 +480,6 @@ func (x *Job) GetPrefix() []byte {
 		return x.Prefix
 	}
 	return nil
-}
-
-func (x *Job) GetForce() bool {
-	if x != nil {
-		return x.Force
-	}
-	return false
 }
 
 func (x *Job) GetBytesPerSecond() int64 {
@@ -755,23 +545,13 @@ func (x *Job) GetProgress() *JobProgress {
 	return nil
 }
 
-func (x *Job) GetWatermark() uint64 {
-	if x != nil {
-		return x.Watermark
-	}
-	return 0
-}
-
 type JobProgress struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Revision       string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // The one that the job produced or worked on. A client may choose a warm-up's.
+	Revision       string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // The one that the job produced or worked on. The client chooses a warm-up's.
 	Objects        int64                  `protobuf:"varint,2,opt,name=objects,proto3" json:"objects,omitempty"`  // Listed, fetched or evicted so far.
 	Bytes          int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	TotalObjects   int64                  `protobuf:"varint,4,opt,name=total_objects,json=totalObjects,proto3" json:"total_objects,omitempty"`
 	TotalBytes     int64                  `protobuf:"varint,5,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
-	Added          int64                  `protobuf:"varint,6,opt,name=added,proto3" json:"added,omitempty"`
-	Changed        int64                  `protobuf:"varint,7,opt,name=changed,proto3" json:"changed,omitempty"`
-	Removed        int64                  `protobuf:"varint,8,opt,name=removed,proto3" json:"removed,omitempty"`
 	Skipped        int64                  `protobuf:"varint,9,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	SkippedExample string                 `protobuf:"bytes,10,opt,name=skipped_example,json=skippedExample,proto3" json:"skipped_example,omitempty"` // Why one of the names was skipped.
 	Failed         int64                  `protobuf:"varint,11,opt,name=failed,proto3" json:"failed,omitempty"`
@@ -783,7 +563,7 @@ type JobProgress struct {
 
 func (x *JobProgress) Reset() {
 	*x = JobProgress{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[7]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -795,7 +575,7 @@ func (x *JobProgress) String() string {
 func (*JobProgress) ProtoMessage() {}
 
 func (x *JobProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[7]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -808,7 +588,7 @@ func (x *JobProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgress.ProtoReflect.Descriptor instead.
 func (*JobProgress) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *JobProgress) GetRevision() string {
@@ -842,27 +622,6 @@ func (x *JobProgress) GetTotalObjects() int64 {
 func (x *JobProgress) GetTotalBytes() int64 {
 	if x != nil {
 		return x.TotalBytes
-	}
-	return 0
-}
-
-func (x *JobProgress) GetAdded() int64 {
-	if x != nil {
-		return x.Added
-	}
-	return 0
-}
-
-func (x *JobProgress) GetChanged() int64 {
-	if x != nil {
-		return x.Changed
-	}
-	return 0
-}
-
-func (x *JobProgress) GetRemoved() int64 {
-	if x != nil {
-		return x.Removed
 	}
 	return 0
 }
@@ -915,7 +674,7 @@ type CatalogOp struct {
 
 func (x *CatalogOp) Reset() {
 	*x = CatalogOp{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[8]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -927,7 +686,7 @@ func (x *CatalogOp) String() string {
 func (*CatalogOp) ProtoMessage() {}
 
 func (x *CatalogOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[8]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -940,7 +699,7 @@ func (x *CatalogOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CatalogOp.ProtoReflect.Descriptor instead.
 func (*CatalogOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CatalogOp) GetNamespaceId() uint32 {
@@ -975,62 +734,40 @@ var File_kvd_v1_catalog_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x97\x04\n" +
+	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x80\x02\n" +
 	"\aCatalog\x12 \n" +
 	"\x04head\x18\x01 \x01(\v2\f.kvd.v1.HeadR\x04head\x12.\n" +
-	"\trevisions\x18\x02 \x03(\v2\x10.kvd.v1.RevisionR\trevisions\x120\n" +
-	"\x05parts\x18\x03 \x03(\v2\x1a.kvd.v1.Catalog.PartsEntryR\x05parts\x12+\n" +
-	"\blistings\x18\x05 \x03(\v2\x0f.kvd.v1.ListingR\blistings\x12\x1f\n" +
+	"\trevisions\x18\x02 \x03(\v2\x10.kvd.v1.RevisionR\trevisions\x12\x1f\n" +
 	"\x04jobs\x18\x06 \x03(\v2\v.kvd.v1.JobR\x04jobs\x12\x1a\n" +
-	"\bsequence\x18\a \x01(\x04R\bsequence\x127\n" +
-	"\x18periodic_refresh_unix_ms\x18\b \x01(\x03R\x15periodicRefreshUnixMs\x120\n" +
-	"\x14watermark_cluster_id\x18\t \x01(\tR\x12watermarkClusterId\x12\x1a\n" +
+	"\bsequence\x18\a \x01(\x04R\bsequence\x12\x1a\n" +
 	"\brestored\x18\n" +
 	" \x01(\x04R\brestored\x12)\n" +
 	"\x10incoming_indexes\x18\v \x03(\x06R\x0fincomingIndexes\x12\x1f\n" +
-	"\x04tags\x18\x10 \x03(\v2\v.kvd.v1.TagR\x04tags\x1aK\n" +
-	"\n" +
-	"PartsEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.IndexPartR\x05value:\x028\x01\"G\n" +
+	"\x04tags\x18\x10 \x03(\v2\v.kvd.v1.TagR\x04tags\"G\n" +
 	"\x03Tag\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\tR\brevision\"\xcd\x01\n" +
-	"\x04Head\x12'\n" +
-	"\x05parts\x18\x02 \x03(\v2\x11.kvd.v1.IndexPartR\x05parts\x12$\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\"|\n" +
+	"\x04Head\x12$\n" +
 	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x18\n" +
-	"\aedition\x18\x04 \x01(\x04R\aedition\x12&\n" +
-	"\x05roots\x18\n" +
-	" \x03(\v2\x10.kvd.v1.RevisionR\x05roots\x12\x18\n" +
+	"\aedition\x18\x04 \x01(\x04R\aedition\x12\x18\n" +
 	"\awritten\x18Z \x03(\tR\awritten\x12\x1a\n" +
-	"\bexternal\x18[ \x03(\tR\bexternal\"\xf9\x01\n" +
+	"\bexternal\x18[ \x03(\tR\bexternal\"\xf2\x01\n" +
 	"\bRevision\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05parts\x18\x02 \x03(\x04R\x05parts\x12\x18\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aobjects\x18\x03 \x01(\x03R\aobjects\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\x12&\n" +
-	"\x0fcreated_unix_ms\x18\x05 \x01(\x03R\rcreatedUnixMs\x12&\n" +
-	"\x0fretired_unix_ms\x18\x06 \x01(\x03R\rretiredUnixMs\x12/\n" +
+	"\x0fcreated_unix_ms\x18\x05 \x01(\x03R\rcreatedUnixMs\x12/\n" +
 	"\x14leased_until_unix_ms\x18\a \x01(\x03R\x11leasedUntilUnixMs\x12\x16\n" +
-	"\x06prefix\x18\b \x01(\fR\x06prefix\"Z\n" +
-	"\tIndexPart\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
-	"\x05index\x18\x02 \x01(\x06R\x05index\x12\x1f\n" +
-	"\vindex_bytes\x18\x03 \x01(\x03R\n" +
-	"indexBytes\"\xbc\x01\n" +
-	"\aListing\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
-	"\x05order\x18\x02 \x01(\x04R\x05order\x12&\n" +
-	"\x0fstarted_unix_ms\x18\x03 \x01(\x03R\rstartedUnixMs\x12\x18\n" +
-	"\askipped\x18\x04 \x01(\x03R\askipped\x12#\n" +
-	"\rrefresh_error\x18\x05 \x01(\tR\frefreshError\x12\x1c\n" +
-	"\twatermark\x18\x06 \x01(\x04R\twatermark\"\xc0\x04\n" +
+	"\x06prefix\x18\b \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05index\x18\t \x01(\x06R\x05index\x12\x1f\n" +
+	"\vindex_bytes\x18\n" +
+	" \x01(\x03R\n" +
+	"indexBytes\"\xfa\x03\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12$\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x10.kvd.v1.Job.KindR\x04kind\x12\x16\n" +
-	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x14\n" +
-	"\x05force\x18\x04 \x01(\bR\x05force\x12(\n" +
+	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12(\n" +
 	"\x10bytes_per_second\x18\x05 \x01(\x03R\x0ebytesPerSecond\x12\x14\n" +
 	"\x05order\x18\x06 \x01(\x04R\x05order\x12\x12\n" +
 	"\x04node\x18\a \x01(\x04R\x04node\x12\x18\n" +
@@ -1042,27 +779,22 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	" \x01(\x03R\rstartedUnixMs\x12(\n" +
 	"\x10finished_unix_ms\x18\v \x01(\x03R\x0efinishedUnixMs\x12'\n" +
 	"\x05error\x18\f \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12/\n" +
-	"\bprogress\x18\r \x01(\v2\x13.kvd.v1.JobProgressR\bprogress\x12\x1c\n" +
-	"\twatermark\x18\x0e \x01(\x04R\twatermark\"}\n" +
+	"\bprogress\x18\r \x01(\v2\x13.kvd.v1.JobProgressR\bprogress\"k\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\r\n" +
-	"\tKIND_LIST\x10\x01\x12\x10\n" +
-	"\fKIND_REFRESH\x10\x02\x12\r\n" +
+	"\tKIND_LIST\x10\x01\x12\r\n" +
 	"\tKIND_WARM\x10\x03\x12\x10\n" +
 	"\fKIND_MEASURE\x10\x04\x12\x0e\n" +
 	"\n" +
 	"KIND_EVICT\x10\x05\x12\r\n" +
-	"\tKIND_FIND\x10\x06\"\x8c\x03\n" +
+	"\tKIND_FIND\x10\x06\"\xc2\x02\n" +
 	"\vJobProgress\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\tR\brevision\x12\x18\n" +
 	"\aobjects\x18\x02 \x01(\x03R\aobjects\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12#\n" +
 	"\rtotal_objects\x18\x04 \x01(\x03R\ftotalObjects\x12\x1f\n" +
 	"\vtotal_bytes\x18\x05 \x01(\x03R\n" +
-	"totalBytes\x12\x14\n" +
-	"\x05added\x18\x06 \x01(\x03R\x05added\x12\x18\n" +
-	"\achanged\x18\a \x01(\x03R\achanged\x12\x18\n" +
-	"\aremoved\x18\b \x01(\x03R\aremoved\x12\x18\n" +
+	"totalBytes\x12\x18\n" +
 	"\askipped\x18\t \x01(\x03R\askipped\x12'\n" +
 	"\x0fskipped_example\x18\n" +
 	" \x01(\tR\x0eskippedExample\x12\x16\n" +
@@ -1089,39 +821,31 @@ func file_kvd_v1_catalog_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_kvd_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_kvd_v1_catalog_proto_goTypes = []any{
 	(Job_Kind)(0),       // 0: kvd.v1.Job.Kind
 	(*Catalog)(nil),     // 1: kvd.v1.Catalog
 	(*Tag)(nil),         // 2: kvd.v1.Tag
 	(*Head)(nil),        // 3: kvd.v1.Head
 	(*Revision)(nil),    // 4: kvd.v1.Revision
-	(*IndexPart)(nil),   // 5: kvd.v1.IndexPart
-	(*Listing)(nil),     // 6: kvd.v1.Listing
-	(*Job)(nil),         // 7: kvd.v1.Job
-	(*JobProgress)(nil), // 8: kvd.v1.JobProgress
-	(*CatalogOp)(nil),   // 9: kvd.v1.CatalogOp
-	nil,                 // 10: kvd.v1.Catalog.PartsEntry
-	(*ItemError)(nil),   // 11: kvd.v1.ItemError
+	(*Job)(nil),         // 5: kvd.v1.Job
+	(*JobProgress)(nil), // 6: kvd.v1.JobProgress
+	(*CatalogOp)(nil),   // 7: kvd.v1.CatalogOp
+	(*ItemError)(nil),   // 8: kvd.v1.ItemError
 }
 var file_kvd_v1_catalog_proto_depIdxs = []int32{
-	3,  // 0: kvd.v1.Catalog.head:type_name -> kvd.v1.Head
-	4,  // 1: kvd.v1.Catalog.revisions:type_name -> kvd.v1.Revision
-	10, // 2: kvd.v1.Catalog.parts:type_name -> kvd.v1.Catalog.PartsEntry
-	6,  // 3: kvd.v1.Catalog.listings:type_name -> kvd.v1.Listing
-	7,  // 4: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
-	2,  // 5: kvd.v1.Catalog.tags:type_name -> kvd.v1.Tag
-	5,  // 6: kvd.v1.Head.parts:type_name -> kvd.v1.IndexPart
-	4,  // 7: kvd.v1.Head.roots:type_name -> kvd.v1.Revision
-	0,  // 8: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
-	11, // 9: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
-	8,  // 10: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
-	5,  // 11: kvd.v1.Catalog.PartsEntry.value:type_name -> kvd.v1.IndexPart
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	3, // 0: kvd.v1.Catalog.head:type_name -> kvd.v1.Head
+	4, // 1: kvd.v1.Catalog.revisions:type_name -> kvd.v1.Revision
+	5, // 2: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
+	2, // 3: kvd.v1.Catalog.tags:type_name -> kvd.v1.Tag
+	0, // 4: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
+	8, // 5: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
+	6, // 6: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
+	7, // [7:7] is the sub-list for method output_type
+	7, // [7:7] is the sub-list for method input_type
+	7, // [7:7] is the sub-list for extension type_name
+	7, // [7:7] is the sub-list for extension extendee
+	0, // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_catalog_proto_init() }
@@ -1136,7 +860,7 @@ func file_kvd_v1_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_catalog_proto_rawDesc), len(file_kvd_v1_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1646,7 +1646,6 @@ type CreateNamespaceRequest struct {
 	Origin            string                 `protobuf:"bytes,8,opt,name=origin,proto3" json:"origin,omitempty"`
 	StorageQuotaBytes uint64                 `protobuf:"varint,9,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3" json:"storage_quota_bytes,omitempty"`
 	Evict             bool                   `protobuf:"varint,10,opt,name=evict,proto3" json:"evict,omitempty"`
-	RefreshEveryMs    uint64                 `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"`
 	Writable          bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`
 	DirtyLimitBytes   uint64                 `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3" json:"dirty_limit_bytes,omitempty"`
 	RollbackAfterMs   uint64                 `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
@@ -1756,13 +1755,6 @@ func (x *CreateNamespaceRequest) GetEvict() bool {
 	return false
 }
 
-func (x *CreateNamespaceRequest) GetRefreshEveryMs() uint64 {
-	if x != nil {
-		return x.RefreshEveryMs
-	}
-	return 0
-}
-
 func (x *CreateNamespaceRequest) GetWritable() bool {
 	if x != nil {
 		return x.Writable
@@ -1842,7 +1834,6 @@ type UpdateNamespaceRequest struct {
 	DefaultTtlMs      *uint64                `protobuf:"varint,2,opt,name=default_ttl_ms,json=defaultTtlMs,proto3,oneof" json:"default_ttl_ms,omitempty"`
 	MemoryQuotaBytes  *uint64                `protobuf:"varint,3,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3,oneof" json:"memory_quota_bytes,omitempty"`
 	StorageQuotaBytes *uint64                `protobuf:"varint,4,opt,name=storage_quota_bytes,json=storageQuotaBytes,proto3,oneof" json:"storage_quota_bytes,omitempty"`
-	RefreshEveryMs    *uint64                `protobuf:"varint,20,opt,name=refresh_every_ms,json=refreshEveryMs,proto3,oneof" json:"refresh_every_ms,omitempty"`
 	DirtyLimitBytes   *uint64                `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3,oneof" json:"dirty_limit_bytes,omitempty"`
 	PossibleLoss      *string                `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3,oneof" json:"possible_loss,omitempty"` // Empty to acknowledge the loss.
 	RolledBack        bool                   `protobuf:"varint,80,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`            // Ignored unless it is set.
@@ -1905,13 +1896,6 @@ func (x *UpdateNamespaceRequest) GetMemoryQuotaBytes() uint64 {
 func (x *UpdateNamespaceRequest) GetStorageQuotaBytes() uint64 {
 	if x != nil && x.StorageQuotaBytes != nil {
 		return *x.StorageQuotaBytes
-	}
-	return 0
-}
-
-func (x *UpdateNamespaceRequest) GetRefreshEveryMs() uint64 {
-	if x != nil && x.RefreshEveryMs != nil {
-		return *x.RefreshEveryMs
 	}
 	return 0
 }
@@ -2165,13 +2149,12 @@ type NamespaceUsage struct {
 	StoredBytes uint64                 `protobuf:"varint,3,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"` // Size of those keys and their values.
 	MemoryBytes uint64                 `protobuf:"varint,4,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	// Bytes read since the node started, by whether they were in memory.
-	HitBytes      uint64         `protobuf:"varint,5,opt,name=hit_bytes,json=hitBytes,proto3" json:"hit_bytes,omitempty"`
-	MissBytes     uint64         `protobuf:"varint,6,opt,name=miss_bytes,json=missBytes,proto3" json:"miss_bytes,omitempty"`
-	DiskTierBytes uint64         `protobuf:"varint,7,opt,name=disk_tier_bytes,json=diskTierBytes,proto3" json:"disk_tier_bytes,omitempty"` // Cache namespaces only.
-	OriginBytes   uint64         `protobuf:"varint,8,opt,name=origin_bytes,json=originBytes,proto3" json:"origin_bytes,omitempty"`         // The part of miss_bytes that was not on disk either.
-	LogicalBytes  uint64         `protobuf:"varint,40,opt,name=logical_bytes,json=logicalBytes,proto3" json:"logical_bytes,omitempty"`     // Like stored_bytes, but counts shared bytes once for each value.
-	Listings      *ListingStatus `protobuf:"bytes,25,opt,name=listings,proto3" json:"listings,omitempty"`                                  // Set by one node, if a cache namespace has listed a prefix.
-	Backlog       *Backlog       `protobuf:"bytes,26,opt,name=backlog,proto3" json:"backlog,omitempty"`                                    // Set by one node, if the namespace is writable and has an origin.
+	HitBytes      uint64   `protobuf:"varint,5,opt,name=hit_bytes,json=hitBytes,proto3" json:"hit_bytes,omitempty"`
+	MissBytes     uint64   `protobuf:"varint,6,opt,name=miss_bytes,json=missBytes,proto3" json:"miss_bytes,omitempty"`
+	DiskTierBytes uint64   `protobuf:"varint,7,opt,name=disk_tier_bytes,json=diskTierBytes,proto3" json:"disk_tier_bytes,omitempty"` // Cache namespaces only.
+	OriginBytes   uint64   `protobuf:"varint,8,opt,name=origin_bytes,json=originBytes,proto3" json:"origin_bytes,omitempty"`         // The part of miss_bytes that was not on disk either.
+	LogicalBytes  uint64   `protobuf:"varint,40,opt,name=logical_bytes,json=logicalBytes,proto3" json:"logical_bytes,omitempty"`     // Like stored_bytes, but counts shared bytes once for each value.
+	Backlog       *Backlog `protobuf:"bytes,26,opt,name=backlog,proto3" json:"backlog,omitempty"`                                    // Set by one node, if the namespace is writable and has an origin.
 	// The sorted names of some of the fenced clients that have a session with the node and may write.
 	// Only an admin of the namespace gets them.
 	FencedClients []string `protobuf:"bytes,60,rep,name=fenced_clients,json=fencedClients,proto3" json:"fenced_clients,omitempty"`
@@ -2272,13 +2255,6 @@ func (x *NamespaceUsage) GetLogicalBytes() uint64 {
 	return 0
 }
 
-func (x *NamespaceUsage) GetListings() *ListingStatus {
-	if x != nil {
-		return x.Listings
-	}
-	return nil
-}
-
 func (x *NamespaceUsage) GetBacklog() *Backlog {
 	if x != nil {
 		return x.Backlog
@@ -2293,84 +2269,6 @@ func (x *NamespaceUsage) GetFencedClients() []string {
 	return nil
 }
 
-// ListingStatus says how well the listings of a cache namespace follow its origin.
-type ListingStatus struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Namespace      string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	AgeMs          int64                  `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"` // Of the oldest listing, by the reporting node's clock.
-	RefreshEveryMs int64                  `protobuf:"varint,3,opt,name=refresh_every_ms,json=refreshEveryMs,proto3" json:"refresh_every_ms,omitempty"`
-	// A prefix whose latest refresh failed, and why. The error is empty if there is none.
-	FailedPrefix  []byte `protobuf:"bytes,4,opt,name=failed_prefix,json=failedPrefix,proto3" json:"failed_prefix,omitempty"`
-	RefreshError  string `protobuf:"bytes,5,opt,name=refresh_error,json=refreshError,proto3" json:"refresh_error,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListingStatus) Reset() {
-	*x = ListingStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListingStatus) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListingStatus) ProtoMessage() {}
-
-func (x *ListingStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListingStatus.ProtoReflect.Descriptor instead.
-func (*ListingStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
-}
-
-func (x *ListingStatus) GetNamespace() string {
-	if x != nil {
-		return x.Namespace
-	}
-	return ""
-}
-
-func (x *ListingStatus) GetAgeMs() int64 {
-	if x != nil {
-		return x.AgeMs
-	}
-	return 0
-}
-
-func (x *ListingStatus) GetRefreshEveryMs() int64 {
-	if x != nil {
-		return x.RefreshEveryMs
-	}
-	return 0
-}
-
-func (x *ListingStatus) GetFailedPrefix() []byte {
-	if x != nil {
-		return x.FailedPrefix
-	}
-	return nil
-}
-
-func (x *ListingStatus) GetRefreshError() string {
-	if x != nil {
-		return x.RefreshError
-	}
-	return ""
-}
-
 type ListNamespacesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2379,7 +2277,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2391,7 +2289,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2404,7 +2302,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 type ListNamespacesResponse struct {
@@ -2416,7 +2314,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2428,7 +2326,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2441,7 +2339,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2461,7 +2359,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2473,7 +2371,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2486,7 +2384,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2511,7 +2409,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2523,7 +2421,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2536,7 +2434,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2554,7 +2452,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2566,7 +2464,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2579,7 +2477,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2624,7 +2522,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2636,7 +2534,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2649,7 +2547,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -2700,7 +2598,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2712,7 +2610,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2725,7 +2623,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -2772,7 +2670,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2784,7 +2682,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2797,7 +2695,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -2818,7 +2716,7 @@ type GrantAccountRequest struct {
 
 func (x *GrantAccountRequest) Reset() {
 	*x = GrantAccountRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2830,7 +2728,7 @@ func (x *GrantAccountRequest) String() string {
 func (*GrantAccountRequest) ProtoMessage() {}
 
 func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2843,7 +2741,7 @@ func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountRequest.ProtoReflect.Descriptor instead.
 func (*GrantAccountRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GrantAccountRequest) GetAccount() string {
@@ -2870,7 +2768,7 @@ type GrantAccountResponse struct {
 
 func (x *GrantAccountResponse) Reset() {
 	*x = GrantAccountResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2882,7 +2780,7 @@ func (x *GrantAccountResponse) String() string {
 func (*GrantAccountResponse) ProtoMessage() {}
 
 func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2895,7 +2793,7 @@ func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountResponse.ProtoReflect.Descriptor instead.
 func (*GrantAccountResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GrantAccountResponse) GetToken() *TokenInfo {
@@ -2920,7 +2818,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2932,7 +2830,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2945,7 +2843,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 type ListTokensResponse struct {
@@ -2957,7 +2855,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2969,7 +2867,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2982,7 +2880,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -3001,7 +2899,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3013,7 +2911,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3026,7 +2924,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -3044,7 +2942,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3056,7 +2954,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3069,7 +2967,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 type RotateKeysRequest struct {
@@ -3081,7 +2979,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3093,7 +2991,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3106,7 +3004,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -3125,7 +3023,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3137,7 +3035,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3150,7 +3048,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -3172,7 +3070,7 @@ type WriteDrive_Leftovers struct {
 
 func (x *WriteDrive_Leftovers) Reset() {
 	*x = WriteDrive_Leftovers{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3184,7 +3082,7 @@ func (x *WriteDrive_Leftovers) String() string {
 func (*WriteDrive_Leftovers) ProtoMessage() {}
 
 func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3379,7 +3277,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vindex_bytes\x18\x05 \x01(\x04R\n" +
 	"indexBytes\x12\x18\n" +
 	"\aobjects\x18\x06 \x01(\x04R\aobjects\x12\x1c\n" +
-	"\tevictions\x18\a \x01(\x04R\tevictions\"\xb1\x04\n" +
+	"\tevictions\x18\a \x01(\x04R\tevictions\"\x87\x04\n" +
 	"\x16CreateNamespaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x02 \x01(\bR\timmutable\x12$\n" +
@@ -3392,29 +3290,26 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\b \x01(\tR\x06origin\x12.\n" +
 	"\x13storage_quota_bytes\x18\t \x01(\x04R\x11storageQuotaBytes\x12\x14\n" +
 	"\x05evict\x18\n" +
-	" \x01(\bR\x05evict\x12(\n" +
-	"\x10refresh_every_ms\x18\x14 \x01(\x04R\x0erefreshEveryMs\x12\x1a\n" +
+	" \x01(\bR\x05evict\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12*\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x12%\n" +
 	"\x0eorigin_checked\x18Z \x01(\bR\roriginChecked\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xbf\x04\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xfb\x03\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
 	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
 	"\x12memory_quota_bytes\x18\x03 \x01(\x04H\x01R\x10memoryQuotaBytes\x88\x01\x01\x123\n" +
-	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01\x12-\n" +
-	"\x10refresh_every_ms\x18\x14 \x01(\x04H\x03R\x0erefreshEveryMs\x88\x01\x01\x12/\n" +
-	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x04R\x0fdirtyLimitBytes\x88\x01\x01\x12(\n" +
-	"\rpossible_loss\x18\x1e \x01(\tH\x05R\fpossibleLoss\x88\x01\x01\x12\x1f\n" +
+	"\x13storage_quota_bytes\x18\x04 \x01(\x04H\x02R\x11storageQuotaBytes\x88\x01\x01\x12/\n" +
+	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x03R\x0fdirtyLimitBytes\x88\x01\x01\x12(\n" +
+	"\rpossible_loss\x18\x1e \x01(\tH\x04R\fpossibleLoss\x88\x01\x01\x12\x1f\n" +
 	"\vrolled_back\x18P \x01(\bR\n" +
 	"rolledBack\x12/\n" +
-	"\x11rollback_after_ms\x182 \x01(\x04H\x06R\x0frollbackAfterMs\x88\x01\x01B\x11\n" +
+	"\x11rollback_after_ms\x182 \x01(\x04H\x05R\x0frollbackAfterMs\x88\x01\x01B\x11\n" +
 	"\x0f_default_ttl_msB\x15\n" +
 	"\x13_memory_quota_bytesB\x16\n" +
-	"\x14_storage_quota_bytesB\x13\n" +
-	"\x11_refresh_every_msB\x14\n" +
+	"\x14_storage_quota_bytesB\x14\n" +
 	"\x12_dirty_limit_bytesB\x10\n" +
 	"\x0e_possible_lossB\x14\n" +
 	"\x12_rollback_after_ms\"N\n" +
@@ -3428,7 +3323,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +
-	"namespaces\"\xbe\x03\n" +
+	"namespaces\"\x8b\x03\n" +
 	"\x0eNamespaceUsage\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12!\n" +
@@ -3439,16 +3334,9 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"miss_bytes\x18\x06 \x01(\x04R\tmissBytes\x12&\n" +
 	"\x0fdisk_tier_bytes\x18\a \x01(\x04R\rdiskTierBytes\x12!\n" +
 	"\forigin_bytes\x18\b \x01(\x04R\voriginBytes\x12#\n" +
-	"\rlogical_bytes\x18( \x01(\x04R\flogicalBytes\x121\n" +
-	"\blistings\x18\x19 \x01(\v2\x15.kvd.v1.ListingStatusR\blistings\x12)\n" +
+	"\rlogical_bytes\x18( \x01(\x04R\flogicalBytes\x12)\n" +
 	"\abacklog\x18\x1a \x01(\v2\x0f.kvd.v1.BacklogR\abacklog\x12%\n" +
-	"\x0efenced_clients\x18< \x03(\tR\rfencedClients\"\xb8\x01\n" +
-	"\rListingStatus\x12\x1c\n" +
-	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x15\n" +
-	"\x06age_ms\x18\x02 \x01(\x03R\x05ageMs\x12(\n" +
-	"\x10refresh_every_ms\x18\x03 \x01(\x03R\x0erefreshEveryMs\x12#\n" +
-	"\rfailed_prefix\x18\x04 \x01(\fR\ffailedPrefix\x12#\n" +
-	"\rrefresh_error\x18\x05 \x01(\tR\frefreshError\"\x17\n" +
+	"\x0efenced_clients\x18< \x03(\tR\rfencedClients\"\x17\n" +
 	"\x15ListNamespacesRequest\"O\n" +
 	"\x16ListNamespacesResponse\x125\n" +
 	"\n" +
@@ -3533,7 +3421,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
@@ -3564,101 +3452,99 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*UsageRequest)(nil),            // 26: kvd.v1.UsageRequest
 	(*UsageResponse)(nil),           // 27: kvd.v1.UsageResponse
 	(*NamespaceUsage)(nil),          // 28: kvd.v1.NamespaceUsage
-	(*ListingStatus)(nil),           // 29: kvd.v1.ListingStatus
-	(*ListNamespacesRequest)(nil),   // 30: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 31: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 32: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 33: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 34: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 35: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 36: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 37: kvd.v1.CreateTokenResponse
-	(*GrantAccountRequest)(nil),     // 38: kvd.v1.GrantAccountRequest
-	(*GrantAccountResponse)(nil),    // 39: kvd.v1.GrantAccountResponse
-	(*ListTokensRequest)(nil),       // 40: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 41: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 42: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 43: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 44: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 45: kvd.v1.RotateKeysResponse
-	nil,                             // 46: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*WriteDrive_Leftovers)(nil),    // 47: kvd.v1.WriteDrive.Leftovers
-	(Role)(0),                       // 48: kvd.v1.Role
-	(*Member)(nil),                  // 49: kvd.v1.Member
-	(*ShardReplica)(nil),            // 50: kvd.v1.ShardReplica
-	(*StateStatus)(nil),             // 51: kvd.v1.StateStatus
-	(*Timeline)(nil),                // 52: kvd.v1.Timeline
-	(*NamespaceInfo)(nil),           // 53: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 54: kvd.v1.Backlog
+	(*ListNamespacesRequest)(nil),   // 29: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 30: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 31: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 32: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 33: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 34: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 35: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 36: kvd.v1.CreateTokenResponse
+	(*GrantAccountRequest)(nil),     // 37: kvd.v1.GrantAccountRequest
+	(*GrantAccountResponse)(nil),    // 38: kvd.v1.GrantAccountResponse
+	(*ListTokensRequest)(nil),       // 39: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 40: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 41: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 42: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 43: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 44: kvd.v1.RotateKeysResponse
+	nil,                             // 45: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*WriteDrive_Leftovers)(nil),    // 46: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                       // 47: kvd.v1.Role
+	(*Member)(nil),                  // 48: kvd.v1.Member
+	(*ShardReplica)(nil),            // 49: kvd.v1.ShardReplica
+	(*StateStatus)(nil),             // 50: kvd.v1.StateStatus
+	(*Timeline)(nil),                // 51: kvd.v1.Timeline
+	(*NamespaceInfo)(nil),           // 52: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 53: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	48, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	47, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
 	2,  // 2: kvd.v1.NodeRecord.capacity:type_name -> kvd.v1.NodeCapacity
 	5,  // 3: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	1,  // 4: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	12, // 5: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	49, // 6: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	50, // 7: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	48, // 6: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	49, // 7: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
 	19, // 8: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	46, // 9: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	45, // 9: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
 	17, // 10: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
 	18, // 11: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
 	16, // 12: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	48, // 13: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	51, // 14: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
-	52, // 15: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
+	47, // 13: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	50, // 14: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	51, // 15: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
 	15, // 16: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
-	47, // 17: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	53, // 18: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	53, // 19: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	46, // 17: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	52, // 18: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	52, // 19: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
 	28, // 20: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	29, // 21: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	54, // 22: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	53, // 23: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	34, // 24: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	34, // 25: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	35, // 26: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	34, // 27: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	35, // 28: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	35, // 29: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	13, // 30: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	20, // 31: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	30, // 32: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	22, // 33: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	24, // 34: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	26, // 35: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	32, // 36: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	36, // 37: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	38, // 38: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	40, // 39: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	42, // 40: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	44, // 41: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	3,  // 42: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	6,  // 43: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	8,  // 44: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	10, // 45: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	14, // 46: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	21, // 47: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	31, // 48: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	23, // 49: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	25, // 50: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	27, // 51: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	33, // 52: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	37, // 53: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	39, // 54: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	41, // 55: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	43, // 56: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	45, // 57: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	4,  // 58: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	7,  // 59: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	9,  // 60: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	11, // 61: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	46, // [46:62] is the sub-list for method output_type
-	30, // [30:46] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	53, // 21: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	52, // 22: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	33, // 23: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	33, // 24: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	34, // 25: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 26: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	34, // 27: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	34, // 28: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	13, // 29: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	20, // 30: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	29, // 31: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	22, // 32: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	24, // 33: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	26, // 34: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	31, // 35: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	35, // 36: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	37, // 37: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	39, // 38: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	41, // 39: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	43, // 40: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	3,  // 41: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	6,  // 42: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	8,  // 43: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	10, // 44: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	14, // 45: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	21, // 46: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	30, // 47: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	23, // 48: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	25, // 49: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	27, // 50: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	32, // 51: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	36, // 52: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	38, // 53: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	40, // 54: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	42, // 55: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	44, // 56: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	4,  // 57: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	7,  // 58: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	9,  // 59: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	11, // 60: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	45, // [45:61] is the sub-list for method output_type
+	29, // [29:45] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3679,7 +3565,7 @@ func file_kvd_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   47,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -183,7 +183,6 @@ const (
 	ErrorDetail_REASON_UNKNOWN_REVISION     ErrorDetail_Reason = 60 // No revision has the requested ID or tag.
 	ErrorDetail_REASON_INVALID_TAG          ErrorDetail_Reason = 61
 	ErrorDetail_REASON_DAMAGED_INDEX        ErrorDetail_Reason = 62
-	ErrorDetail_REASON_MASS_REMOVAL         ErrorDetail_Reason = 63 // A refresh would remove most objects.
 	ErrorDetail_REASON_JOB_CANCELED         ErrorDetail_Reason = 64
 	ErrorDetail_REASON_ORIGIN_CONFLICT      ErrorDetail_Reason = 70 // Someone else has changed a write-back key in the origin.
 	ErrorDetail_REASON_ORIGIN_FULL          ErrorDetail_Reason = 71
@@ -230,7 +229,6 @@ var (
 		60: "REASON_UNKNOWN_REVISION",
 		61: "REASON_INVALID_TAG",
 		62: "REASON_DAMAGED_INDEX",
-		63: "REASON_MASS_REMOVAL",
 		64: "REASON_JOB_CANCELED",
 		70: "REASON_ORIGIN_CONFLICT",
 		71: "REASON_ORIGIN_FULL",
@@ -274,7 +272,6 @@ var (
 		"REASON_UNKNOWN_REVISION":     60,
 		"REASON_INVALID_TAG":          61,
 		"REASON_DAMAGED_INDEX":        62,
-		"REASON_MASS_REMOVAL":         63,
 		"REASON_JOB_CANCELED":         64,
 		"REASON_ORIGIN_CONFLICT":      70,
 		"REASON_ORIGIN_FULL":          71,
@@ -2275,13 +2272,13 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"N\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1b\n" +
-	"\topened_at\x18\x02 \x01(\x04R\bopenedAt\"\xe9\t\n" +
+	"\topened_at\x18\x02 \x01(\x04R\bopenedAt\"\xd0\t\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
 	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\x12-\n" +
-	"\x12origin_credentials\x18\x04 \x01(\bR\x11originCredentials\"\xaf\b\n" +
+	"\x12origin_credentials\x18\x04 \x01(\bR\x11originCredentials\"\x96\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -2314,7 +2311,6 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x17REASON_UNKNOWN_REVISION\x10<\x12\x16\n" +
 	"\x12REASON_INVALID_TAG\x10=\x12\x18\n" +
 	"\x14REASON_DAMAGED_INDEX\x10>\x12\x17\n" +
-	"\x13REASON_MASS_REMOVAL\x10?\x12\x17\n" +
 	"\x13REASON_JOB_CANCELED\x10@\x12\x1a\n" +
 	"\x16REASON_ORIGIN_CONFLICT\x10F\x12\x16\n" +
 	"\x12REASON_ORIGIN_FULL\x10G\x12\x16\n" +

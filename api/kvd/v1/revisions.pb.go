@@ -22,9 +22,13 @@ const (
 )
 
 type RunJobRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Job           *Job                   `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Job         *Job                   `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"`
+	// For a listing: how long ago the caller asked. A listing that has begun since then will do.
+	MaxAgeMs int64 `protobuf:"varint,3,opt,name=max_age_ms,json=maxAgeMs,proto3" json:"max_age_ms,omitempty"`
+	// For a listing: only compute the revision's ID, and store nothing. That needs no quorum.
+	DryRun        bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -73,11 +77,24 @@ func (x *RunJobRequest) GetJob() *Job {
 	return nil
 }
 
+func (x *RunJobRequest) GetMaxAgeMs() int64 {
+	if x != nil {
+		return x.MaxAgeMs
+	}
+	return 0
+}
+
+func (x *RunJobRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
 type RunJobResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
-	Job           *Job                   `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"`                           // Unset until the job has started.
-	NotSaved      string                 `protobuf:"bytes,3,opt,name=not_saved,json=notSaved,proto3" json:"not_saved,omitempty"` // If the cluster's state lacks the result of a refresh that is done, says why.
+	Job           *Job                   `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"` // Unset until the job has started.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -124,13 +141,6 @@ func (x *RunJobResponse) GetJob() *Job {
 		return x.Job
 	}
 	return nil
-}
-
-func (x *RunJobResponse) GetNotSaved() string {
-	if x != nil {
-		return x.NotSaved
-	}
-	return ""
 }
 
 type CancelJobRequest struct {
@@ -623,7 +633,7 @@ type TaggedRevision struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Url           string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
 	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Revision      *Revision              `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // Without parts.
+	Revision      *Revision              `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // Without its index.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -921,14 +931,16 @@ var File_kvd_v1_revisions_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/revisions.proto\x12\x06kvd.v1\x1a\x14kvd/v1/catalog.proto\"Q\n" +
+	"\x16kvd/v1/revisions.proto\x12\x06kvd.v1\x1a\x14kvd/v1/catalog.proto\"\x88\x01\n" +
 	"\rRunJobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
-	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\"`\n" +
+	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\x12\x1c\n" +
+	"\n" +
+	"max_age_ms\x18\x03 \x01(\x03R\bmaxAgeMs\x12\x17\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"C\n" +
 	"\x0eRunJobResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x1d\n" +
-	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\x12\x1b\n" +
-	"\tnot_saved\x18\x03 \x01(\tR\bnotSaved\"E\n" +
+	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\"E\n" +
 	"\x10CancelJobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x06R\x02id\"\x13\n" +

@@ -137,7 +137,7 @@ func (s *kvdHosts) start(ctx context.Context, r *harness.Run, hosts []*host) err
 		return err
 	}
 	r.Cleanup(func() { _ = s.sdk.Close() })
-	_, err = s.sdk.Refresh(ctx, nil, client.RefreshOptions{})
+	_, err = s.sdk.Listing(ctx, nil)
 	return err
 }
 

@@ -58,7 +58,6 @@ var (
 	ErrNotListed       = errors.New("not listed")
 	ErrInvalidTag      = fmt.Errorf("%w tag", ErrInvalid)
 	ErrDamagedIndex    = fmt.Errorf("%w listing", ErrCorrupt)
-	ErrMassRemoval     = errors.New("most objects would be removed")
 )
 
 // Retryable reports whether a call that failed with err is safe to repeat and may succeed.

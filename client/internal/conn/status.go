@@ -36,7 +36,6 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: ErrUnknownRevision,
 	kvdv1.ErrorDetail_REASON_INVALID_TAG:      ErrInvalidTag,
 	kvdv1.ErrorDetail_REASON_DAMAGED_INDEX:    ErrDamagedIndex,
-	kvdv1.ErrorDetail_REASON_MASS_REMOVAL:     ErrMassRemoval,
 	kvdv1.ErrorDetail_REASON_JOB_CANCELED:     context.Canceled,
 
 	kvdv1.ErrorDetail_REASON_NOT_LEADER:        ErrUnavailable,

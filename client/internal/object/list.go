@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"iter"
 	"slices"
 
@@ -23,9 +21,6 @@ import (
 const (
 	// listPageSize is the number of items that one request asks a node for.
 	listPageSize = 1000
-	// minRecordedLimit is the smallest limit for which a listing of the origin is stored in the
-	// cluster. Shorter listings are read directly from the origin.
-	minRecordedLimit = 1000
 )
 
 // A Query selects the keys of a listing.
@@ -143,72 +138,15 @@ func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) boo
 	return f.listAt(ctx, head, q, yield)
 }
 
-// listAt lists a revision or the origin itself, whichever suits q. It records no listing for a writer or
-// of external directories, because a job that polls for checkpoints would create many.
+// listAt lists the fixed revision, or else the origin.
 func (f *originFinder) listAt(ctx context.Context, head *revision.Head, q Query, yield func([]Item) bool) error {
-	short := len(q.Delimiter) > 0 || (q.Limit > 0 && q.Limit < minRecordedLimit)
-	changing := f.cluster.Namespace().WritesBack || head.External.Overlaps(string(q.Prefix))
-	if f.follower != nil || (f.fixed == nil && (short || changing)) {
-		return f.listCurrent(ctx, head, q, yield)
-	}
-	if head.Unconfirmed && !f.reads(head, string(q.Prefix)) { // recording a listing needs a quorum
-		return f.browse(ctx, q, yield)
-	}
-	snapshot, err := f.listedFrom(ctx, head, q.Prefix)
-	if errors.Is(err, conn.ErrQuotaExceeded) { // the catalog has no room for another prefix
-		return f.browse(ctx, q, yield)
-	}
-	if err != nil {
-		return err
-	}
-	return f.listRevision(ctx, snapshot, q, yield)
-}
-
-// listCurrent lists the head's revision if that covers the prefix, and otherwise the origin.
-func (f *originFinder) listCurrent(ctx context.Context, head *revision.Head, q Query, yield func([]Item) bool) error {
-	switch prefix := string(q.Prefix); {
-	case !f.reads(head, prefix):
+	if f.fixed == nil {
 		return f.listUnlisted(ctx, q, head.Invalidations, yield)
-	case head.External.Overlaps(prefix):
-		return f.listWithExternal(ctx, head, q, yield)
 	}
-	return f.listRevision(ctx, head.Snapshot, q, yield)
-}
-
-// listed returns the revision from which to list a prefix, and first lists the origin if necessary.
-// The result does not cover a prefix that has no objects. A fixed revision must cover the prefix,
-// because the part that it lists would otherwise pass for a whole dataset.
-func (f *originFinder) listed(
-	ctx context.Context, prefix []byte, consistency read.Consistency,
-) (*revision.Snapshot, error) {
-	head, err := f.head(ctx, consistency)
-	if err != nil {
-		return nil, err
+	if !f.reads(string(q.Prefix)) {
+		return notListed("list all of", q.Prefix, f.fixed)
 	}
-	return f.listedFrom(ctx, head, prefix)
-}
-
-// listedFrom is like listed for a caller that has just read the head.
-func (f *originFinder) listedFrom(ctx context.Context, head *revision.Head, prefix []byte) (*revision.Snapshot, error) {
-	switch {
-	case head.View().Covers(string(prefix)):
-		return cmp.Or(f.fixed, head.Current(string(prefix))), nil
-	case f.fixed != nil:
-		return nil, notListed("list all of", prefix, f.fixed)
-	case head.Unconfirmed:
-		// Wait here rather than in the job, to be able to say why.
-		if _, err := f.revisions.Head(ctx, read.Linearizable); err != nil {
-			return nil, fmt.Errorf("list %q for the first time, which needs a quorum: %w", prefix, err)
-		}
-	}
-	job, err := f.revisions.RunJob(ctx, "list", &kvdv1.Job{Kind: kvdv1.Job_KIND_LIST, Prefix: prefix}, nil)
-	if err != nil {
-		return nil, err
-	}
-	if id := job.GetProgress().GetRevision(); id != "" {
-		return f.revisions.Open(ctx, id, string(prefix), read.Newest)
-	}
-	return f.revisions.Empty(), nil
+	return f.listRevision(ctx, f.fixed, q, yield)
 }
 
 func (f *originFinder) listRevision(

@@ -32,12 +32,12 @@ func (f *originFinder) head(ctx context.Context, consistency read.Consistency) (
 		return f.revisions.Head(ctx, consistency)
 	}
 	f.fixed.Hold()
-	return &revision.Head{Snapshot: f.fixed}, nil
+	return &revision.Head{}, nil
 }
 
 // reads reports whether the head's revision is used for a key or prefix, apart from external directories.
-func (f *originFinder) reads(head *revision.Head, name string) bool {
-	return f.follower == nil && head.View().Covers(name)
+func (f *originFinder) reads(name string) bool {
+	return f.fixed != nil && f.fixed.View().Covers(name)
 }
 
 func (f *originFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
@@ -83,14 +83,17 @@ func (f *originFinder) findAt(
 		names[i] = string(key)
 	}
 	var entries []index.Entry
-	err := head.Read(ctx, func(view index.View) (err error) {
-		entries, err = view.Find(ctx, names)
-		return err
-	})
+	var err error
+	if f.fixed != nil {
+		err = f.fixed.Read(ctx, func(view index.View) (err error) {
+			entries, err = view.Find(ctx, names)
+			return err
+		})
+	}
 
 	var unlisted, external []int // positions in keys
 	for i, key := range keys {
-		covered := f.reads(head, names[i])
+		covered := f.reads(names[i])
 		r := &results[i]
 		*r = read.Result{Err: f.cluster.Namespace().CheckKey(key)}
 		switch {
@@ -103,7 +106,7 @@ func (f *originFinder) findAt(
 			r.Err = conn.ErrNotFound
 		case covered:
 			r.Record = f.record(key, entries[i])
-		case f.fixed != nil && head.View().Covers(names[i]+"/"):
+		case f.fixed != nil && f.fixed.View().Covers(names[i]+"/"):
 			r.Err = conn.ErrNotFound // programs try a directory's name as a file before they list it
 		case f.fixed != nil:
 			r.Err = notListed("get", key, f.fixed)
@@ -148,7 +151,7 @@ func (f *originFinder) record(key []byte, e index.Entry) read.Record {
 // tries again. A listed key keeps its version, because reads never change a revision.
 func (f *originFinder) invalidate(ctx context.Context, o *Object) {
 	head, err := f.head(ctx, read.Newest)
-	if err == nil && !f.reads(head, string(o.Key)) {
+	if err == nil && !f.reads(string(o.Key)) {
 		f.chunks.Describe(ctx,
 			[]chunk.Unlisted{{Key: o.Key, OutdatedVersion: o.Manifest.OriginVersion}}, head.Invalidations, false)
 	}
@@ -156,7 +159,7 @@ func (f *originFinder) invalidate(ctx context.Context, o *Object) {
 
 func (f *originFinder) lost(o *Object) error {
 	return fmt.Errorf(
-		"get %q: %w: %s no longer has the listed version; run kvctl refresh on your URL and read the new revision",
+		"get %q: %w: %s no longer has the listed version; open the dataset again without a revision",
 		o.Key, conn.ErrChanged, f.cluster.Namespace().Origin)
 }
 

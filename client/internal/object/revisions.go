@@ -3,7 +3,9 @@ package object
 import (
 	"context"
 	"fmt"
+	"slices"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/revision"
@@ -38,17 +40,39 @@ func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
 	return view
 }
 
-// Listed returns the revision that a listing of the prefix would read, listing the origin first if
-// necessary.
-func (o Origin) Listed(ctx context.Context, prefix []byte, consistency read.Consistency) (*revision.Snapshot, error) {
-	return o.finder.listed(ctx, prefix, consistency)
+// List is like revision.Store.List, but first warns if the origin lacks changes under the prefix. A check
+// afterward would miss those that were uploaded during the listing.
+func (o Origin) List(
+	ctx context.Context, prefix string, consistency read.Consistency, progress func(*kvdv1.Job),
+) (*revision.Snapshot, error) {
+	if f, ok := o.ns.finder.(*writableFinder); ok && f.findsDirty(ctx, prefix) {
+		f.cluster.Config().Logger.Warn("the revision may lack changes that have not reached the bucket; "+
+			"to include them, run kvctl flush on its URL first", "url", o.ns.Info().Origin+prefix)
+	}
+	return o.Store.List(ctx, prefix, consistency, progress)
 }
 
-// Current is like Listed, but ignores the revision of a Namespace from At.
-func (o Origin) Current(ctx context.Context, prefix []byte, consistency read.Consistency) (*revision.Snapshot, error) {
-	f := *o.finder
-	f.fixed = nil
-	return f.listed(ctx, prefix, consistency)
+// findsDirty reports whether it finds a dirty record under a prefix. It gives up soon, because a job can
+// start without a quorum.
+func (f *writableFinder) findsDirty(ctx context.Context, prefix string) bool {
+	head, err := f.origin.revisions.Head(ctx, read.Newest)
+	if err != nil || !head.Written.Overlaps(prefix) {
+		return false
+	}
+	ctx, cancel := f.cluster.WithFallbackTimeout(ctx)
+	defer cancel()
+	q := Query{Prefix: []byte(prefix)}
+	for {
+		written, err := f.readOverlay(ctx, q)
+		if err != nil {
+			return false
+		}
+		found := slices.ContainsFunc(written.items, func(it overlayItem) bool { return it.Dirty })
+		if found || written.last == nil {
+			return found
+		}
+		q.StartAfter = written.last
+	}
 }
 
 // Item converts an entry of an index.

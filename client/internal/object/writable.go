@@ -288,7 +288,7 @@ func (f *writableFinder) merge(
 	if q.Limit > 0 && len(pending) > 0 {
 		below.Limit = 0 // write-back keys may hide any number of items
 	}
-	listErr := f.origin.listCurrent(ctx, head, below, func(page []Item) bool {
+	listErr := f.origin.listAt(ctx, head, below, func(page []Item) bool {
 		for _, it := range page {
 			if written.last != nil && bytes.Compare(it.Key, written.last) > 0 {
 				return false

@@ -216,17 +216,6 @@ func (ns *Namespace) rollback(ctx context.Context, r Rollback) (plan *kvdv1.Roll
 	return plan, err
 }
 
-// Prune makes reads under a prefix see the origin's changes that a refresh has found.
-func (ns *Namespace) Prune(ctx context.Context, prefix []byte) error {
-	if ns.origin == nil {
-		return nil
-	}
-	return ns.callQueue(ctx, "refresh", func(ctx context.Context, queue kvdv1.WriteBackClient) error {
-		_, err := queue.Prune(ctx, &kvdv1.PruneRequest{NamespaceId: ns.Info().ID, Prefix: prefix})
-		return err
-	})
-}
-
 // callQueue sends an idempotent request to the node that leads the namespace's upload queue.
 func (ns *Namespace) callQueue(
 	ctx context.Context, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,

@@ -19,10 +19,10 @@ type indexFile struct {
 	manifest layout.Manifest
 }
 
-func newIndexFile(chunks *chunk.Reader, p *kvdv1.IndexPart) *indexFile {
+func newIndexFile(chunks *chunk.Reader, r *kvdv1.Revision) *indexFile {
 	scope := chunks.Scope()
-	key := layout.IndexKey(scope.Namespace, p.GetIndex())
-	return &indexFile{chunks: chunks, key: key, manifest: scope.Manifest(key, layout.IndexVersion, p.GetIndexBytes())}
+	key := layout.IndexKey(scope.Namespace, r.GetIndex())
+	return &indexFile{chunks: chunks, key: key, manifest: scope.Manifest(key, layout.IndexVersion, r.GetIndexBytes())}
 }
 
 func (f *indexFile) Size(context.Context) (int64, error) { return f.manifest.Size, nil }

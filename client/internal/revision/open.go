@@ -17,16 +17,6 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Current returns the current revision of the outermost listed prefix that key begins with, or nil.
-func (h *Head) Current(key string) *Snapshot {
-	for _, root := range h.roots {
-		if strings.HasPrefix(key, string(root.GetPrefix())) {
-			return h.store.recorded(root, h.View())
-		}
-	}
-	return nil
-}
-
 // Open returns the revision with an ID or a tag. scope is the prefix that the caller wants to read. The
 // tags of the prefixes that contain it apply, and Open can find their revisions by ID even if the catalog
 // has no record of them.
@@ -57,6 +47,11 @@ func (s *Store) openID(ctx context.Context, id, scope string, consistency read.C
 			return found, err
 		}
 	}
+	return s.find(ctx, id, scope)
+}
+
+// find has a node add the revision with an ID to the catalog, and opens it.
+func (s *Store) find(ctx context.Context, id, scope string) (*Snapshot, error) {
 	if s.outage.Load() != nil {
 		return nil, unconfirmed(id)
 	}
@@ -72,11 +67,23 @@ func (s *Store) openID(ctx context.Context, id, scope string, consistency read.C
 		if err != nil {
 			return nil, err
 		}
-		if found, err := s.search(ctx, id, scope, read.Linearizable); found != nil || err != nil {
-			return found, err
-		}
+		return s.openAdded(ctx, id)
 	}
 	return nil, unknown
+}
+
+// openAdded opens a revision that a job has just added to the catalog.
+func (s *Store) openAdded(ctx context.Context, id string) (*Snapshot, error) {
+	for _, level := range []read.Consistency{read.Newest, read.Linearizable} {
+		c, err := s.Catalog(ctx, level)
+		if err != nil {
+			return nil, err
+		}
+		if r := Find(c, id); r != nil {
+			return s.Snapshot(r), nil
+		}
+	}
+	return nil, fmt.Errorf("%w %q: it has been collected; try again", conn.ErrUnknownRevision, id)
 }
 
 func unconfirmed(name string) error {
@@ -91,13 +98,13 @@ func (s *Store) search(ctx context.Context, id, scope string, consistency read.C
 		return nil, err
 	}
 	if r := Find(c, id); r != nil {
-		return s.Snapshot(c, r), nil
+		return s.Snapshot(r), nil
 	}
 	for _, r := range slices.Backward(c.GetRevisions()) {
 		if !strings.HasPrefix(scope, string(r.GetPrefix())) {
 			continue
 		}
-		found, err := s.Snapshot(c, r).Find(ctx, id, scope)
+		found, err := s.Snapshot(r).Find(ctx, id, scope)
 		if Unreadable(err) {
 			continue // another revision may have the same entries
 		}
@@ -108,7 +115,7 @@ func (s *Store) search(ctx context.Context, id, scope string, consistency read.C
 	return nil, nil
 }
 
-// Unreadable reports whether a snapshot has failed because its indexes are damaged or gone.
+// Unreadable reports whether a snapshot has failed because its index is damaged or gone.
 func Unreadable(err error) bool {
 	return errors.Is(err, conn.ErrDamagedIndex) || errors.Is(err, conn.ErrUnknownRevision)
 }
@@ -195,7 +202,7 @@ func (s *Store) OpenFile(ctx context.Context, r io.Reader, prefix string) (*Snap
 		_ = scratch.Close() // its contents are not needed
 		return nil, err
 	}
-	view := index.NewView(index.Part{Prefix: prefix, Reader: index.NewReader(index.Section(built), s.blocks)})
+	view := index.NewView(index.NewReader(index.Section(built), s.blocks)).Prefix(prefix)
 	loaded := &Snapshot{store: s}
 	loaded.view.Store(&view)
 	return loaded.Narrow(ctx, prefix)
@@ -203,8 +210,8 @@ func (s *Store) OpenFile(ctx context.Context, r io.Reader, prefix string) (*Snap
 
 func (s *Store) origin() string { return s.cluster.Namespace().Origin }
 
-// Empty returns a snapshot in which nothing is listed.
-func (s *Store) Empty() *Snapshot {
+// empty returns a snapshot in which nothing is listed.
+func (s *Store) empty() *Snapshot {
 	empty := &Snapshot{store: s}
 	empty.view.Store(&index.View{})
 	return empty
@@ -220,35 +227,15 @@ func Find(c *kvdv1.Catalog, id string) *kvdv1.Revision {
 	return nil
 }
 
-// PartsOf returns the parts of a revision. The first may have a shorter prefix in the catalog, but has
-// the revision's in the result.
-func PartsOf(c *kvdv1.Catalog, r *kvdv1.Revision) []*kvdv1.IndexPart {
-	var parts []*kvdv1.IndexPart
-	for _, number := range r.GetParts() {
-		p := c.GetParts()[number]
-		if len(p.GetPrefix()) < len(r.GetPrefix()) {
-			p = &kvdv1.IndexPart{Prefix: r.GetPrefix(), Index: p.GetIndex(), IndexBytes: p.GetIndexBytes()}
-		}
-		parts = append(parts, p)
-	}
-	return parts
-}
-
-// Snapshot opens one of a catalog's revisions.
-func (s *Store) Snapshot(c *kvdv1.Catalog, r *kvdv1.Revision) *Snapshot {
-	return s.recorded(r, s.viewOf(PartsOf(c, r)))
-}
-
-// recorded returns the snapshot of a revision that has a record in the catalog. view must cover it.
-func (s *Store) recorded(r *kvdv1.Revision, view index.View) *Snapshot {
+// Snapshot opens one of the catalog's revisions.
+func (s *Store) Snapshot(r *kvdv1.Revision) *Snapshot {
 	snapshot := &Snapshot{
-		ID:      r.GetId(),
-		Prefix:  string(r.GetPrefix()),
-		store:   s,
-		records: []string{r.GetId()},
-		lease:   &lease{record: r.GetId()},
+		ID:     r.GetId(),
+		Prefix: string(r.GetPrefix()),
+		store:  s,
+		lease:  &lease{record: r.GetId()},
 	}
-	snapshot.view.Store(new(view.Prefix(snapshot.Prefix)))
+	snapshot.view.Store(new(s.viewOf(r)))
 	s.remember(snapshot)
 	return snapshot
 }
@@ -273,19 +260,15 @@ func (s *Store) forget(id string) {
 	delete(s.snapshots, id)
 }
 
-// viewOf returns the entries of some parts.
-func (s *Store) viewOf(parts []*kvdv1.IndexPart) index.View {
+// viewOf returns the entries of a revision.
+func (s *Store) viewOf(r *kvdv1.Revision) index.View {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.indexes) >= len(parts)+maxIndexes {
+	if len(s.indexes) >= maxIndexes {
 		clear(s.indexes)
 	}
-	var opened []index.Part
-	for _, p := range parts {
-		if s.indexes[p.GetIndex()] == nil {
-			s.indexes[p.GetIndex()] = index.NewReader(newIndexFile(s.chunks, p), s.blocks)
-		}
-		opened = append(opened, index.Part{Prefix: string(p.GetPrefix()), Reader: s.indexes[p.GetIndex()]})
+	if s.indexes[r.GetIndex()] == nil {
+		s.indexes[r.GetIndex()] = index.NewReader(newIndexFile(s.chunks, r), s.blocks)
 	}
-	return index.NewView(opened...)
+	return index.NewView(s.indexes[r.GetIndex()]).Prefix(string(r.GetPrefix()))
 }

@@ -49,7 +49,7 @@ func (s *Store) beginOutage(cause error) *outage {
 	o := &outage{}
 	s.outage.Store(o)
 	cfg := s.cluster.Config()
-	cfg.Logger.Warn("cannot confirm the current revision; using the newest revision and tags that the nodes know",
+	cfg.Logger.Warn("cannot reach a quorum; using the revisions and tags that the nodes know",
 		"namespace", cfg.Namespace, "cause", cause.Error())
 	s.cluster.Go(func() { s.runOutage(o) })
 	return o
@@ -61,7 +61,7 @@ func (s *Store) endOutage(o *outage) {
 		return
 	}
 	cfg := s.cluster.Config()
-	cfg.Logger.Info("confirmed the current revision", "namespace", cfg.Namespace)
+	cfg.Logger.Info("reached a quorum again", "namespace", cfg.Namespace)
 }
 
 func (s *Store) runOutage(o *outage) {
@@ -102,7 +102,7 @@ func (s *Store) awaitCopy(ctx context.Context, o *outage) error {
 		case <-ctx.Done():
 		case <-s.cluster.Context().Done():
 		}
-		return s.cluster.AbortError(ctx, "find the current revision", "no quorum, and no node has a copy", err)
+		return s.cluster.AbortError(ctx, "read the catalog", "no quorum, and no node has a copy", err)
 	}
 }
 

@@ -19,17 +19,14 @@ import (
 // leaseInterval is how often a snapshot that is in use renews its lease, which lasts many hours.
 const leaseInterval = time.Hour
 
-// Snapshot reads one revision, or all that a head has listed. It is safe for concurrent use.
+// Snapshot reads one revision. It is safe for concurrent use.
 type Snapshot struct {
-	ID     string // empty unless it is one revision
+	ID     string // empty if the prefix had no objects
 	Prefix string
 
 	store *Store
 	view  atomic.Pointer[index.View] // replaced only by one with the same entries
-	// records has the IDs of the catalog's revisions that contain the entries. A revision from a file
-	// has none.
-	records []string
-	lease   *lease // nil unless it is one revision, and has a record
+	lease *lease                     // nil unless one of the catalog's revisions contains the entries
 }
 
 // A lease keeps one of the catalog's revisions. The snapshots inside that revision share it.
@@ -41,41 +38,39 @@ type lease struct {
 // View returns the revision's entries. Use it only to ask which keys it covers, and Read otherwise.
 func (s *Snapshot) View() index.View { return *s.view.Load() }
 
-// Read calls f with the revision's entries. If f fails because an index is damaged or gone, Read
-// calls it once more with the indexes that the catalog now has for the revision.
+// Read calls f with the revision's entries. If f fails because the index is damaged or gone, Read
+// calls it once more with the index that the catalog now has for the revision.
 func (s *Snapshot) Read(ctx context.Context, f func(index.View) error) error {
 	err := f(s.View())
-	if !errors.Is(err, index.ErrDamaged) || len(s.records) == 0 {
+	if !errors.Is(err, index.ErrDamaged) || s.lease == nil {
 		return err
 	}
 	if c, readErr := s.store.Catalog(ctx, read.Newest); readErr == nil {
-		if err := s.reopen(c); err != nil {
+		if err := s.reopen(ctx, c); err != nil {
 			return err
 		}
 		err = f(s.View())
 	}
 	if errors.Is(err, index.ErrDamaged) {
-		return fmt.Errorf("read the listing: %w: %v; run kvctl refresh on your URL to list it again",
+		return fmt.Errorf("read the listing: %w: %v; to list your URL again, run kvctl warm --status on it",
 			conn.ErrDamagedIndex, err)
 	}
 	return err
 }
 
-// reopen switches to the indexes that a catalog has for the snapshot's records.
-func (s *Snapshot) reopen(c *kvdv1.Catalog) error {
-	var parts []*kvdv1.IndexPart
-	for _, id := range s.records {
-		r := Find(c, id)
-		if r == nil && s.store.outage.Load() != nil {
-			return unconfirmed(id)
-		}
-		if r == nil {
-			s.store.forget(s.ID)
-			return fmt.Errorf("%w %q: it has been collected", conn.ErrUnknownRevision, cmp.Or(s.ID, id))
-		}
-		parts = append(parts, PartsOf(c, r)...)
+// reopen switches to the index that a catalog has for the snapshot. If the catalog has had to make room, it
+// has a node look for the revision again.
+func (s *Snapshot) reopen(ctx context.Context, c *kvdv1.Catalog) error {
+	if r := cmp.Or(Find(c, s.ID), Find(c, s.lease.record)); r != nil {
+		s.view.Store(new(s.store.viewOf(r).Prefix(s.Prefix)))
+		return nil
 	}
-	s.view.Store(new(s.store.viewOf(parts).Prefix(s.Prefix)))
+	s.store.forget(s.ID)
+	found, err := s.store.find(ctx, s.ID, s.Prefix)
+	if err != nil {
+		return fmt.Errorf("replace a revision that has been collected: %w", err)
+	}
+	s.view.Store(new(found.View()))
 	return nil
 }
 
@@ -97,7 +92,7 @@ func (s *Snapshot) Narrow(ctx context.Context, prefix string) (*Snapshot, error)
 	if err != nil {
 		return nil, err
 	}
-	narrowed := &Snapshot{ID: r.ID, Prefix: prefix, store: s.store, records: s.records, lease: s.lease}
+	narrowed := &Snapshot{ID: r.ID, Prefix: prefix, store: s.store, lease: s.lease}
 	narrowed.view.Store(new(s.View().Prefix(prefix)))
 	if narrowed.lease != nil {
 		s.store.remember(narrowed)
@@ -185,22 +180,26 @@ func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress
 func (s *Store) RunJobIn(
 	ctx context.Context, op string, namespace uint32, want *kvdv1.Job, progress func(*kvdv1.Job),
 ) (*kvdv1.Job, error) {
+	return s.runJob(ctx, op, &kvdv1.RunJobRequest{NamespaceId: namespace, Job: want}, time.Now(), progress)
+}
+
+// runJob is like RunJob for a caller that asked at the given time.
+func (s *Store) runJob(
+	ctx context.Context, op string, req *kvdv1.RunJobRequest, asked time.Time, progress func(*kvdv1.Job),
+) (*kvdv1.Job, error) {
+	want := req.Job
 	want.Id = rand.Uint64() | 1
-	req := &kvdv1.RunJobRequest{NamespaceId: namespace, Job: want}
 	var latest *kvdv1.Job
 	for {
 		heartbeats := latest.GetHeartbeats()
 		err := owner.Call(ctx, s.cluster, op, want.Prefix, func(call *conn.CacheCall) error {
-			resp, err := call.RunJob(req, func(j *kvdv1.Job) {
+			req.MaxAgeMs = time.Since(asked).Milliseconds()
+			_, err := call.RunJob(req, func(j *kvdv1.Job) {
 				latest = j
 				if progress != nil {
 					progress(j)
 				}
 			})
-			if cause := resp.GetNotSaved(); cause != "" {
-				cfg := s.cluster.Config()
-				cfg.Logger.Warn("the refresh is not saved yet", "namespace", cfg.Namespace, "cause", cause)
-			}
 			listed := latest.GetProgress().GetRevision() != "" && want.Kind != kvdv1.Job_KIND_FIND
 			if err != nil || listed || !errors.Is(JobError(latest), conn.ErrOrigin) {
 				return err
@@ -210,13 +209,15 @@ func (s *Store) RunJobIn(
 			return JobError(latest)
 		})
 		if err == nil {
-			s.endOutage(s.outage.Load()) // the next read must see the job's result
 			break
 		}
 		// The time that owner.Call allows for failures includes the time for which the job ran.
 		if ctx.Err() != nil || !conn.NodeFault(err) || latest.GetHeartbeats() == heartbeats {
 			return latest, err
 		}
+	}
+	if !req.DryRun {
+		s.endOutage(s.outage.Load()) // the next read must see the job's result
 	}
 	if err := JobError(latest); err != nil {
 		return latest, fmt.Errorf("%s: %w", op, err)

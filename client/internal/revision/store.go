@@ -2,7 +2,7 @@
 // the catalog.
 //
 // The catalog and the copy of its head are replicated values. If their shard does not answer, any node
-// supplies them (outage.go). A [Snapshot] reads neither of them, unless one of its indexes has gone.
+// supplies them (outage.go). A [Snapshot] reads neither of them, unless its index has gone.
 // Indexes are immutable, and are read from the nodes' caches like data (index.go).
 package revision
 
@@ -63,16 +63,14 @@ func NewStore(cluster *session.Cluster, records *read.Reader, cacheBytes int) *S
 	}
 }
 
-// Head is the current state of a namespace.
+// Head is the part of a catalog that live reads need.
 type Head struct {
-	*Snapshot            // of all that is listed
 	Invalidations uint64 // see kvdv1.Head
 	// Written and External are as in kvdv1.Head.
 	Written, External dirset.Set
 	// Unconfirmed means that the head comes from a node's copy, because there is no quorum.
 	Unconfirmed bool
 
-	roots   []*kvdv1.Revision // see kvdv1.Head
 	edition edition
 	version uint64 // of its record, if it comes from one
 }
@@ -136,22 +134,15 @@ func (s *Store) readHead(ctx context.Context, consistency read.Consistency) (*He
 	if err := proto.Unmarshal(record.Data, &stored); err != nil {
 		return nil, fmt.Errorf("decode the namespace's head: %w: %w", conn.ErrCorrupt, err)
 	}
-	head := s.openHead(&stored, succession)
+	head := openHead(&stored, succession)
 	head.version = record.Version
 	s.noteHead(head)
 	s.lastHead.Store(head)
 	return head, nil
 }
 
-func (s *Store) openHead(stored *kvdv1.Head, succession uint32) *Head {
-	listed := &Snapshot{store: s}
-	listed.view.Store(new(s.viewOf(stored.GetParts())))
-	for _, root := range stored.GetRoots() {
-		listed.records = append(listed.records, root.GetId())
-	}
+func openHead(stored *kvdv1.Head, succession uint32) *Head {
 	return &Head{
-		Snapshot:      listed,
-		roots:         stored.GetRoots(),
 		Invalidations: stored.GetInvalidations(),
 		Written:       stored.GetWritten(),
 		External:      stored.GetExternal(),
@@ -208,7 +199,7 @@ type knownCatalog struct {
 
 // noteCatalog makes a catalog and its head the newest ones, unless they are older than those.
 func (s *Store) noteCatalog(c *kvdv1.Catalog, succession uint32) {
-	head := s.openHead(c.GetHead(), succession)
+	head := openHead(c.GetHead(), succession)
 	s.noteHead(head)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -229,7 +220,7 @@ func (s *Store) get(ctx context.Context, key []byte, consistency read.Consistenc
 	case errors.Is(err, conn.ErrNotFound):
 		return read.Record{}, nil
 	case errors.Is(err, conn.ErrUnavailable) && consistency == read.Linearizable:
-		return record, fmt.Errorf("find the current revision: %w; a linearizable read needs a quorum, "+
+		return record, fmt.Errorf("read the catalog: %w; a linearizable read needs a quorum, "+
 			"but a stale read or one of a revision does not", err)
 	}
 	return record, err

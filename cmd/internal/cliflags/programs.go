@@ -28,7 +28,7 @@ var (
 		Commands: []string{
 			"add", "apply", "backup", "bench", "cert", "cluster", "cp", "decommission", "del", "diff", "doctor",
 			"drain", "dump", "evict", "explain", "flush", "get", "grant", "jobs", "load", "lock", "ls", "members",
-			"mv", "namespace", "ns", "put", "rebalance", "refresh", "report", "resolve", "restore", "revisions",
+			"mv", "namespace", "ns", "put", "rebalance", "report", "resolve", "restore", "revisions",
 			"shards", "stat", "status", "tag", "token", "transfer", "wait", "warm",
 		},
 	}

@@ -18,10 +18,8 @@ func WithRemedy(err error, namespace string) error {
 	case errors.Is(err, client.ErrUnauthenticated):
 		return fmt.Errorf(
 			"%w; check --token-file, KVD_TOKEN_FILE or KVD_TOKEN, and the client's certificate if it needs one", err)
-	case errors.Is(err, client.ErrMassRemoval):
-		return fmt.Errorf("%w; if the removal is intended, refresh with --force", err)
 	case errors.Is(err, client.ErrNotListed):
-		return fmt.Errorf("%w; run %s refresh and use the new revision", err, Kvctl(namespace))
+		return fmt.Errorf("%w; name a revision that has it, or none", err)
 	case errors.Is(err, client.ErrUnknownRevision):
 		return fmt.Errorf("%w; see %s revisions, or name a revision file by a path with a slash", err, Kvctl(namespace))
 	}

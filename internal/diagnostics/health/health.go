@@ -79,8 +79,6 @@ const (
 	ReplicaInactive     Code = "replica_inactive"
 	ReplicaLagging      Code = "replica_lagging"
 	TooFewShards        Code = "too_few_shards"
-	RefreshFailed       Code = "refresh_failed"
-	ListingOverdue      Code = "listing_overdue"
 	UploadConflict      Code = "upload_conflict"
 	UploadBlocked       Code = "upload_blocked"
 	UploadOverdue       Code = "upload_overdue"
@@ -190,7 +188,6 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkMembers()
 		c.checkUniformity()
 		c.checkOrigins()
-		c.checkListings()
 		c.checkBacklogs()
 		c.checkFencedClients()
 		c.checkState()

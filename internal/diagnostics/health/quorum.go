@@ -24,7 +24,7 @@ func (c *checker) checkReadsWithoutQuorum() {
 		slices.Sort(namespaces)
 		c.add(Info, ReadWithoutQuorum, nil, fmt.Sprintf(
 			"clients that reach no quorum read %s at the newest revisions and tags that the nodes know; "+
-				"refreshes, tags and first listings wait for a quorum", strings.Join(slices.Compact(namespaces), ", ")))
+				"tags and new revisions wait for a quorum", strings.Join(slices.Compact(namespaces), ", ")))
 	}
 	if len(unconfirmed) > 0 {
 		c.add(Info, TokensUnconfirmed, unconfirmed, fmt.Sprintf(

@@ -154,7 +154,6 @@ func (c *conn) openListing(ctx context.Context, prefix []byte) (*client.Listing,
 	if err != nil {
 		return nil, err
 	}
-	frontend.WarnOfUnlistedWrites(ctx, c.client, string(prefix))
 	c.lastListing = prefixListing{listing, string(prefix), c.revision}
 	return listing, nil
 }

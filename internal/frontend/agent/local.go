@@ -11,7 +11,6 @@ import (
 	"sync"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 )
 
@@ -80,9 +79,6 @@ func (n *localNode) refreshOnce(ctx context.Context, c *client.Client, prefix []
 		if bytes.HasPrefix(prefix, done.prefix) && !invalidations.InvalidatedSince(dir, done.sequence) {
 			return nil
 		}
-	}
-	if err := frontend.CatchUp(ctx, c, prefix); err != nil {
-		return err
 	}
 	n.refreshed = slices.DeleteFunc(n.refreshed, func(r refresh) bool { return bytes.Equal(r.prefix, prefix) })
 	n.refreshed = append(n.refreshed, refresh{prefix: bytes.Clone(prefix), sequence: sequence})

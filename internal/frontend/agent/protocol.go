@@ -218,7 +218,6 @@ var exceptions = []struct {
 	{client.ErrNotListed, "NotListedError"},
 	{client.ErrInvalidTag, "InvalidTagError"},
 	{client.ErrDamagedIndex, "DamagedIndexError"},
-	{client.ErrMassRemoval, "MassRemovalError"},
 	{client.ErrAlreadyExists, "AlreadyExistsError"},
 	{client.ErrNotFound, "NotFoundError"},
 	{client.ErrConflict, "ConflictError"},
@@ -244,8 +243,6 @@ func remedyFor(err error) string {
 	switch {
 	case errors.Is(err, client.ErrUnauthenticated):
 		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
-	case errors.Is(err, client.ErrMassRemoval):
-		return "if the removal is intended, refresh with force=True"
 	case errors.Is(err, client.ErrNotListed):
 		return "call Client.refresh and use the new revision"
 	case errors.Is(err, client.ErrUnknownRevision):

@@ -36,7 +36,7 @@ func (c *conn) saveRevision(ctx context.Context) error {
 
 // isListed responds with whether a current revision has the prefix in the request's first field.
 func (c *conn) isListed(ctx context.Context) (err error) {
-	c.resp.Result, err = frontend.IsListed(ctx, c.client, c.req.field(0))
+	c.resp.Result = false
 	return err
 }
 
@@ -46,7 +46,7 @@ func (c *conn) revisions(ctx context.Context) error {
 	revisions := []map[string]any{}
 	for _, r := range infos {
 		revisions = append(revisions, map[string]any{
-			"id": r.ID, "is_current": r.Current, "tags": r.Tags, "prefix": r.Prefix,
+			"id": r.ID, "tags": r.Tags, "prefix": r.Prefix,
 			"created": r.Created.UnixMilli(), "objects": r.Objects, "bytes": r.Bytes, "index_bytes": r.IndexBytes,
 		})
 	}
@@ -76,11 +76,9 @@ func (c *conn) tag(ctx context.Context) error {
 	if warning := versioning.Warning(); warning != "" {
 		warnings = append(warnings, warning)
 	}
-	unlisted, err := frontend.HasUnlistedWrites(ctx, c.client)
 	c.resp.Result = map[string]any{
-		"revision":        id,
-		"warnings":        warnings,
-		"unlisted_writes": unlisted || err != nil,
+		"revision": id,
+		"warnings": warnings,
 	}
 	return nil
 }
@@ -136,8 +134,6 @@ func (c *conn) job(ctx context.Context) error {
 	var job client.Job
 	var err error
 	switch prefix := c.req.field(0); args.Kind {
-	case "refresh":
-		job, err = c.client.Refresh(ctx, prefix, client.RefreshOptions{Force: args.Force, Progress: progress})
 	case "warm", "measure":
 		job, err = c.client.Warm(ctx, prefix, client.WarmOptions{
 			BytesPerSecond: args.BytesPerSecond, MeasureOnly: args.Kind == "measure", Progress: progress,
@@ -156,7 +152,6 @@ func (c *conn) job(ctx context.Context) error {
 func jobFields(j client.Job) map[string]any {
 	return map[string]any{
 		"id": j.ID, "revision": j.Revision, "objects": j.Objects, "bytes": j.Bytes, "skipped": j.Skipped,
-		"added": j.Added, "changed": j.Changed, "removed": j.Removed,
 		"total_objects": j.TotalObjects, "total_bytes": j.TotalBytes, "failed": j.Failed,
 		"fetched_bytes": j.FetchedBytes, "cached_bytes": j.CachedBytes,
 	}

@@ -15,7 +15,6 @@ import (
 	"github.com/versity/versitygw/s3err"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // revisionSeparator joins a namespace and a revision into a bucket name. Clients reject the more
@@ -109,7 +108,7 @@ func (r *request) bucket(name string) (*client.Client, error) {
 	}
 	// A view answers some calls from its cache. Asking what is listed first makes the nodes
 	// check the token. Neither call needs a quorum.
-	if _, err := frontend.IsListed(r.ctx, c, nil); errors.Is(err, client.ErrDenied) || client.Retryable(err) {
+	if _, err := c.Revisions(r.ctx); errors.Is(err, client.ErrDenied) || client.Retryable(err) {
 		return nil, err
 	}
 	return c.At(r.ctx, strings.Clone(revision), client.WithConsistency(client.Stale))

@@ -104,7 +104,7 @@ func (s sdkSession) Delete(ctx context.Context, key string) error {
 func (s sdkSession) Flush(ctx context.Context) error { return s.Client.Flush(ctx, nil, nil) }
 
 func (s sdkSession) Refresh(ctx context.Context) error {
-	_, err := s.Client.Refresh(ctx, nil, client.RefreshOptions{Force: true})
+	_, err := s.Client.Listing(ctx, nil)
 	return err
 }
 

@@ -102,7 +102,6 @@ func Open(cfg Config) *Cache {
 		Metrics:   cfg.Metrics,
 	})
 	c.Catalogs = &catalog.Store{
-		ClusterID: members.Spec().GetClusterId(),
 		Local:     cfg.Store.Shards,
 		Router:    cfg.Cluster.Router,
 		Chunks:    c.Chunks,
@@ -150,22 +149,21 @@ func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.P
 	cfg := c.cfg
 	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces)
 	c.Revisions = revision.New(revision.Config{
-		NodeID:         cfg.Cluster.Members.NodeID(),
-		JobRequests:    cfg.Memory.JobRequests(),
-		Capacity:       cfg.Cluster.Members.Capacity,
-		ScratchDir:     cfg.DataDir,
-		FollowsOrigins: cfg.FollowsOrigins,
-		Requesters:     cfg.Requesters,
-		Namespaces:     cfg.Cluster.Namespaces,
-		Directory:      cfg.Cluster.Meta,
-		Catalogs:       c.Catalogs,
-		Cache:          c.ReadThrough,
-		State:          state,
-		Chunks:         c.Chunks,
-		Life:           cfg.Life,
-		Clock:          cfg.Cluster.Members.Clock(),
-		Logger:         cfg.Logger,
-		Metrics:        cfg.Metrics,
+		NodeID:      cfg.Cluster.Members.NodeID(),
+		JobRequests: cfg.Memory.JobRequests(),
+		Capacity:    cfg.Cluster.Members.Capacity,
+		ScratchDir:  cfg.DataDir,
+		Requesters:  cfg.Requesters,
+		Namespaces:  cfg.Cluster.Namespaces,
+		Directory:   cfg.Cluster.Meta,
+		Catalogs:    c.Catalogs,
+		Cache:       c.ReadThrough,
+		State:       state,
+		Chunks:      c.Chunks,
+		Life:        cfg.Life,
+		Clock:       cfg.Cluster.Members.Clock(),
+		Logger:      cfg.Logger,
+		Metrics:     cfg.Metrics,
 	})
 }
 

@@ -93,8 +93,8 @@ func (a *Archive) find(ctx context.Context, s *store, namespace uint32, id uint6
 // indexBlob returns the blob of an index, or nil unless the namespace's catalog refers to it. Clients
 // choose the ID, and must not get the listing of another namespace.
 func indexBlob(snapshot *kvdv1.StateSnapshot, namespace uint32, id uint64) *kvdv1.StateBlob {
-	for _, p := range snapshot.GetCatalogs()[namespace].GetParts() {
-		if p.GetIndex() == id {
+	for _, r := range snapshot.GetCatalogs()[namespace].GetRevisions() {
+		if r.GetIndex() == id {
 			return snapshot.GetIndexes()[id]
 		}
 	}

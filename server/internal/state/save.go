@@ -338,8 +338,8 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 		if errs[i] == nil {
 			pending, errs[i] = t.uploadIndexes(ns.GetId(), c)
 		}
-		for _, p := range c.GetParts() {
-			wanted[p.GetIndex()] = true
+		for _, r := range c.GetRevisions() {
+			wanted[r.GetIndex()] = true
 		}
 		switch {
 		case errs[i] != nil:
@@ -351,8 +351,8 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 			s.keepSaved(snapshot, ns.GetId())
 		default:
 			snapshot.Catalogs[ns.GetId()] = c
-			for _, p := range c.GetParts() {
-				snapshot.Indexes[p.GetIndex()] = s.uploads[p.GetIndex()].blob
+			for _, r := range c.GetRevisions() {
+				snapshot.Indexes[r.GetIndex()] = s.uploads[r.GetIndex()].blob
 			}
 		}
 	}
@@ -369,8 +369,8 @@ func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
 		return
 	}
 	snapshot.Catalogs[namespace] = c
-	for _, p := range c.GetParts() {
-		snapshot.Indexes[p.GetIndex()] = s.saved.GetIndexes()[p.GetIndex()]
+	for _, r := range c.GetRevisions() {
+		snapshot.Indexes[r.GetIndex()] = s.saved.GetIndexes()[r.GetIndex()]
 	}
 }
 
@@ -397,14 +397,14 @@ func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded
 // unfinished upload to wait for, or nil if the state has all of the indexes.
 func (t *leaderTerm) uploadIndexes(namespace uint32, c *kvdv1.Catalog) (pending *upload, err error) {
 	s := &t.saver
-	for _, p := range c.GetParts() {
-		u := s.uploads[p.GetIndex()]
+	for _, r := range c.GetRevisions() {
+		u := s.uploads[r.GetIndex()]
 		if u == nil {
 			if running := s.running(); len(running) >= parallelUploads {
 				pending = cmp.Or(pending, running[0])
 				continue
 			}
-			u = t.startUpload(namespace, p.GetIndex())
+			u = t.startUpload(namespace, r.GetIndex())
 		}
 		if !u.finished() {
 			pending = u

@@ -299,8 +299,7 @@ func (t *leaderTerm) restoreCatalog(
 	putIndex := func(id uint64) error {
 		return t.cfg.Catalogs.PutIndex(ctx, ns.GetId(), id, segments.open(ctx, snapshot.GetIndexes()[id]))
 	}
-	isWritten := func(prefix string) bool { return meta.IsOwned(snapshot.GetCluster().GetNamespaces(), ns, prefix) }
-	if err := t.cfg.Catalogs.Restore(ctx, ns, saved, order, isWritten, putIndex); err != nil {
+	if err := t.cfg.Catalogs.Restore(ctx, ns, saved, order, putIndex); err != nil {
 		return fmt.Errorf("load namespace %s: %w", ns.GetName(), err)
 	}
 	return nil

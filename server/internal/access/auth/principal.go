@@ -92,7 +92,7 @@ func (p Principal) Allows(want meta.Right, ns *kvdv1.NamespaceInfo) bool {
 }
 
 // MayWriteBack reports whether p may change the objects of a namespace's origin. Unless an operator has made the
-// namespace writable, write permission on its name or on all namespaces covers only tags and refreshes.
+// namespace writable, write permission on its name or on all namespaces covers only tags and evictions.
 func (p Principal) MayWriteBack(ns *kvdv1.NamespaceInfo) bool {
 	if ns.GetWritable() {
 		return p.Allows(meta.RightWrite, ns)

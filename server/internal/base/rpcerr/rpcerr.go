@@ -38,7 +38,6 @@ var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: codes.NotFound,
 	kvdv1.ErrorDetail_REASON_INVALID_TAG:      codes.InvalidArgument,
 	kvdv1.ErrorDetail_REASON_DAMAGED_INDEX:    codes.DataLoss,
-	kvdv1.ErrorDetail_REASON_MASS_REMOVAL:     codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_JOB_CANCELED:     codes.Aborted,
 
 	kvdv1.ErrorDetail_REASON_NOT_LEADER:        codes.Unavailable,

@@ -46,11 +46,10 @@ import (
 //  3. If that node can reach no replica, it reads the index from the archive, which is the cluster's
 //     saved state in a bucket (archive.go). Clients thus need no credentials for that bucket.
 //
-// Suppose that a refresh commits edition 8 while node C is cut off, and that the catalog's shard
-// then loses its quorum. A client that can reach only C reads edition 7, which is outdated but is a
-// complete version of the dataset. Once C reaches any peer, it pulls edition 8, and the client gets
-// that with its next request. Refreshes, tags and first listings change the catalog, so they need
-// the quorum to return.
+// Suppose that a new tag commits edition 8 while node C is cut off, and that the catalog's shard
+// then loses its quorum. A client that can reach only C reads edition 7, and can open every revision
+// but not that tag. Once C reaches any peer, it pulls edition 8, and the client gets that with its next
+// request. New tags and revisions change the catalog, so they need the quorum to return.
 //
 // These rules make a mirror safe to read:
 //
@@ -61,11 +60,11 @@ import (
 //   - A saved mirror is used only in the cluster that wrote it, because the editions of different
 //     clusters cannot be compared.
 //
-// The price is that a read that falls back to a mirror can miss a recent refresh. A program that
+// The price is that a read that falls back to a mirror can miss a recent tag. A program that
 // cannot accept this asks for linearizable consistency.
 //
 // The rejected alternative is to store the heads in the meta group, whose state all nodes mirror
-// anyway. That would put every refresh and lease of every namespace on a single Raft log.
+// anyway. That would put every listing and lease of every namespace on a single Raft log.
 
 const (
 	mirrorFile = "catalogs.json"
@@ -147,9 +146,7 @@ func (c Catalog) forReaders() *kvdv1.Catalog {
 	part := proto.CloneOf(&kvdv1.Catalog{
 		Head:      c.Head,
 		Revisions: c.Revisions,
-		Parts:     c.Parts,
 		Tags:      c.Tags,
-		Listings:  c.Listings,
 	})
 	for _, r := range part.Revisions {
 		r.LeasedUntilUnixMs = 0

@@ -3,7 +3,6 @@ package catalog
 import (
 	"context"
 	"slices"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -18,20 +17,16 @@ import (
 const restoredInvalidations = 1 << 20
 
 // Portable returns a clone of the catalog for another cluster to restore. It omits what has a
-// meaning only in this cluster, such as jobs and Raft log indexes.
+// meaning only in this cluster, such as jobs.
 func (c Catalog) Portable() *kvdv1.Catalog {
 	portable := proto.CloneOf(c.Catalog)
 	portable.Jobs = nil
 	portable.Restored = 0
 	portable.IncomingIndexes = nil
-	portable.WatermarkClusterId = ""
-	for _, l := range portable.Listings {
-		l.Watermark = 0
-	}
 	return portable
 }
 
-// Restore gives a namespace the current revisions and tags of a catalog that another cluster has
+// Restore gives a namespace the revisions and tags of a catalog that another cluster has
 // saved, which may be nil. It keeps the existing revisions, which readers may be using, and adds
 // the saved ones. It calls putIndex to store each listing index that is missing.
 //
@@ -39,15 +34,15 @@ func (c Catalog) Portable() *kvdv1.Catalog {
 // completed.
 func (s *Store) Restore(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, saved *kvdv1.Catalog, order uint64,
-	isWritten func(prefix string) bool, putIndex func(id uint64) error,
+	putIndex func(id uint64) error,
 ) error {
 	from := New()
 	if saved != nil {
 		proto.Merge(from.Catalog, saved)
 	}
 	var indexes []uint64
-	for _, p := range from.Parts {
-		indexes = append(indexes, p.Index)
+	for _, r := range from.Revisions {
+		indexes = append(indexes, r.Index)
 	}
 	slices.Sort(indexes)
 	indexes = slices.Compact(indexes)
@@ -73,7 +68,7 @@ func (s *Store) Restore(
 		if c.Restored < order {
 			c.Restored = order
 			c.IncomingIndexes = nil
-			c.restore(from, isWritten, time.Now())
+			c.restore(from)
 		}
 		return nil
 	})
@@ -81,35 +76,12 @@ func (s *Store) Restore(
 }
 
 // restore merges a saved catalog into c.
-//
-// A prefix that was written to is left unlisted. Its saved listings lack the objects that were
-// uploaded later, and the replicated records of those writes were lost with the old cluster. A
-// training job that trusted the listings would resume from an old checkpoint.
-func (c Catalog) restore(saved Catalog, isWritten func(prefix string) bool, now time.Time) {
+func (c Catalog) restore(saved Catalog) {
 	c.Sequence = max(c.Sequence, saved.Sequence)
-	c.PeriodicRefreshUnixMs = saved.PeriodicRefreshUnixMs
 	c.Head.Invalidations = max(c.Head.Invalidations, saved.Head.Invalidations) + restoredInvalidations
-	c.retire(nil, now)
-	for _, r := range saved.Revisions {
-		added := proto.CloneOf(r)
-		added.Parts = nil
-		for _, p := range saved.PartsOf(r) {
-			added.Parts = append(added.Parts, c.partNumber(proto.CloneOf(p)))
-		}
-		c.put(added, now)
-		added.LeasedUntilUnixMs = max(added.LeasedUntilUnixMs, r.LeasedUntilUnixMs)
-	}
 	clone := proto.CloneOf(saved.Catalog)
-	c.Tags = clone.Tags
-	c.Listings = clone.Listings
-	c.Head.Parts = clone.Head.Parts
-	for _, root := range Roots(saved.Listings) {
-		if isWritten(string(root.Prefix)) {
-			update := c.Without(root.Prefix)
-			c.Listings = update.Listings
-			c.Head.Parts = update.Parts
-			c.retire(root.Prefix, now)
-		}
+	for _, r := range clone.Revisions {
+		c.put(r)
 	}
-	c.updateRoots()
+	c.Tags = clone.Tags
 }

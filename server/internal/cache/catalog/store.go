@@ -20,7 +20,8 @@ const (
 	// maxConflictDelay is the longest pause after a catalog update has lost a compare-and-swap to a
 	// concurrent update.
 	maxConflictDelay = 5 * time.Millisecond
-	// maxCatalogBytes keeps a catalog well within the size of a Raft log entry and a gRPC message.
+	// maxCatalogBytes limits what Collect cannot remove. Together with maxUntaggedBytes, it keeps a
+	// catalog well within the size of a Raft log entry and a gRPC message.
 	maxCatalogBytes = 1 << 20
 )
 
@@ -36,11 +37,10 @@ type Records interface {
 // Store reads and writes catalogs and listing indexes, whichever nodes hold them. It performs no
 // authorization, and returns status errors. All fields are required. It is safe for concurrent use.
 type Store struct {
-	ClusterID string
-	Local     Records
-	Router    *router.Router
-	Chunks    *chunks.Reader
-	Archive   Archive
+	Local   Records
+	Router  *router.Router
+	Chunks  *chunks.Reader
+	Archive Archive
 	// UploadTTL is how long a partial write of a listing index to the cluster is kept without being
 	// renewed.
 	UploadTTL time.Duration
@@ -78,7 +78,6 @@ func (s *Store) read(
 	if err != nil {
 		return Catalog{}, nil, err
 	}
-	c.dropForeignWatermarks(s.ClusterID)
 	return c, stored, nil
 }
 
@@ -129,7 +128,7 @@ func (s *Store) SyncMirror(ctx context.Context, namespaces []uint32) error {
 
 // New returns the catalog of a new namespace.
 func New() Catalog {
-	return Catalog{&kvdv1.Catalog{Head: &kvdv1.Head{}, Parts: map[uint64]*kvdv1.IndexPart{}}}
+	return Catalog{&kvdv1.Catalog{Head: &kvdv1.Head{}}}
 }
 
 // Update applies change to a namespace's catalog atomically, and returns the result. It writes
@@ -149,7 +148,6 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 		if err := change(c); err != nil {
 			return Catalog{}, err
 		}
-		c.recordWatermarkCluster(s.ClusterID)
 		newEdition := !proto.Equal(before, c.forReaders())
 		if newEdition {
 			c.Head.Edition++
@@ -179,36 +177,17 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 	}
 }
 
-// CheckSize returns an error if the catalog has grown too large. Call it only in updates that add a
-// revision or a tag. Other updates, such as deleting a tag, must succeed even then, or a user
-// could not shrink the catalog.
+// CheckSize returns an error if the head, the tags and their revisions have grown too large. Call it
+// only in updates that add to those. Other updates, such as deleting a tag, must succeed even then, or
+// a user could not shrink the catalog.
 func (c Catalog) CheckSize() error {
-	if proto.Size(c.Catalog) > maxCatalogBytes {
+	permanent := &kvdv1.Catalog{Head: c.Head, Tags: c.Tags, Revisions: c.Tagged().Revisions}
+	if proto.Size(permanent) > maxCatalogBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
-			"too many revisions in this bucket are tagged or in use; delete tags with kvctl tag --delete, "+
+			"too many revisions in this bucket are tagged; delete tags with kvctl tag --delete, "+
 				"or give the dataset room of its own with kvctl namespace create")
 	}
 	return nil
-}
-
-// Watermarks returns the Raft log indexes up to which a namespace's writes have been uploaded to its
-// origin, or nil if the namespace is not writable.
-func (s *Store) Watermarks(ctx context.Context, ns *kvdv1.NamespaceInfo) (layout.Watermarks, error) {
-	if !ns.HasQueue() {
-		return nil, nil
-	}
-	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: layout.WatermarkKey(ns.GetId())})
-	return stored.GetValue(), err
-}
-
-// Deleted reports whether the cluster records that a client has deleted a key of a writable
-// namespace. The answer may be outdated.
-func (s *Store) Deleted(ctx context.Context, namespace uint32, name string) (bool, error) {
-	key := layout.WriteBackKey(namespace, []byte(name))
-	stored, err := s.get(ctx, &kvdv1.GetRequest{
-		NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
-	})
-	return bytes.Equal(stored.GetManifest(), layout.Tombstone().Encode()), err
 }
 
 func (s *Store) get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {

@@ -73,7 +73,7 @@ func (c Catalog) DeleteTag(tag *kvdv1.Tag) {
 func (c Catalog) Tagged() Catalog {
 	tagged := c.taggedIDs()
 	revisions := slices.DeleteFunc(slices.Clone(c.Revisions), func(r *kvdv1.Revision) bool { return !tagged[r.Id] })
-	return Catalog{&kvdv1.Catalog{Revisions: revisions, Parts: c.Parts}}
+	return Catalog{&kvdv1.Catalog{Revisions: revisions}}
 }
 
 func (c Catalog) taggedIDs() map[string]bool {

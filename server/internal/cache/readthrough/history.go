@@ -58,7 +58,7 @@ import (
 // a warning in the node's log and the metric kvd_origin_noncurrent_reads_total show it.
 //
 // The rejected alternative is to record version IDs in the index. That would save steps 2 to 4, but
-// every refresh would need a slower kind of listing and another permission, and a revision's ID
+// every revision would need a slower kind of listing and another permission, and a revision's ID
 // would depend on the bucket's history instead of only on its contents.
 
 const (
@@ -122,7 +122,7 @@ func (st *store) requireTagged(ctx context.Context, revision string, obj origin.
 		return err
 	case !tagged:
 		return fmt.Errorf("%w; the origin no longer has the listed version; "+
-			"run kvctl refresh on your URL and read the new revision, "+
+			"open the dataset again without a revision, "+
 			"or, if the origin keeps old versions, give revision %.64s a tag", changed, revision)
 	case !entry.SameObject(index.Entry{Key: obj.Key, Size: obj.Size, Version: obj.Version}):
 		return fmt.Errorf("%w; revision %s does not list that version; read the one that it lists", changed, revision)
@@ -139,7 +139,7 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 		if !errors.Is(err, index.ErrDamaged) {
 			return entry, true, err
 		}
-		// A refresh may have replaced the damaged index.
+		// A later listing may have replaced the damaged index.
 	}
 	mirrored := func(ctx context.Context, namespace uint32) (catalog.Catalog, error) {
 		return st.catalogs.Search(ctx, namespace, func(catalog.Catalog) bool { return true })
@@ -177,11 +177,7 @@ func (st *store) openTagged(
 		if r == nil {
 			continue
 		}
-		if r.RetiredUnixMs == 0 {
-			st.log.Warn("the origin has changed, and readers of the current revision get the old versions "+
-				"because it has a tag; run kvctl refresh to see the change", "namespace", st.counts.name, "revision", revision)
-		}
-		return taggedView{base: ns.GetOrigin(), entries: reader.View(r.Prefix, c.PartsOf(r))}, true, nil
+		return taggedView{base: ns.GetOrigin(), entries: reader.View(r)}, true, nil
 	}
 	return taggedView{}, false, nil
 }

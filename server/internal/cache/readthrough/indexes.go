@@ -41,10 +41,10 @@ const (
 	indexWriteWait = 10 * time.Millisecond
 )
 
-// indexObject returns the object as which nodes cache the index of a part.
-func indexObject(namespace uint32, p *kvdv1.IndexPart) origin.Object {
-	key := layout.IndexKey(namespace, p.GetIndex())
-	return origin.Object{Key: string(key), Size: p.GetIndexBytes(), Version: layout.IndexVersion}
+// indexObject returns the object as which nodes cache the index of a revision.
+func indexObject(namespace uint32, r *kvdv1.Revision) origin.Object {
+	key := layout.IndexKey(namespace, r.GetIndex())
+	return origin.Object{Key: string(key), Size: r.GetIndexBytes(), Version: layout.IndexVersion}
 }
 
 // indexID returns the ID of the namespace's index that an object stands for, or zero if there is none.
@@ -114,9 +114,9 @@ func (st *store) storeIndexChunk(ctx context.Context, c *chunk, data []byte) {
 	_ = st.disk.Store(ctx, st.diskKey(c), data, diskcache.EvictOwn)
 }
 
-// DropIndex removes the index of a part from the caches of all nodes.
-func (s *Service) DropIndex(ctx context.Context, namespace uint32, p *kvdv1.IndexPart) {
-	for batch := range batchesOf(indexObject(namespace, p)) {
+// DropIndex removes the index of a revision from the caches of all nodes.
+func (s *Service) DropIndex(ctx context.Context, namespace uint32, r *kvdv1.Revision) {
+	for batch := range batchesOf(indexObject(namespace, r)) {
 		s.DropEverywhere(ctx, namespace, batch)
 	}
 }
@@ -128,8 +128,8 @@ type cachedIndex struct {
 	object origin.Object
 }
 
-func (st *store) openIndex(p *kvdv1.IndexPart) index.File {
-	return cachedIndex{store: st, object: indexObject(st.namespace, p)}
+func (st *store) openIndex(r *kvdv1.Revision) index.File {
+	return cachedIndex{store: st, object: indexObject(st.namespace, r)}
 }
 
 func (f cachedIndex) Size(context.Context) (int64, error) { return f.object.Size, nil }

@@ -104,10 +104,10 @@ func (d *dispatcher) newQueue(node uint64) *nodeQueue {
 	return &nodeQueue{window: window, inFlight: semaphore.NewWeighted(window)}
 }
 
-// chunksOf yields every chunk of every object in a view of a listing, in key order.
-func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
+// chunksOf yields every chunk of every object, in order.
+func chunksOf(ctx context.Context, entries iter.Seq2[index.Entry, error]) iter.Seq2[*chunk, error] {
 	return func(yield func(*chunk, error) bool) {
-		for e, err := range view.All(ctx) {
+		for e, err := range entries {
 			if err == nil {
 				err = ctx.Err()
 			}
@@ -185,7 +185,7 @@ func (d *dispatcher) sendToOwners(
 	}
 	nodes := d.reader.Nodes()
 	queues := map[uint64]*nodeQueue{}
-	for c, err := range chunksOf(ctx, view) {
+	for c, err := range chunksOf(ctx, view.All(ctx)) {
 		if err != nil {
 			group.Go(func() error { return err })
 			break
@@ -207,13 +207,13 @@ func (d *dispatcher) sendToOwners(
 }
 
 // dropEverywhere removes the cached chunks of the listed objects from all nodes.
-func (d *dispatcher) dropEverywhere(ctx context.Context, view index.View) error {
+func (d *dispatcher) dropEverywhere(ctx context.Context, entries iter.Seq2[index.Entry, error]) error {
 	var b batch
 	flush := func() {
 		d.cache.DropEverywhere(ctx, d.namespace, requests(b.chunks))
 		b = batch{}
 	}
-	for c, err := range chunksOf(ctx, view) {
+	for c, err := range chunksOf(ctx, entries) {
 		if err != nil {
 			return err
 		}
@@ -222,6 +222,8 @@ func (d *dispatcher) dropEverywhere(ctx context.Context, view index.View) error 
 		}
 		b.add(c)
 	}
-	flush()
+	if len(b.chunks) > 0 {
+		flush()
+	}
 	return ctx.Err()
 }

@@ -5,15 +5,12 @@ import (
 	"io"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/storage/index"
 )
 
 // find runs a job of KIND_FIND, which adds the revision of a prefix that has a given ID. It copies the
-// revision from a namespace that has it, or else lists the origin and compares the IDs. The revision does
-// not become current, so any reader may ask for it.
+// revision from a namespace that has it, or else lists the origin and compares the IDs.
 func (s *Service) find(ctx context.Context, r *run) error {
 	id := boundRevision(r.job)
 	scratch, err := index.CreateScratch(s.cfg.ScratchDir)
@@ -34,21 +31,16 @@ func (s *Service) find(ctx context.Context, r *run) error {
 	if err != nil {
 		return err
 	}
-	p, err := newPublication(ctx, s.cfg.Catalogs, r, built)
+	l, err := openListing(ctx, r, built)
 	if err != nil {
 		return err
 	}
-	if p.listed.ID != id {
+	if l.ID != id {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION,
 			"%s has changed since revision %s, which this cache does not have; "+
 				"give the revision as a file, which kvctl revisions --save writes where it is still known", r.url(), id)
 	}
-	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
-		if err := p.add(ctx, c, clock.Latest(s.cfg.Clock)); err != nil {
-			return err
-		}
-		return s.makeRoom(c)
-	})
+	return s.publish(ctx, r, l)
 }
 
 // search looks for a revision in all namespaces that contain its URL. The result has no entry outside
@@ -65,7 +57,7 @@ func (s *Service) search(ctx context.Context, id, url string) (_ index.Revision,
 			return index.Revision{}, false, err
 		}
 		if r != nil {
-			source, err := reader.Read(ctx, c.prefixOf(url), c.PartsOf(r))
+			source, err := reader.Read(ctx, r, c.prefixOf(url))
 			return source, true, err
 		}
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // FindOverlaps implements kvdv1.RevisionsServer. It returns the other namespaces that
-// cache objects under the requested prefix of a namespace's origin, so that a client can refresh
+// cache objects under the requested prefix of a namespace's origin, so that a client can evict
 // them too.
 //
 // The result omits the namespaces that the caller may not access, which belong to other tenants.

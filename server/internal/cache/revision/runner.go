@@ -17,7 +17,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/storage/index"
-	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -78,19 +77,7 @@ func (s *Service) finished(attempt uint64) <-chan struct{} {
 
 // start records a job and runs it on this node, unless an existing job serves the request.
 func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job) (*kvdv1.Job, error) {
-	store, err := s.cfg.Cache.Origin(ns)
-	if err != nil {
-		return nil, err
-	}
-	lists := want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_REFRESH
-	if lists && store.HasSnapshots(ctx) {
-		want = proto.CloneOf(want)
-		// An origin with snapshots, such as a repository with commits, is listed as a whole, so
-		// that a revision never mixes two snapshots.
-		want.Prefix = nil
-	}
-	watermarks, err := s.cfg.Catalogs.Watermarks(ctx, ns)
-	if err != nil {
+	if _, err := s.cfg.Cache.Origin(ns); err != nil {
 		return nil, err
 	}
 	requester := origin.RequesterOf(ctx)
@@ -98,7 +85,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 	var j *kvdv1.Job
 	// The update ignores the client's cancellation. A canceled update might still record the job in
 	// the catalog, and then no node would run the job until its missing heartbeats were noticed.
-	_, err = s.cfg.Catalogs.Update(context.WithoutCancel(ctx), ns.GetId(), func(c catalog.Catalog) error {
+	_, err := s.cfg.Catalogs.Update(context.WithoutCancel(ctx), ns.GetId(), func(c catalog.Catalog) error {
 		j = s.existing(c, want, requester)
 		if j != nil {
 			// A job that has lost its requester in a restart of the node resumes here.
@@ -111,7 +98,7 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
 				"too many jobs are running to start one for %s%s; see kvctl jobs URL", ns.GetOrigin(), want.Prefix)
 		}
-		j = s.add(c, want, attempt, watermarks)
+		j = s.add(c, want, attempt)
 		return nil
 	})
 	if err != nil {
@@ -133,35 +120,19 @@ func hasRoomFor(c catalog.Catalog, want *kvdv1.Job) bool {
 }
 
 // existing returns a job whose result can answer the request for want, or nil if a new job is
-// needed. For a retried request, it returns the job with the same ID. For a request to list a
-// prefix that is already listed, it makes up a finished job. Otherwise it looks for an equivalent
-// running job, except for a refresh or an eviction: a job that began before such a request could
-// miss recent changes.
+// needed. For a retried request, it returns the job with the same ID. Otherwise it looks for an
+// equivalent running job, except for a listing or an eviction: a job that began before such a request
+// could miss recent changes.
 func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job, requester *origin.Requester) *kvdv1.Job {
 	if j := c.Job(want.Id); j != nil {
 		return j
 	}
-	if want.Kind == kvdv1.Job_KIND_REFRESH || want.Kind == kvdv1.Job_KIND_EVICT {
+	if want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_EVICT {
 		return nil
 	}
-	current := c.Current(want.Prefix).GetId()
-	if want.Kind == kvdv1.Job_KIND_LIST && current != "" {
-		now := s.cfg.Clock.Now().UnixMilli()
-		return &kvdv1.Job{
-			Id:             want.Id,
-			Kind:           want.Kind,
-			Prefix:         want.Prefix,
-			StartedUnixMs:  now,
-			FinishedUnixMs: now,
-			Progress:       &kvdv1.JobProgress{Revision: current},
-		}
-	}
 	for _, j := range c.Running() {
-		sameRevision := boundRevision(j) == boundRevision(want) ||
-			(boundRevision(want) == "" && boundRevision(j) == current)
-		same := j.Kind == want.Kind && j.BytesPerSecond == want.BytesPerSecond && sameRevision
-		lists := j.Kind == kvdv1.Job_KIND_REFRESH && want.Kind == kvdv1.Job_KIND_LIST
-		if (same || lists) && bytes.Equal(j.Prefix, want.Prefix) && s.requesterOf(j) == requester {
+		same := j.Kind == want.Kind && j.BytesPerSecond == want.BytesPerSecond && boundRevision(j) == boundRevision(want)
+		if same && bytes.Equal(j.Prefix, want.Prefix) && s.requesterOf(j) == requester {
 			return j
 		}
 	}
@@ -179,17 +150,15 @@ func (s *Service) requesterOf(j *kvdv1.Job) *origin.Requester {
 }
 
 // add appends a new job to c, assigned to this node under the given attempt ID, and returns it.
-func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt uint64, watermarks layout.Watermarks) *kvdv1.Job {
+func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt uint64) *kvdv1.Job {
 	j := &kvdv1.Job{
 		Id:             want.Id,
 		Kind:           want.Kind,
 		Prefix:         want.Prefix,
-		Force:          want.Force,
 		BytesPerSecond: want.BytesPerSecond,
 		Order:          c.Next(),
 		Node:           s.cfg.NodeID,
 		Attempt:        attempt,
-		Watermark:      watermarks.Under(want.Prefix),
 		StartedUnixMs:  s.cfg.Clock.Now().UnixMilli(),
 	}
 	if revision := boundRevision(want); revision != "" {
@@ -221,7 +190,7 @@ func (s *Service) end(c catalog.Catalog, j *kvdv1.Job, err error) {
 func indexError(err error) error {
 	if errors.Is(err, index.ErrDamaged) {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX,
-			"%v; run kvctl refresh on the outermost listed prefix, which kvctl revisions shows", err)
+			"%v; to list its URL again, run kvctl warm --status on it", err)
 	}
 	return err
 }
@@ -277,6 +246,16 @@ func (r *run) currentJob(c catalog.Catalog) (*kvdv1.Job, error) {
 	return j, nil
 }
 
+// spawn calls f on a goroutine that Run waits for. It returns false instead if the Service has stopped.
+func (s *Service) spawn(f func()) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.mu.stopped {
+		s.running.Go(f)
+	}
+	return !s.mu.stopped
+}
+
 // launch runs a job that the catalog assigns to this node. If the node stops first, the job stays
 // in the catalog for another node to take over.
 func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job, requester *origin.Requester) {
@@ -328,7 +307,7 @@ func (s *Service) execute(ctx context.Context, r *run) {
 
 func (s *Service) perform(ctx context.Context, r *run) error {
 	switch r.job.Kind {
-	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_REFRESH:
+	case kvdv1.Job_KIND_LIST:
 		return s.list(ctx, r)
 	case kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
 		return s.warm(ctx, r)
@@ -409,9 +388,6 @@ func (s *Service) finish(ctx context.Context, r *run, outcome error, effect func
 		}
 		j.Progress = r.snapshot()
 		s.end(c, j, outcome)
-		if outcome != nil && j.Kind == kvdv1.Job_KIND_REFRESH {
-			c.RecordFailedRefresh(j)
-		}
 		return nil
 	})
 	return err

@@ -3,7 +3,6 @@ package revision
 import (
 	"context"
 	"log/slog"
-	"slices"
 	"sync"
 	"time"
 
@@ -45,7 +44,7 @@ type Cache interface {
 		ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
 	) error
 	DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk)
-	DropIndex(ctx context.Context, namespace uint32, p *kvdv1.IndexPart)
+	DropIndex(ctx context.Context, namespace uint32, r *kvdv1.Revision)
 }
 
 // State backs up the namespaces' catalogs of revisions and tags to a bucket, if one is configured,
@@ -74,9 +73,6 @@ type Config struct {
 	JobRequests int
 	// Capacity returns what a node has published about its size, or nil.
 	Capacity func(node uint64) *kvdv1.NodeCapacity
-	// FollowsOrigins means that reads see what the origin has now instead of a stored listing of
-	// it.
-	FollowsOrigins bool
 	// Requesters is nil unless the node reads origins with the credentials of its clients.
 	Requesters *origin.Requesters
 
@@ -98,7 +94,6 @@ type Service struct {
 	cfg Config
 
 	warmBytes *prometheus.GaugeVec
-	ages      *prometheus.GaugeVec
 
 	mu struct {
 		sync.Mutex
@@ -108,6 +103,7 @@ type Service struct {
 	}
 	running sync.WaitGroup
 
+	shared      sharedListings
 	mirrorReads mirrorReads
 }
 
@@ -120,12 +116,10 @@ func New(cfg Config) *Service {
 		warmBytes: metrics.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_cache_warm_bytes", Help: "Progress of the latest warm-up, by state: done or total. One node reports it.",
 		}, []string{"namespace", "state"}),
-		ages: metrics.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_cache_listing_age_seconds", Help: "Age of the namespace's oldest listing. One node reports it.",
-		}, []string{"namespace"}),
 	}
 	s.mu.runs = map[uint64]*run{}
 	s.mu.listings = map[listingQueue]*semaphore.Weighted{}
+	s.shared = sharedListings{ctx: cfg.Life.Context(), spawn: s.spawn, running: map[listingKey]*flight{}}
 	return s
 }
 
@@ -162,15 +156,6 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 	if err := checkJob(want); err != nil {
 		return err
 	}
-	if want.GetKind() == kvdv1.Job_KIND_REFRESH {
-		// The cluster backs up its catalogs to the bucket named by --state, but only while it holds
-		// a lease there that makes it the only cluster allowed to write. Without that lease, a
-		// refresh is refused, because its new revision could not be backed up, and would be lost if
-		// the cluster later reloaded the backup.
-		if err := s.cfg.State.CheckChange(); err != nil {
-			return err
-		}
-	}
 	var mu sync.Mutex
 	var latest *kvdv1.Job
 	heartbeat := func() *kvdv1.RunJobResponse {
@@ -178,27 +163,23 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		defer mu.Unlock()
 		return &kvdv1.RunJobResponse{Job: latest}
 	}
+	report := func(j *kvdv1.Job) {
+		mu.Lock()
+		defer mu.Unlock()
+		latest = j
+	}
 	var finished *kvdv1.Job
-	var saveErr error
 	readthrough.WithHeartbeats(stream, heartbeat, func() {
-		finished, err = s.await(ctx, ns, want, func(j *kvdv1.Job) {
-			mu.Lock()
-			defer mu.Unlock()
-			latest = j
-		})
-		// A refresh returns only once its revision has been backed up to the bucket. Otherwise a
-		// request to tag the revision, which waits for that backup for only tagTimeout, could time
-		// out while a large listing index is saved. A failed backup is only a warning, so that it
-		// does not stop a training job that begins with a refresh. Other kinds of jobs do not wait,
-		// because reads must not be delayed by the backup.
-		if finished.GetKind() == kvdv1.Job_KIND_REFRESH && finished.GetError() == nil {
-			saveErr = s.cfg.State.AwaitSaved(ctx, ns.GetId())
+		if want.GetKind() == kvdv1.Job_KIND_LIST {
+			finished, err = s.awaitListing(ctx, ns, req, report)
+		} else {
+			finished, err = s.await(ctx, ns, want, report)
 		}
 	})
 	if err != nil {
 		return err
 	}
-	return stream.Send(&kvdv1.RunJobResponse{Done: true, Job: finished, NotSaved: rpcerr.Item(saveErr).GetMessage()})
+	return stream.Send(&kvdv1.RunJobResponse{Done: true, Job: finished})
 }
 
 // rightFor returns the permission that starting a job requires.
@@ -211,8 +192,8 @@ func rightFor(j *kvdv1.Job) meta.Right {
 }
 
 func checkJob(j *kvdv1.Job) error {
-	if j.GetKind() < kvdv1.Job_KIND_LIST || j.GetKind() > kvdv1.Job_KIND_FIND || j.GetId() == 0 ||
-		j.GetBytesPerSecond() < 0 {
+	_, known := kvdv1.Job_Kind_name[int32(j.GetKind())]
+	if !known || j.GetKind() == kvdv1.Job_KIND_UNSPECIFIED || j.GetId() == 0 || j.GetBytesPerSecond() < 0 {
 		return rpcerr.Invalid("the job has an unknown kind, no ID or a negative rate")
 	}
 	if revision := boundRevision(j); revision != "" && !index.IsRevisionID(revision) {
@@ -231,16 +212,21 @@ func checkPrefix(prefix []byte) error {
 // CancelJob implements kvdv1.RevisionsServer. It only ends the job in the catalog. The node that
 // runs the job notices at its next heartbeat.
 func (s *Service) CancelJob(ctx context.Context, req *kvdv1.CancelJobRequest) (*kvdv1.CancelJobResponse, error) {
-	return &kvdv1.CancelJobResponse{}, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) error {
-		j := c.Job(req.GetId())
+	return &kvdv1.CancelJobResponse{}, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), s.cancel(req.GetId()))
+}
+
+// cancel returns the change of a catalog that cancels a job.
+func (s *Service) cancel(id uint64) func(catalog.Catalog) error {
+	return func(c catalog.Catalog) error {
+		j := c.Job(id)
 		if j == nil {
-			return rpcerr.Invalid("job %016x does not exist; see kvctl jobs URL", req.GetId())
+			return rpcerr.Invalid("job %016x does not exist; see kvctl jobs URL", id)
 		}
 		if j.FinishedUnixMs == 0 {
 			s.end(c, j, rpcerr.New(kvdv1.ErrorDetail_REASON_JOB_CANCELED, "job %016x was canceled", j.Id))
 		}
 		return nil
-	})
+	}
 }
 
 // Lease implements kvdv1.RevisionsServer.
@@ -250,8 +236,8 @@ func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.Le
 	})
 }
 
-// FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revisions,
-// and adds the status of its listings. Only the leader of the catalog's shard reports them, because
+// FillUsage sets the keys and bytes in a cache namespace's usage to those of its latest revisions.
+// Only the leader of the catalog's shard reports them, because
 // the usage of all nodes is summed.
 func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 	u.Keys = 0
@@ -262,19 +248,10 @@ func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 	ctx, cancel := context.WithTimeout(s.cfg.Life.Context(), time.Second)
 	defer cancel()
 	c, err := s.cfg.Catalogs.Peek(ctx, ns.GetId())
-	if err != nil || len(c.Listings) == 0 {
+	if err != nil {
 		return
 	}
-	objects, size := c.Usage(nil)
+	objects, size := c.Usage()
 	u.Keys = uint64(objects)
 	u.StoredBytes = uint64(size)
-	u.Listings = &kvdv1.ListingStatus{
-		Namespace:      ns.GetName(),
-		AgeMs:          c.Age(s.cfg.Clock.Now()).Milliseconds(),
-		RefreshEveryMs: int64(ns.GetRefreshEveryMs()),
-	}
-	if i := slices.IndexFunc(c.Listings, func(l *kvdv1.Listing) bool { return l.RefreshError != "" }); i >= 0 {
-		u.Listings.FailedPrefix = c.Listings[i].Prefix
-		u.Listings.RefreshError = c.Listings[i].RefreshError
-	}
 }

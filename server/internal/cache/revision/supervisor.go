@@ -1,7 +1,6 @@
 package revision
 
 import (
-	"bytes"
 	"context"
 	"slices"
 	"time"
@@ -10,17 +9,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
-	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 const (
-	// probeTimeout limits the request that checks whether an origin answers. Namespaces are
-	// supervised one after another, so an origin that hangs delays all the others for this long.
-	probeTimeout      = 3 * time.Second
 	superviseInterval = time.Second
 	// takeoverAfter is how long a job may go without a heartbeat before the leader of the catalog's
 	// shard takes it over. Taking over from a node that is merely slow only wastes work.
@@ -72,7 +65,6 @@ func (s *Service) superviseAll(
 	seen := heartbeatTimes{}
 	for _, ns := range namespaces {
 		if !s.cfg.Catalogs.Leads(ns.GetId()) {
-			s.ages.DeleteLabelValues(ns.GetName())
 			s.warmBytes.DeletePartialMatch(prometheus.Labels{"namespace": ns.GetName()})
 			continue
 		}
@@ -95,26 +87,12 @@ func (s *Service) superviseAll(
 	return seen
 }
 
-// supervise takes over a namespace's jobs whose heartbeats have stopped, starts its first listing
-// or periodic refresh if that is due, and removes its expired revisions. peeked is a possibly
-// outdated copy of the namespace's catalog, which supervise modifies.
+// supervise takes over a namespace's jobs whose heartbeats have stopped, and removes its expired
+// revisions. peeked is a possibly outdated copy of the namespace's catalog, which supervise modifies.
 func (s *Service) supervise(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen heartbeatTimes,
 ) error {
 	attempts := map[uint64]bool{}
-	newAttempt := func() uint64 {
-		attempt := newID()
-		attempts[attempt] = true
-		return attempt
-	}
-	var watermarks layout.Watermarks
-	var requester *origin.Requester
-	if s.cfg.Requesters != nil {
-		requester = s.cfg.Requesters.Using(ns.GetOrigin())
-	}
-	hasCredentials := s.cfg.Requesters == nil || requester != nil
-	due := hasCredentials && s.isRefreshDue(ns, peeked)
-	originAnswers := due && s.probe(origin.WithRequester(ctx, requester), ns)
 	maintain := func(c catalog.Catalog) error {
 		for _, j := range c.Running() {
 			switch first, ok := seen[heartbeatOf(j)]; {
@@ -123,23 +101,8 @@ func (s *Service) supervise(
 				c.Jobs = slices.DeleteFunc(c.Jobs, func(other *kvdv1.Job) bool { return other == j })
 			default:
 				j.Node = s.cfg.NodeID
-				j.Attempt = newAttempt()
-			}
-		}
-		if hasCredentials && isFirstListingDue(ns, c) {
-			s.add(c, &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST}, newAttempt(), watermarks)
-		}
-		if due && s.isRefreshDue(ns, c) {
-			for _, want := range s.beginPeriodicRefresh(c) {
-				s.add(c, want, newAttempt(), watermarks)
-			}
-			// The refresh jobs cover only the prefixes that have a listing in the catalog. For all
-			// other objects, Invalidate makes the nodes forget the cached sizes and versions and
-			// ask the origin again. Invalidate is skipped while the origin is down, because the
-			// nodes would get no answer, and could then not serve even the objects that they have
-			// cached.
-			if originAnswers {
-				c.Invalidate()
+				j.Attempt = newID()
+				attempts[j.Attempt] = true
 			}
 		}
 		c.Collect(s.cfg.Clock.Now())
@@ -152,71 +115,19 @@ func (s *Service) supervise(
 	if err := maintain(peeked); err != nil || proto.Equal(before, peeked.Catalog) {
 		return err
 	}
-	watermarks, err := s.cfg.Catalogs.Watermarks(ctx, ns)
-	if err != nil {
-		return err
-	}
 	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), maintain)
 	if err != nil {
 		return err
 	}
 	for _, j := range c.Running() {
 		if attempts[j.Attempt] {
-			s.launch(ns, j, requester)
+			s.launch(ns, j, nil)
 		}
 	}
 	return nil
 }
 
-// isFirstListingDue reports whether a namespace is new and has an origin that cannot change, such as a
-// commit. Such an origin is listed although nobody has asked, because without a listing, readers would
-// need the origin to look up even the objects that are cached.
-func isFirstListingDue(ns *kvdv1.NamespaceInfo, c catalog.Catalog) bool {
-	return len(c.Jobs) == 0 && len(c.Listings) == 0 && objecturl.IsImmutable(ns.GetOrigin())
-}
-
-func (s *Service) isRefreshDue(ns *kvdv1.NamespaceInfo, c catalog.Catalog) bool {
-	period := time.Duration(ns.GetRefreshEveryMs()) * time.Millisecond
-	return period != 0 && s.cfg.Clock.Now().Sub(time.UnixMilli(c.PeriodicRefreshUnixMs)).Abs() >= period
-}
-
-// probe reports whether a namespace's origin answers a request.
-func (s *Service) probe(ctx context.Context, ns *kvdv1.NamespaceInfo) bool {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-	store, err := s.cfg.Cache.Origin(ns)
-	if err != nil {
-		return false
-	}
-	for _, err := range store.Scan(ctx, "", true) {
-		if err != nil {
-			s.cfg.Logger.Warn("the origin does not answer; unlisted keys keep their versions until the next refresh",
-				"namespace", ns.GetName(), "err", err)
-		}
-		return err == nil
-	}
-	return true
-}
-
-// beginPeriodicRefresh records the start of a periodic refresh, and returns the jobs that it needs.
-// A prefix whose previous refresh is still running is left to finish.
-func (s *Service) beginPeriodicRefresh(c catalog.Catalog) []*kvdv1.Job {
-	c.PeriodicRefreshUnixMs = s.cfg.Clock.Now().UnixMilli()
-	var jobs []*kvdv1.Job
-	for _, root := range catalog.Roots(c.Listings) {
-		running := slices.ContainsFunc(c.Running(), func(j *kvdv1.Job) bool {
-			return j.Kind == kvdv1.Job_KIND_REFRESH && bytes.Equal(j.Prefix, root.Prefix)
-		})
-		if !running {
-			jobs = append(jobs, &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_REFRESH, Prefix: root.Prefix})
-		}
-	}
-	return jobs
-}
-
 func (s *Service) setMetrics(ns *kvdv1.NamespaceInfo, c catalog.Catalog) {
-	s.ages.WithLabelValues(ns.GetName()).Set(c.Age(s.cfg.Clock.Now()).Seconds())
-
 	var warm *kvdv1.Job
 	for _, j := range c.Jobs {
 		if j.Kind == kvdv1.Job_KIND_WARM && j.Order > warm.GetOrder() {

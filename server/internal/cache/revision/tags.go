@@ -100,7 +100,7 @@ func (c namespaceCatalog) intersect(
 	if !overlaps {
 		return nil, nil
 	}
-	r, err := reader.Narrow(ctx, c.Catalog, r, c.prefixOf(origin+prefix))
+	r, err := reader.Narrow(ctx, r, c.prefixOf(origin+prefix))
 	if err != nil {
 		return nil, err
 	}
@@ -177,7 +177,7 @@ func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagRes
 		if err := c.AddTag(tag); err != nil {
 			return err
 		}
-		return s.makeRoom(c)
+		return c.CheckSize()
 	})
 	return &kvdv1.TagResponse{Revision: tag.Revision}, err
 }
@@ -198,6 +198,8 @@ func (s *Service) DeleteTag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.
 		resp.Revision = tag.Revision
 		err := s.updateTags(ctx, existing.ns.GetId(), change.deadline, func(c catalog.Catalog) error {
 			c.DeleteTag(tag)
+			// The revision's retention starts now. It is gone only if the tag already was.
+			_ = c.Lease(tag.Revision, clock.Latest(s.cfg.Clock))
 			return nil
 		})
 		if err != nil {

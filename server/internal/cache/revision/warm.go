@@ -5,11 +5,11 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"iter"
 	"math"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
@@ -21,9 +21,8 @@ import (
 // count.
 const maxConsecutiveFailures = 2048
 
-// boundRevision returns the ID of the revision that a job warms, measures or finds. Either the client
-// chose that revision, or an earlier attempt at the job began with it. The result is "" if the job is
-// of another kind or is not bound yet, and so uses the current revision.
+// boundRevision returns the ID of the revision that a job warms, measures or finds. It returns ""
+// for a job of another kind.
 func boundRevision(j *kvdv1.Job) string {
 	switch j.Kind {
 	case kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE, kvdv1.Job_KIND_FIND:
@@ -36,11 +35,7 @@ func boundRevision(j *kvdv1.Job) string {
 // objects with the job's prefix. For both kinds, it then counts how many bytes of those objects are
 // cached.
 func (s *Service) warm(ctx context.Context, r *run) error {
-	id, err := s.revisionToWarm(ctx, r)
-	if err != nil {
-		return err
-	}
-	view, err := s.openPrefix(ctx, r, id)
+	view, err := s.openPrefix(ctx, r)
 	if err != nil {
 		return err
 	}
@@ -56,60 +51,30 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, limits, w.located); err != nil {
 		return err
 	}
-	// So far the job has named a revision that may be of a wider prefix, which lets equal requests join it.
-	warmed, err := view.Revision(ctx, r.ns.GetOrigin(), string(r.job.Prefix))
-	if err != nil {
-		return err
-	}
-	r.updateProgress(func(p *kvdv1.JobProgress) {
-		p.Objects = p.TotalObjects - p.Failed
-		if id != "" {
-			p.Revision = warmed.ID
-		}
-	})
+	r.updateProgress(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })
 	return s.finish(ctx, r, w.firstFailure, nil)
 }
 
-// revisionToWarm returns the ID of the revision that the job works on, and first lists its prefix if
-// necessary. It returns "" if the origin has nothing there.
-func (s *Service) revisionToWarm(ctx context.Context, r *run) (string, error) {
-	if id := boundRevision(r.job); id != "" {
-		return id, nil
-	}
-	want := &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST, Prefix: r.job.Prefix}
-	listing, err := s.await(ctx, r.ns, want, func(j *kvdv1.Job) {
-		r.updateProgress(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
-	})
-	if err != nil {
-		return "", err
-	}
-	return listing.GetProgress().GetRevision(), rpcerr.FromItem(listing.Error)
-}
-
-// openPrefix returns the objects with the job's prefix in a revision, or in the head if id is empty. It
+// openPrefix returns the objects with the job's prefix in its revision. It
 // records their number and total size in the job's progress.
-func (s *Service) openPrefix(ctx context.Context, r *run, id string) (index.View, error) {
+func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
 	if err != nil {
 		return index.View{}, err
 	}
 	reader := s.cfg.Catalogs.NewReader(r.ns)
-	parts := c.Head.Parts
-	if id != "" {
-		revision, err := reader.Find(ctx, c, id, r.url())
-		if revision == nil {
-			return index.View{}, cmp.Or(err, catalog.UnknownRevision(id))
-		}
-		parts = c.PartsOf(revision)
+	id := boundRevision(r.job)
+	revision, err := reader.Find(ctx, c, id, r.url())
+	if revision == nil {
+		return index.View{}, cmp.Or(err, catalog.UnknownRevision(id))
 	}
-	view := reader.View(r.job.Prefix, parts)
+	view := reader.View(revision).Prefix(string(r.job.Prefix))
 	array, err := view.Array(ctx)
 	if err != nil {
 		return index.View{}, err
 	}
 	skipped, err := view.FirstSkipped(ctx)
 	r.updateProgress(func(p *kvdv1.JobProgress) {
-		p.Revision = id
 		p.TotalObjects = array.Summary.Objects
 		p.TotalBytes = array.Summary.Bytes
 		p.Skipped = array.Summary.Skipped
@@ -207,57 +172,57 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 	return nil
 }
 
-// evict removes the objects with the job's prefix from the nodes' caches, and then removes the
-// listings under that prefix from the catalog.
-//
-// If a listing's index is damaged, evict cannot find all the objects, but still removes the
-// listing. The chunks that it misses stay cached until newer data displaces them.
+// evict removes the objects with the job's prefix from the nodes' caches. Chunks are stored under hashes,
+// so it has to learn their versions: from the revisions, and from the origin for what was read live. Any
+// other version stays cached until newer data displaces it.
 func (s *Service) evict(ctx context.Context, r *run) error {
-	view, dropErr := s.openPrefix(ctx, r, "")
-	if dropErr == nil {
-		dropErr = s.newDispatcher(r).dropEverywhere(ctx, view)
-	}
-	if dropErr != nil && !errors.Is(dropErr, index.ErrDamaged) {
-		return dropErr
-	}
-	if err := s.dropIndexes(ctx, r); err != nil {
+	d := s.newDispatcher(r)
+	if err := s.evictRevisions(ctx, r, d); err != nil {
 		return err
 	}
-	reader := s.cfg.Catalogs.NewReader(r.ns)
-	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
-		update := c.Without(r.job.Prefix)
-		if dropErr != nil && catalog.Longest(update.Parts, r.job.Prefix) != nil {
-			// A damaged index kept the job from finding all the chunks to evict. That is tolerated
-			// if the job removes the damaged listing. This listing, however, covers a wider prefix
-			// than the job's and stays in the catalog, so the job must fail.
-			return dropErr
-		}
-		if err := c.Publish(ctx, reader, update, clock.Latest(s.cfg.Clock)); err != nil {
+	return s.withListing(ctx, r, func(l listing) error {
+		if err := d.dropEverywhere(ctx, l.view.All(ctx)); err != nil {
 			return err
 		}
-		// Once the prefix's listing is removed, nodes look up its objects in the origin one by one,
-		// and cache their sizes and versions. Nodes may still have such entries from before the
-		// prefix was listed. Those may be outdated, so invalidate them.
-		c.Invalidate()
-		c.Collect(s.cfg.Clock.Now())
-		r.updateProgress(func(p *kvdv1.JobProgress) {
-			p.Objects = p.TotalObjects
-			p.Bytes = p.TotalBytes
-		})
-		return nil
+		return s.finish(ctx, r, nil, nil)
 	})
 }
 
-// dropIndexes removes the indexes at or under the job's prefix, of any revision, from the nodes' caches.
-func (s *Service) dropIndexes(ctx context.Context, r *run) error {
+// evictRevisions drops the objects that any intact revision has under the job's prefix, and the cached
+// indexes of the revisions there.
+func (s *Service) evictRevisions(ctx context.Context, r *run, d *dispatcher) error {
 	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
 	if err != nil {
 		return err
 	}
-	for _, p := range c.Parts {
-		if bytes.HasPrefix(p.Prefix, r.job.Prefix) {
-			s.cfg.Cache.DropIndex(ctx, r.ns.GetId(), p)
+	previous := map[string]*kvdv1.Revision{} // by prefix
+	for _, revision := range c.Revisions {
+		reader := s.cfg.Catalogs.NewReader(r.ns)
+		view := reader.View(revision).Prefix(string(r.job.Prefix))
+		entries := view.All(ctx)
+		if dropped := previous[string(revision.Prefix)]; dropped != nil {
+			entries = newEntries(ctx, reader.View(dropped).Prefix(string(r.job.Prefix)), view)
+		}
+		switch err := d.dropEverywhere(ctx, entries); {
+		case err == nil:
+			previous[string(revision.Prefix)] = revision
+		case !errors.Is(err, index.ErrDamaged):
+			return err
+		}
+		if bytes.HasPrefix(revision.Prefix, r.job.Prefix) {
+			s.cfg.Cache.DropIndex(ctx, r.ns.GetId(), revision)
 		}
 	}
 	return nil
+}
+
+// newEntries yields the entries of to that from lacks.
+func newEntries(ctx context.Context, from, to index.View) iter.Seq2[index.Entry, error] {
+	return func(yield func(index.Entry, error) bool) {
+		for change, err := range index.Diff(ctx, from, to) {
+			if (err != nil || change.New.Key != "") && !yield(change.New, err) {
+				return
+			}
+		}
+	}
 }

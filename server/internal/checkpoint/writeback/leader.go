@@ -9,17 +9,11 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
-	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
-
-// indexCacheBytes is the memory in which a leader keeps blocks of the listing indexes, which say
-// what objects the origin had when it was last listed.
-const indexCacheBytes = 1 << 20
 
 // nodeWork has this node or another send a part of a multipart upload to the origin. Service
 // implements it.
@@ -46,10 +40,6 @@ type leader struct {
 		sync.Mutex
 		latest *cleanScan // see cleanValues
 	}
-
-	mu       sync.Mutex
-	revision string     // identifies the listing of the origin that viewOf opened last
-	view     index.View // a reader of that listing
 }
 
 // Commit implements Cluster. It applies updates to the namespace's upload queue by committing them
@@ -85,36 +75,7 @@ func (l *leader) Describe(ctx context.Context, key string) (layout.Description, 
 		}
 		return layout.Description{Size: obj.Size, ModTime: readthrough.ModTime(obj), Version: obj.Version}, err
 	}
-	view := l.viewOf(c)
-	if !view.Covers(key) {
-		return l.cfg.Cache.DescribeAtOwner(ctx, l.ns, key, c.Head.Invalidations)
-	}
-	entries, err := view.Find(ctx, []string{key})
-	if err != nil {
-		return layout.Description{}, indexError(err)
-	}
-	return layout.Description{Size: entries[0].Size, ModTime: entries[0].ModTime, Version: entries[0].Version}, nil
-}
-
-// viewOf returns a reader for the current revision in c, which is the latest listing of the origin.
-// It reuses the previous reader if the revision is the same.
-func (l *leader) viewOf(c catalog.Catalog) index.View {
-	// The cached view is keyed by the revision's list of index files instead of its ID, because a
-	// revision keeps its ID when a damaged index file is replaced.
-	revision := (&kvdv1.Head{Parts: c.Head.Parts}).String()
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if revision != l.revision {
-		blocks := index.NewCache(indexCacheBytes)
-		var parts []index.Part
-		for _, p := range c.Head.Parts {
-			reader := index.NewReader(l.cfg.Catalogs.OpenIndex(l.ns.GetId(), p.Index), blocks)
-			parts = append(parts, index.Part{Prefix: string(p.Prefix), Reader: reader})
-		}
-		l.revision = revision
-		l.view = index.NewView(parts...)
-	}
-	return l.view
+	return l.cfg.Cache.DescribeAtOwner(ctx, l.ns, key, c.Head.Invalidations)
 }
 
 // Read implements Cluster.

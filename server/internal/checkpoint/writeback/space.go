@@ -1,7 +1,6 @@
 package writeback
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -11,11 +10,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -228,80 +225,8 @@ type record struct {
 	originVersion          string // the version of the origin's object, as the cluster last knew it
 }
 
-// obsolete reports whether the record of an uploaded key should be removed, after which reads of
-// the key use the latest listing of the origin. listed is the version of the key's object in that
-// listing, or empty if it has none. The record of an evicted value stays if it agrees with the
-// listing and its version is at least oldestKept. If no listing covers the key, the caller must
-// have invalidated the nodes' cached lookups, which could otherwise bring a deleted object back.
-func (r record) obsolete(c catalog.Catalog, listed string, oldestKept uint64) bool {
-	listing := catalog.Longest(c.Listings, r.name)
-	if listing.GetWatermark() >= r.version {
-		// The latest listing of the origin began after the key's last change was uploaded, so reads
-		// can use the listing instead of the cluster's record of the key. A record that names the
-		// same object as the listing is still kept, because removing it would change the version
-		// and ETag that clients see. That is accepted only for old records whose data has been
-		// evicted, which would otherwise accumulate.
-		return r.tombstone || listed != r.originVersion || (r.placeholder && r.version < oldestKept)
-	}
-	// No listing of the origin is known to be newer than the key's record, so reads still need the
-	// record, unless it is a tombstone. A tombstone only hides the deleted object from reads. It
-	// can therefore be removed if the latest listing lacks the object, and no listing in progress
-	// began early enough to have seen it. Without this rule, jobs that delete old checkpoints but
-	// never list would accumulate tombstones.
-	outdated := func(j *kvdv1.Job) bool { return j.Watermark < r.version && bytes.HasPrefix(r.name, j.Prefix) }
-	return r.tombstone && listed == "" && !slices.ContainsFunc(c.Running(), outdated)
-}
-
-// prune removes the records of the uploaded keys under a prefix that reads no longer need.
-func (l *leader) prune(ctx context.Context, prefix []byte) error {
-	// Records are removed only up to the watermark, which must be read before the catalog of the
-	// origin's listings, so that a listing too new to be in the catalog cannot see an object that a
-	// delete up to the watermark removed. In the opposite order, a listing could start between the
-	// two reads and see such an object, which would reappear once prune removed the record of its
-	// deletion.
-	watermarks, err := l.uploader.queue.Watermarks()
-	if err != nil {
-		return err
-	}
-	c, err := l.cfg.Catalogs.Read(ctx, l.ns.GetId())
-	if err != nil {
-		return err
-	}
-	isUnlisted := func(r record) bool { return catalog.Longest(c.Listings, r.name) == nil }
-	unlisted := 0
-	var stubs []uint64
-	err = l.scanClean(prefix, watermarks, func(page []record) error {
-		for _, r := range page {
-			if r.tombstone && isUnlisted(r) {
-				unlisted++
-			}
-			if r.placeholder && !r.tombstone {
-				stubs = append(stubs, r.version)
-			}
-		}
-		return nil
-	})
-	if err != nil {
-		return err
-	}
-	oldestKept := oldestOfNewest(stubs, keptStubs)
-	invalidate := unlisted >= minUnlistedTombstones
-	if invalidate {
-		c, err = l.cfg.Catalogs.Update(ctx, l.ns.GetId(), func(c catalog.Catalog) error {
-			c.Invalidate()
-			return nil
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return l.scanClean(prefix, watermarks, func(page []record) error {
-		if !invalidate {
-			page = slices.DeleteFunc(page, isUnlisted)
-		}
-		return l.forgetObsolete(ctx, c, page, oldestKept)
-	})
-}
+// prune removes nothing yet.
+func (l *leader) prune(context.Context, []byte) error { return nil }
 
 // oldestOfNewest returns the lowest of the n highest versions, or zero if there are fewer than n.
 // It may sort versions in place.
@@ -311,31 +236,6 @@ func oldestOfNewest(versions []uint64, n int) uint64 {
 	}
 	slices.Sort(versions)
 	return versions[len(versions)-n]
-}
-
-// forgetObsolete looks up a page of records in the latest listing of the origin, and removes those
-// that are obsolete.
-func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []record, oldestKept uint64) error {
-	names := make([]string, len(page))
-	for i, r := range page {
-		names[i] = string(r.name)
-	}
-	entries, err := l.viewOf(c).Find(ctx, names)
-	if err != nil {
-		return indexError(err)
-	}
-	var obsolete []obsoleteRecord
-	for i, r := range page {
-		if listed := entries[i].Version; r.obsolete(c, listed, oldestKept) {
-			obsolete = append(obsolete, obsoleteRecord{
-				name:     names[i],
-				version:  r.version,
-				uploaded: r.originVersion,
-				listed:   listed,
-			})
-		}
-	}
-	return l.forget(ctx, obsolete)
 }
 
 // forget removes obsolete records. It keeps a record whose object the origin still has and
@@ -403,11 +303,4 @@ func (l *leader) scanClean(prefix []byte, watermarks layout.Watermarks, f func([
 			return err
 		}
 	}
-}
-
-func indexError(err error) error {
-	if errors.Is(err, index.ErrDamaged) {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX, "%v; run kvctl refresh on the outermost listed prefix", err)
-	}
-	return err
 }

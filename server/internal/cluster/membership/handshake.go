@@ -14,10 +14,10 @@ import (
 // CONTRIBUTING.md.
 const (
 	// Protocol is the newest version of peer messages and log entries that this build supports.
-	Protocol = 17
+	Protocol = 18
 	// minProtocol is the oldest version that this build accepts from a peer. Nodes never fall back
 	// to an older version, so minProtocol must be raised whenever Protocol is.
-	minProtocol = 17
+	minProtocol = 18
 )
 
 // checkProtocol returns an error if either node's protocol version is older than the other node

@@ -86,7 +86,6 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns.DefaultTtlMs = 0
 	ns.MemoryQuotaBytes = 0
 	ns.StorageQuotaBytes = 0
-	ns.RefreshEveryMs = 0
 	ns.DirtyLimitBytes = 0
 	ns.RollbackAfterMs = 0
 	ns.PossibleLoss = ""

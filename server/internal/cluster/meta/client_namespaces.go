@@ -38,7 +38,6 @@ func (c *Client) CreateNamespace(
 		DefaultTtlMs:      req.GetDefaultTtlMs(),
 		Origin:            req.GetOrigin(),
 		Evict:             req.GetEvict(),
-		RefreshEveryMs:    req.GetRefreshEveryMs(),
 		MemoryQuotaBytes:  req.GetMemoryQuotaBytes(),
 		StorageQuotaBytes: req.GetStorageQuotaBytes(),
 		Writable:          req.GetWritable(),
@@ -136,10 +135,6 @@ func validateLimits(ns *kvdv1.NamespaceInfo) error {
 		return rpcerr.Invalid("namespace %s: --rollback-after requires an origin", ns.GetName())
 	case ns.GetRollbackAfterMs() > 0 && (ns.GetRollbackAfterMs() < 1000 || ns.GetRollbackAfterMs() > 1<<40):
 		return rpcerr.Invalid("namespace %s: --rollback-after must be between 1s and 30 years, or 0 for never", ns.GetName())
-	case ns.GetRefreshEveryMs() > 0 && ns.GetOrigin() == "":
-		return rpcerr.Invalid("namespace %s: --refresh-every requires an origin", ns.GetName())
-	case ns.GetRefreshEveryMs() > 0 && (ns.GetRefreshEveryMs() < 1000 || ns.GetRefreshEveryMs() > 1<<40):
-		return rpcerr.Invalid("namespace %s: --refresh-every must be between 1s and 30 years, or 0 for never", ns.GetName())
 	case ns.GetEvict() && ns.GetStorageQuotaBytes() == 0:
 		return rpcerr.Invalid("namespace %s: --evict requires a storage quota", ns.GetName())
 	}

@@ -232,7 +232,6 @@ func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvd
 	ns = proto.CloneOf(ns)
 	ns.DefaultTtlMs = *cmp.Or(req.DefaultTtlMs, &ns.DefaultTtlMs)
 	ns.MemoryQuotaBytes = *cmp.Or(req.MemoryQuotaBytes, &ns.MemoryQuotaBytes)
-	ns.RefreshEveryMs = *cmp.Or(req.RefreshEveryMs, &ns.RefreshEveryMs)
 	ns.RollbackAfterMs = *cmp.Or(req.RollbackAfterMs, &ns.RollbackAfterMs)
 	ns.DirtyLimitBytes = *cmp.Or(req.DirtyLimitBytes, &ns.DirtyLimitBytes)
 	ns.StorageQuotaBytes = *cmp.Or(req.StorageQuotaBytes, &ns.StorageQuotaBytes)

@@ -91,7 +91,7 @@ func isCatalogItem(ns *kvdv1.NamespaceInfo, it *kvdv1.BackupItem) bool {
 }
 
 // importCatalog restores a namespace's catalog from a backup, and adds the outcome to counts. It
-// does not overwrite a catalog that has already recorded a job, such as a refresh from the origin.
+// does not overwrite a catalog that has already recorded a job, such as a listing of the origin.
 // It ignores the item that holds the separately stored head of the catalog, because restoring the
 // catalog writes that key too.
 func (s *Service) importCatalog(ctx context.Context, it *kvdv1.BackupItem, counts *kvdv1.ImportResponse) error {
