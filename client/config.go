@@ -27,8 +27,8 @@ type Consistency uint8
 const (
 	// DefaultConsistency selects Config.Consistency. If that is not set either, reads are linearizable,
 	// with one exception: while a cache namespace has no quorum, those outside the directories that clients
-	// have written to use the newest revision and tags that the nodes know, and never an older revision than
-	// the Client has already used. That does not apply to a writable namespace that is opened by name.
+	// have written to go on, with the newest revisions and tags that the nodes know. That does not apply to
+	// a writable namespace that is opened by name.
 	DefaultConsistency Consistency = iota
 	// Linearizable reads reflect every write that was acknowledged, or observed by another
 	// linearizable read, before the read started.
@@ -113,6 +113,14 @@ type Config struct {
 
 	// Consistency applies to reads that do not specify one. See [DefaultConsistency].
 	Consistency Consistency
+	// TTL is how long reads in a cache namespace may miss a change that another program has made in the
+	// origin. The default is one minute. They never miss one from before Dial, nor a write through the
+	// namespace. A writable Client, and any in a directory that another namespace writes, asks
+	// the origin each time that it reads a key, unless the key is dirty.
+	//
+	// While the origin is down, reads use what was written through the namespace or what the Client last
+	// saw, and log a warning. The next write of such a key is uploaded only if that turns out to be right.
+	TTL time.Duration
 
 	// Token authenticates the client. Alternatively, TokenFile names a file that contains the
 	// token; it is checked for changes at most once per second. At most one may be set.
@@ -172,6 +180,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.DialTimeout, 30*time.Second)
 	setDefault(&c.ConnectTimeout, 2*time.Second)
 	setDefault(&c.CallTimeout, 5*time.Second)
+	setDefault(&c.TTL, time.Minute)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -217,6 +226,7 @@ func (c Config) Validate() error {
 		value time.Duration
 	}{
 		{"DialTimeout", c.DialTimeout}, {"ConnectTimeout", c.ConnectTimeout}, {"CallTimeout", c.CallTimeout},
+		{"TTL", c.TTL},
 	} {
 		if d.value < 0 {
 			errs = append(errs, fmt.Errorf("%w: %s %v must not be negative", ErrInvalid, d.name, d.value))

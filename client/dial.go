@@ -60,7 +60,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		Writes:    c.writes,
 		Uploads:   c.uploads,
 		Locks:     c.locks,
-		OriginTTL: params.OriginTTL,
+		TTL:       cfg.TTL,
 
 		Invalidations:   params.Invalidations,
 		IndexCacheBytes: params.IndexCacheBytes,

@@ -31,15 +31,9 @@ const (
 // Pages hold only keys. Unless [KeysOnly] is set, the values are read as by [Client.GetMany], a few
 // MiB at a time, as the iteration reaches them.
 //
-// In a cache namespace, List reads one revision, so the result is a snapshot. The first List of a
-// prefix lists the origin and adds the result to the current revision; all clients then see it until
-// [Client.Refresh] or [Client.Evict]. That can be slow, so a List with a [Delimiter] or a [Limit]
-// below 1000 instead queries the origin directly if the prefix is not listed. So does a List that finds
-// no quorum. Their items have no Handle. Names that kvd cannot serve are always omitted; see
-// [CountSkipped].
-//
-// Where clients have written under the prefix, List shows their writes and deletes on top of the current revision,
-// or of the origin itself if the prefix is not listed. It then creates no revision and is no snapshot.
+// In a cache namespace, List asks the origin, and shows the namespace's writes and deletes on top of
+// that. It stores nothing in the cluster, and its items have no Handle. A view from [Client.At] lists
+// its revision instead. Names that kvd cannot serve are always omitted; see [CountSkipped].
 //
 // An origin's directory markers, which are empty objects whose keys end in a slash, are listed only with
 // a Delimiter or if the namespace writes back, and never by a view from [Client.At].

@@ -15,6 +15,9 @@ import (
 // objectCheckTimeout keeps an outage of the origin from delaying Dial for long.
 const objectCheckTimeout = time.Second
 
+// objectCheckAge lets the ranks of a job share one check of their URL.
+const objectCheckAge = 5 * time.Second
+
 // IsURL reports whether a Config.Namespace is the URL of data instead of a name.
 func IsURL(namespace string) bool { return objecturl.Is(namespace) }
 
@@ -37,6 +40,7 @@ func (c *Client) checkNotObject(ctx context.Context) error {
 	}
 	whole := *c
 	whole.prefix = nil
+	whole.objects = c.objects.ShareAbsences(objectCheckAge)
 	_, err := whole.Stat(ctx, bytes.TrimSuffix(c.prefix, []byte("/")))
 	if Retryable(err) {
 		return fmt.Errorf("check that %s names no object: %w; try again, or add a slash if you mean a prefix", url, err)

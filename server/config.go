@@ -169,11 +169,6 @@ type Config struct {
 	// node's request has timed out. The node waits that long before it sends the key's next write,
 	// which the delayed request could otherwise overwrite. The default is one minute.
 	OriginRequestLifetime time.Duration
-	// OriginTTL, if set, makes clients read an origin's current objects instead of those in a
-	// stored listing. A read sees every change to the origin that is older than OriginTTL. It is
-	// meant for the local cache, and does not cover the keys that clients write to a writable
-	// namespace. All nodes of a cluster must agree on it.
-	OriginTTL time.Duration
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can
 	// be. All nodes must have the same URLs, and the same data under them.
@@ -432,7 +427,3 @@ func (c Config) cacheID() uint64 {
 	}
 	return cache.ShareID(c.Host, c.ListenAddr)
 }
-
-// followsOrigins reports whether clients read what an origin has now instead of a stored listing of
-// it.
-func (c Config) followsOrigins() bool { return c.OriginTTL > 0 }

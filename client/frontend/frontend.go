@@ -39,14 +39,15 @@ func CheckKey(c *client.Client, key []byte) error {
 	return layers.Objects.CheckPut(layers.Key(key))
 }
 
-// CacheListings returns a view of a cache namespace that remembers what the origin had in the directories
-// that it has listed lately: the first 1000 items of each prefix that ends in a slash. It reuses a
-// listing for maxAge. While the origin is unavailable, it uses older ones instead of waiting, also to tell
-// whether a key exists. If the namespace [client.Client.WritesBack], it does so as soon as the origin has not
-// answered for a second. It logs a warning about that at most once a minute.
+// Reopen makes c and its views count as dialed now, for a new user of a shared Client. See
+// [client.Config.TTL].
+func Reopen(c *client.Client) { stack.Of(c).Objects.Reopen() }
+
+// CacheListings returns a view of a cache namespace that reuses for maxAge what the origin has said about
+// which keys exist: absences, and the first 1000 items of each prefix that ends in a slash. If the Client
+// [client.Client.WritesBack], that also goes for Stat, and these calls treat a second of silence as an outage.
 //
-// The view may thus miss changes that were made directly in the origin. It never misses a write to the
-// namespace or a refresh. It shares c's connections, so close only c.
+// The view never misses a write to the namespace. It shares c's connections, so close only c.
 func CacheListings(c *client.Client, maxAge time.Duration) *client.Client {
 	objects := stack.Of(c).Objects.CacheListings(maxAge)
 	return stack.View(c, objects).(*client.Client)

@@ -72,6 +72,9 @@ var names = [variants]string{
 	FencedByKey:           "fenced-by-key",
 	ResolvedLossForgotten: "resolved-loss-forgotten",
 	AppendResolvesLoss:    "append-resolves-loss",
+
+	OldAnswerContradicts:    "old-answer-contradicts",
+	OldAnswerOutlivesRecord: "old-answer-outlives-record",
 }
 
 var active atomic.Uint64 // bit set of enabled variants

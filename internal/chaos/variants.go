@@ -112,5 +112,9 @@ const (
 	ResolvedLossForgotten
 	// AppendResolvesLoss takes an append to a key for a replacement of what it has lost.
 	AppendResolvesLoss
+	// OldAnswerContradicts replaces a clean record because of a lookup that may predate its upload.
+	OldAnswerContradicts
+	// OldAnswerOutlivesRecord removes records without ending the clients' use of earlier answers.
+	OldAnswerOutlivesRecord
 	variants // number of variants
 )

@@ -31,9 +31,6 @@ type Params struct {
 	// A whole index takes about 35 bytes per object. Of one that does not fit, the client keeps little
 	// more than the inner blocks, which take about 2.
 	IndexCacheBytes int
-	// OriginTTL replaces the TTL of a node whose clients follow the origin. The local cache's clients each
-	// have their own.
-	OriginTTL time.Duration
 	// Invalidations tells such a client which keys have been written on its host.
 	Invalidations *invalidation.Table
 	// Machine determines the client's windows.

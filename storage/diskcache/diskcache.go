@@ -33,6 +33,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -245,6 +246,13 @@ func (c *Cache) Contains(k Key) bool {
 	h := k.hash()
 	_, ok := c.find(&h, false)
 	return ok
+}
+
+// ContainsAnyVersion reports whether the cache probably has some version of a chunk. It ignores
+// the key's ID and size, misses writes that are still queued, and does no I/O.
+func (c *Cache) ContainsAnyVersion(k Key) bool {
+	h := k.hash()
+	return slices.ContainsFunc(c.drives, func(d *drive) bool { return d.containsAnyVersion(&h) })
 }
 
 // Put offers the cache a chunk that a read did not find. It copies data and returns without waiting

@@ -121,6 +121,15 @@ func (d *drive) find(k *hashedKey, toRead bool) (place, bool) {
 	return place{drive: d, segment: s, slot: slot, offset: int64(s.entries[slot].offset)}, true
 }
 
+func (d *drive) containsAnyVersion(k *hashedKey) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for range d.index.versions(k.Namespace, k.fingerprint) {
+		return true
+	}
+	return false
+}
+
 func (d *drive) release(k *hashedKey) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -110,7 +110,7 @@ type CacheScope struct {
 // Kinds of names in a CacheScope.
 const (
 	objectName = iota
-	descriptionName
+	questionName
 	attributesName
 )
 
@@ -145,7 +145,7 @@ func ContentVersion(version string) string {
 }
 
 // Manifest returns the manifest of one version of an origin object. It does not depend on any
-// revision, so an unchanged object stays cached across refreshes.
+// revision, so an unchanged object stays cached across revisions.
 func (s CacheScope) Manifest(key []byte, version string, size int64) Manifest {
 	id := s.name(objectName, uint64(size), key, ContentVersion(version))
 	return Manifest{Size: size, ChunkSize: ChunkSize, ID: id, InOrigin: true, OriginVersion: version}
@@ -160,8 +160,10 @@ func ObjectVersion(originVersion string, size int64) uint64 {
 // ObjectVersion returns the [ObjectVersion] of the origin object that m describes.
 func (m Manifest) ObjectVersion() uint64 { return ObjectVersion(m.OriginVersion, m.Size) }
 
-// DescriptionID names the [Description] of an unlisted key.
-func (s CacheScope) DescriptionID(key []byte) ValueID { return s.name(descriptionName, 0, key, "") }
+// QuestionID names a question about a snapshot of the origin or, if that is empty, about its current state.
+func (s CacheScope) QuestionID(question, snapshot string) ValueID {
+	return s.name(questionName, 0, []byte(question), snapshot)
+}
 
 // AttributesID names the attributes of an origin object. In S3 they can be replaced without a new version,
 // which changes the modification time. That is in Unix milliseconds, but headers have whole seconds.
@@ -170,7 +172,7 @@ func (s CacheScope) AttributesID(object ValueID, modTime int64) ValueID {
 }
 
 // Placement returns the hash that chooses the owner of a chunk's run. It does not depend on the object's
-// version, so the node that looks up an unlisted key is also the owner of its first chunk.
+// version, so the node that looks up a key is also the owner of its first chunk.
 func (s CacheScope) Placement(key []byte, index int64) KeyHash {
 	return KeyHash{Lo: mix(xxh3.HashSeed(key, s.Seed), mix(uint64(s.Namespace), uint64(index/RunChunks)))}
 }
@@ -185,48 +187,15 @@ func (h KeyHash) Score(id, weight uint64) float64 {
 	return float64(max(weight, 1)) / -math.Log(uniform)
 }
 
-// Description is what the origin reported about a key that no listing covers. The key's owner
-// caches it like a chunk.
+// Description is what the origin reported about a key. It is zero if there is no object.
 type Description struct {
 	Size    int64
 	ModTime int64 // Unix milliseconds, or zero if unknown
 	Version string
-	// Invalidations is the namespace's count before the origin was asked. Under any other count, the
-	// origin must confirm the description before it is used.
-	Invalidations uint64
 }
 
-const (
-	// DescriptionSize is the length of an encoded Description.
-	DescriptionSize   = 256
-	descriptionHeader = 25
-)
-
-// Encode returns d's size, time, count, version length and version, padded to DescriptionSize. It
-// returns false if the version is too long.
-func (d Description) Encode() ([]byte, bool) {
-	if len(d.Version) > DescriptionSize-descriptionHeader {
-		return nil, false
-	}
-	b := make([]byte, DescriptionSize)
-	binary.LittleEndian.PutUint64(b, uint64(d.Size))
-	binary.LittleEndian.PutUint64(b[8:], uint64(d.ModTime))
-	binary.LittleEndian.PutUint64(b[16:], d.Invalidations)
-	b[24] = byte(len(d.Version))
-	copy(b[descriptionHeader:], d.Version)
-	return b, true
-}
-
-// DecodeDescription is the inverse of Description.Encode.
-func DecodeDescription(b *[DescriptionSize]byte) Description {
-	version := b[descriptionHeader:]
-	return Description{
-		Size:          int64(binary.LittleEndian.Uint64(b[:])),
-		ModTime:       int64(binary.LittleEndian.Uint64(b[8:])),
-		Version:       string(version[:min(int(b[24]), len(version))]),
-		Invalidations: binary.LittleEndian.Uint64(b[16:]),
-	}
-}
+// Exists reports whether the key has an object.
+func (d Description) Exists() bool { return d.Version != "" }
 
 // AttributesHeadSize is the length of chunk 0 of an AttributesID, which must not depend on the
 // attributes because a reader has to know it. It holds their encoding's length and as much of that

@@ -1,7 +1,6 @@
 package layout
 
 import (
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -20,8 +19,8 @@ func TestCacheNamesCoverEveryInput(t *testing.T) {
 		scope.Manifest([]byte("ke"), "yv", 1).ID,
 		scope.Manifest([]byte("key"), "v", 2).ID,
 		scope.Manifest([]byte("key"), "", 1).ID,
-		scope.DescriptionID([]byte("key")),
-		scope.DescriptionID([]byte("other")),
+		scope.QuestionID("key", ""),
+		scope.QuestionID("other", ""),
 	} {
 		require.False(t, seen[id], "name %d", i)
 		seen[id] = true
@@ -29,17 +28,6 @@ func TestCacheNamesCoverEveryInput(t *testing.T) {
 	decoded, err := DecodeManifest(m.Encode())
 	require.NoError(t, err)
 	require.Equal(t, m, decoded)
-}
-
-func TestDescription(t *testing.T) {
-	d := Description{Size: 1 << 40, ModTime: -5, Version: strings.Repeat("v", DescriptionSize-descriptionHeader)}
-	d.Invalidations = 7
-	b, ok := d.Encode()
-	require.True(t, ok)
-	require.Equal(t, d, DecodeDescription((*[DescriptionSize]byte)(b)))
-	d.Version += "v"
-	_, ok = d.Encode()
-	require.False(t, ok)
 }
 
 func TestPlaceOfVersionNamesNothing(t *testing.T) {

@@ -11,6 +11,12 @@ func IsMarker(key string) bool { return strings.HasSuffix(key, "/") }
 // that key is deleted.
 const ImplicitMarkerVersion = "empty directory"
 
+// SameObject reports whether two versions of a key, which are empty if it has no object, make no
+// difference to a reader. A marker has no contents, so only its existence does.
+func SameObject(key, a, b string) bool {
+	return a == b || (IsMarker(key) && a != "" && b != "")
+}
+
 func checkKeyOrMarker(key string) error { return CheckKey(strings.TrimSuffix(key, "/")) }
 
 // withoutMarkerData hides the placeholder text that some tools store in markers.

@@ -9,6 +9,8 @@ import (
 type Snapshotter interface {
 	// HasSnapshots reports whether it does, and listings therefore honor [WithSnapshot].
 	HasSnapshots() bool
+	// CurrentSnapshot names the store's present state, if it has snapshots.
+	CurrentSnapshot(context.Context) (string, error)
 }
 
 // HasSnapshots reports whether the origin goes through a series of states, such as commits, whose
@@ -16,6 +18,21 @@ type Snapshotter interface {
 func (o *Origin) HasSnapshots() bool {
 	s, ok := o.driver.(Snapshotter)
 	return ok && s.HasSnapshots()
+}
+
+// CurrentSnapshot names the present state of an origin, which must have snapshots.
+func (o *Origin) CurrentSnapshot(ctx context.Context) (name string, err error) {
+	s := o.driver.(Snapshotter)
+	call := func(ctx context.Context) (err error) {
+		name, err = s.CurrentSnapshot(ctx)
+		return err
+	}
+	probe := func(ctx context.Context) error {
+		_, err := s.CurrentSnapshot(ctx)
+		return err
+	}
+	err = o.retry(ctx, operation{call, stallTimeout}, operation{probe, stallTimeout})
+	return name, o.wrap("resolve", "", err)
 }
 
 type snapshotKey struct{}

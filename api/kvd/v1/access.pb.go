@@ -308,7 +308,6 @@ type SessionOpened struct {
 	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
 	Unconfined     bool                   `protobuf:"varint,31,opt,name=unconfined,proto3" json:"unconfined,omitempty"`                           // The origin is a directory, and reads follow symbolic links that leave it.
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"` // How long a replaced value stays readable without a hold.
-	OriginTtlMs    uint64                 `protobuf:"varint,50,opt,name=origin_ttl_ms,json=originTtlMs,proto3" json:"origin_ttl_ms,omitempty"`    // If not zero, reads follow the origin. See server.Config.OriginTTL.
 	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`          // See FetchResponse.table.
 	// Clusters with the same hash_seed descend from one another, in the order of these two fields of
 	// their ClusterSpec.
@@ -506,13 +505,6 @@ func (x *SessionOpened) GetUnconfined() bool {
 func (x *SessionOpened) GetChunkGraceMs() uint64 {
 	if x != nil {
 		return x.ChunkGraceMs
-	}
-	return 0
-}
-
-func (x *SessionOpened) GetOriginTtlMs() uint64 {
-	if x != nil {
-		return x.OriginTtlMs
 	}
 	return 0
 }
@@ -1897,7 +1889,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xc7\a\n" +
+	"\x05event\"\xa3\a\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1928,8 +1920,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"unconfined\x18\x1f \x01(\bR\n" +
 	"unconfined\x12$\n" +
-	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\x12\"\n" +
-	"\rorigin_ttl_ms\x182 \x01(\x04R\voriginTtlMs\x123\n" +
+	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\x123\n" +
 	"\vchunk_table\x18) \x01(\v2\x12.kvd.v1.IndexTableR\n" +
 	"chunkTable\x12\x1e\n" +
 	"\n" +

@@ -215,14 +215,13 @@ func (FetchResponse_Delivery) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{4, 0}
 }
 
+// The age of an origin's answer is the time from when a node sent the request to the origin until the
+// client's request arrived. A maximum age of zero asks for an answer from after that.
 type DescribeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Keys          []*DescribeRequest_Key `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
-	Invalidations uint64                 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"` // From the namespace's head.
-	Read          bool                   `protobuf:"varint,4,opt,name=read,proto3" json:"read,omitempty"`                   // The client will read the objects, so fetch their first chunks too.
-	// Ask the origin even if the answer is cached. Only nodes that follow their origins do.
-	Revalidate    bool `protobuf:"varint,10,opt,name=revalidate,proto3" json:"revalidate,omitempty"`
+	Read          bool                   `protobuf:"varint,4,opt,name=read,proto3" json:"read,omitempty"` // The client will read the objects, so fetch their first chunks too.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -271,23 +270,9 @@ func (x *DescribeRequest) GetKeys() []*DescribeRequest_Key {
 	return nil
 }
 
-func (x *DescribeRequest) GetInvalidations() uint64 {
-	if x != nil {
-		return x.Invalidations
-	}
-	return 0
-}
-
 func (x *DescribeRequest) GetRead() bool {
 	if x != nil {
 		return x.Read
-	}
-	return false
-}
-
-func (x *DescribeRequest) GetRevalidate() bool {
-	if x != nil {
-		return x.Revalidate
 	}
 	return false
 }
@@ -692,19 +677,105 @@ func (x *GetVersioningResponse) GetDoubt() string {
 	return ""
 }
 
+// BrowseRequest selects keys as a ListRequest does.
+type BrowseRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	StartAfter    []byte                 `protobuf:"bytes,4,opt,name=start_after,json=startAfter,proto3" json:"start_after,omitempty"`
+	Limit         uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"` // Zero means all.
+	Delimiter     []byte                 `protobuf:"bytes,8,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
+	MaxAgeNs      int64                  `protobuf:"varint,9,opt,name=max_age_ns,json=maxAgeNs,proto3" json:"max_age_ns,omitempty"` // See DescribeRequest.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BrowseRequest) Reset() {
+	*x = BrowseRequest{}
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BrowseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BrowseRequest) ProtoMessage() {}
+
+func (x *BrowseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BrowseRequest.ProtoReflect.Descriptor instead.
+func (*BrowseRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *BrowseRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *BrowseRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *BrowseRequest) GetStartAfter() []byte {
+	if x != nil {
+		return x.StartAfter
+	}
+	return nil
+}
+
+func (x *BrowseRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *BrowseRequest) GetDelimiter() []byte {
+	if x != nil {
+		return x.Delimiter
+	}
+	return nil
+}
+
+func (x *BrowseRequest) GetMaxAgeNs() int64 {
+	if x != nil {
+		return x.MaxAgeNs
+	}
+	return 0
+}
+
 type BrowseResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Done           bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
 	Items          []*ListResponse_Item   `protobuf:"bytes,2,rep,name=items,proto3" json:"items,omitempty"`
 	Skipped        int64                  `protobuf:"varint,3,opt,name=skipped,proto3" json:"skipped,omitempty"`                                    // Names that the origin cannot serve, since the previous response.
 	SkippedExample string                 `protobuf:"bytes,4,opt,name=skipped_example,json=skippedExample,proto3" json:"skipped_example,omitempty"` // Names one of them, and says why.
+	AgeNs          int64                  `protobuf:"varint,5,opt,name=age_ns,json=ageNs,proto3" json:"age_ns,omitempty"`                           // See DescribeRequest.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BrowseResponse) Reset() {
 	*x = BrowseResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -716,7 +787,7 @@ func (x *BrowseResponse) String() string {
 func (*BrowseResponse) ProtoMessage() {}
 
 func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -729,7 +800,7 @@ func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseResponse.ProtoReflect.Descriptor instead.
 func (*BrowseResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *BrowseResponse) GetDone() bool {
@@ -760,20 +831,27 @@ func (x *BrowseResponse) GetSkippedExample() string {
 	return ""
 }
 
+func (x *BrowseResponse) GetAgeNs() int64 {
+	if x != nil {
+		return x.AgeNs
+	}
+	return 0
+}
+
 type DescribeRequest_Key struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// A version known to be outdated. If it is the cached one, the node asks the origin again.
-	OutdatedVersion []byte `protobuf:"bytes,2,opt,name=outdated_version,json=outdatedVersion,proto3" json:"outdated_version,omitempty"`
-	// If set, the result has only the attributes of this version. The key may be listed.
-	Attributes    *AttributesQuery `protobuf:"bytes,3,opt,name=attributes,proto3" json:"attributes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// If set, the result has only the attributes of this version.
+	Attributes      *AttributesQuery `protobuf:"bytes,3,opt,name=attributes,proto3" json:"attributes,omitempty"`
+	MaxAgeNs        int64            `protobuf:"varint,4,opt,name=max_age_ns,json=maxAgeNs,proto3" json:"max_age_ns,omitempty"`
+	MaxAbsenceAgeNs int64            `protobuf:"varint,5,opt,name=max_absence_age_ns,json=maxAbsenceAgeNs,proto3" json:"max_absence_age_ns,omitempty"` // Replaces it if the answer is that there is no object.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *DescribeRequest_Key) Reset() {
 	*x = DescribeRequest_Key{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	mi := &file_kvd_v1_cache_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -785,7 +863,7 @@ func (x *DescribeRequest_Key) String() string {
 func (*DescribeRequest_Key) ProtoMessage() {}
 
 func (x *DescribeRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	mi := &file_kvd_v1_cache_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -808,13 +886,6 @@ func (x *DescribeRequest_Key) GetKey() []byte {
 	return nil
 }
 
-func (x *DescribeRequest_Key) GetOutdatedVersion() []byte {
-	if x != nil {
-		return x.OutdatedVersion
-	}
-	return nil
-}
-
 func (x *DescribeRequest_Key) GetAttributes() *AttributesQuery {
 	if x != nil {
 		return x.Attributes
@@ -822,22 +893,36 @@ func (x *DescribeRequest_Key) GetAttributes() *AttributesQuery {
 	return nil
 }
 
+func (x *DescribeRequest_Key) GetMaxAgeNs() int64 {
+	if x != nil {
+		return x.MaxAgeNs
+	}
+	return 0
+}
+
+func (x *DescribeRequest_Key) GetMaxAbsenceAgeNs() int64 {
+	if x != nil {
+		return x.MaxAbsenceAgeNs
+	}
+	return 0
+}
+
 type DescribeResponse_Result struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Found          bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
-	Version        []byte                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
+	Version        []byte                 `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"` // Empty if there is no object.
 	ModifiedUnixMs int64                  `protobuf:"varint,4,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
 	Error          *ItemError             `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
 	Attributes     []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"` // See layout.Attributes.
 	Verified       bool                   `protobuf:"varint,8,opt,name=verified,proto3" json:"verified,omitempty"`    // The origin has just confirmed the version of an AttributesQuery.
+	AgeNs          int64                  `protobuf:"varint,9,opt,name=age_ns,json=ageNs,proto3" json:"age_ns,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DescribeResponse_Result) Reset() {
 	*x = DescribeResponse_Result{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[9]
+	mi := &file_kvd_v1_cache_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -849,7 +934,7 @@ func (x *DescribeResponse_Result) String() string {
 func (*DescribeResponse_Result) ProtoMessage() {}
 
 func (x *DescribeResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[9]
+	mi := &file_kvd_v1_cache_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -863,13 +948,6 @@ func (x *DescribeResponse_Result) ProtoReflect() protoreflect.Message {
 // Deprecated: Use DescribeResponse_Result.ProtoReflect.Descriptor instead.
 func (*DescribeResponse_Result) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{2, 0}
-}
-
-func (x *DescribeResponse_Result) GetFound() bool {
-	if x != nil {
-		return x.Found
-	}
-	return false
 }
 
 func (x *DescribeResponse_Result) GetSize() int64 {
@@ -914,6 +992,13 @@ func (x *DescribeResponse_Result) GetVerified() bool {
 	return false
 }
 
+func (x *DescribeResponse_Result) GetAgeNs() int64 {
+	if x != nil {
+		return x.AgeNs
+	}
+	return 0
+}
+
 type FetchRequest_Chunk struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Key     []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // Of an origin object, or a layout.IndexKey.
@@ -930,7 +1015,7 @@ type FetchRequest_Chunk struct {
 
 func (x *FetchRequest_Chunk) Reset() {
 	*x = FetchRequest_Chunk{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[10]
+	mi := &file_kvd_v1_cache_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -942,7 +1027,7 @@ func (x *FetchRequest_Chunk) String() string {
 func (*FetchRequest_Chunk) ProtoMessage() {}
 
 func (x *FetchRequest_Chunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[10]
+	mi := &file_kvd_v1_cache_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1019,7 +1104,7 @@ type FetchResponse_Result struct {
 
 func (x *FetchResponse_Result) Reset() {
 	*x = FetchResponse_Result{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[11]
+	mi := &file_kvd_v1_cache_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1031,7 +1116,7 @@ func (x *FetchResponse_Result) String() string {
 func (*FetchResponse_Result) ProtoMessage() {}
 
 func (x *FetchResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[11]
+	mi := &file_kvd_v1_cache_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1114,32 +1199,28 @@ var File_kvd_v1_cache_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\xbc\x02\n" +
+	"\x12kvd/v1/cache.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x0fkvd/v1/kv.proto\"\x97\x02\n" +
 	"\x0fDescribeRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12/\n" +
-	"\x04keys\x18\x02 \x03(\v2\x1b.kvd.v1.DescribeRequest.KeyR\x04keys\x12$\n" +
-	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x12\n" +
-	"\x04read\x18\x04 \x01(\bR\x04read\x12\x1e\n" +
-	"\n" +
-	"revalidate\x18\n" +
-	" \x01(\bR\n" +
-	"revalidate\x1a{\n" +
+	"\x04keys\x18\x02 \x03(\v2\x1b.kvd.v1.DescribeRequest.KeyR\x04keys\x12\x12\n" +
+	"\x04read\x18\x04 \x01(\bR\x04read\x1a\x9b\x01\n" +
 	"\x03Key\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\x12)\n" +
-	"\x10outdated_version\x18\x02 \x01(\fR\x0foutdatedVersion\x127\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x127\n" +
 	"\n" +
 	"attributes\x18\x03 \x01(\v2\x17.kvd.v1.AttributesQueryR\n" +
-	"attributes\"\x81\x01\n" +
+	"attributes\x12\x1c\n" +
+	"\n" +
+	"max_age_ns\x18\x04 \x01(\x03R\bmaxAgeNs\x12+\n" +
+	"\x12max_absence_age_ns\x18\x05 \x01(\x03R\x0fmaxAbsenceAgeNs\"\x81\x01\n" +
 	"\x0fAttributesQuery\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\fR\aversion\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12(\n" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x16\n" +
-	"\x06verify\x18\x04 \x01(\bR\x06verify\"\xbf\x02\n" +
+	"\x06verify\x18\x04 \x01(\bR\x06verify\"\xc0\x02\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x129\n" +
-	"\aresults\x18\x02 \x03(\v2\x1f.kvd.v1.DescribeResponse.ResultR\aresults\x1a\xdb\x01\n" +
-	"\x06Result\x12\x14\n" +
-	"\x05found\x18\x01 \x01(\bR\x05found\x12\x12\n" +
+	"\aresults\x18\x02 \x03(\v2\x1f.kvd.v1.DescribeResponse.ResultR\aresults\x1a\xdc\x01\n" +
+	"\x06Result\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\fR\aversion\x12(\n" +
 	"\x10modified_unix_ms\x18\x04 \x01(\x03R\x0emodifiedUnixMs\x12'\n" +
@@ -1147,7 +1228,8 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
-	"\bverified\x18\b \x01(\bR\bverified\"\x83\x05\n" +
+	"\bverified\x18\b \x01(\bR\bverified\x12\x15\n" +
+	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"\x83\x05\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1205,22 +1287,32 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x15GetVersioningResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x18\n" +
 	"\aenabled\x18\x02 \x01(\bR\aenabled\x12\x14\n" +
-	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"\x98\x01\n" +
+	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"\xbd\x01\n" +
+	"\rBrowseRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x1f\n" +
+	"\vstart_after\x18\x04 \x01(\fR\n" +
+	"startAfter\x12\x14\n" +
+	"\x05limit\x18\x05 \x01(\rR\x05limit\x12\x1c\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\x12\x1c\n" +
+	"\n" +
+	"max_age_ns\x18\t \x01(\x03R\bmaxAgeNs\"\xaf\x01\n" +
 	"\x0eBrowseResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
 	"\x05items\x18\x02 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x18\n" +
 	"\askipped\x18\x03 \x01(\x03R\askipped\x12'\n" +
-	"\x0fskipped_example\x18\x04 \x01(\tR\x0eskippedExample*\\\n" +
+	"\x0fskipped_example\x18\x04 \x01(\tR\x0eskippedExample\x12\x15\n" +
+	"\x06age_ns\x18\x05 \x01(\x03R\x05ageNs*\\\n" +
 	"\x04Tier\x12\x14\n" +
 	"\x10TIER_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vTIER_MEMORY\x10\x01\x12\r\n" +
 	"\tTIER_DISK\x10\x02\x12\x0f\n" +
 	"\vTIER_ORIGIN\x10\x03\x12\r\n" +
-	"\tTIER_PEER\x10\x042\xc6\x02\n" +
+	"\tTIER_PEER\x10\x042\xc8\x02\n" +
 	"\x05Cache\x12?\n" +
 	"\bDescribe\x12\x17.kvd.v1.DescribeRequest\x1a\x18.kvd.v1.DescribeResponse0\x01\x128\n" +
-	"\x05Fetch\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse(\x010\x01\x127\n" +
-	"\x06Browse\x12\x13.kvd.v1.ListRequest\x1a\x16.kvd.v1.BrowseResponse0\x01\x12N\n" +
+	"\x05Fetch\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse(\x010\x01\x129\n" +
+	"\x06Browse\x12\x15.kvd.v1.BrowseRequest\x1a\x16.kvd.v1.BrowseResponse0\x01\x12N\n" +
 	"\rGetVersioning\x12\x1c.kvd.v1.GetVersioningRequest\x1a\x1d.kvd.v1.GetVersioningResponse0\x01\x129\n" +
 	"\bMaintain\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse0\x01B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
@@ -1237,7 +1329,7 @@ func file_kvd_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_kvd_v1_cache_proto_goTypes = []any{
 	(Tier)(0),                       // 0: kvd.v1.Tier
 	(FetchRequest_Mode)(0),          // 1: kvd.v1.FetchRequest.Mode
@@ -1249,39 +1341,39 @@ var file_kvd_v1_cache_proto_goTypes = []any{
 	(*FetchResponse)(nil),           // 7: kvd.v1.FetchResponse
 	(*GetVersioningRequest)(nil),    // 8: kvd.v1.GetVersioningRequest
 	(*GetVersioningResponse)(nil),   // 9: kvd.v1.GetVersioningResponse
-	(*BrowseResponse)(nil),          // 10: kvd.v1.BrowseResponse
-	(*DescribeRequest_Key)(nil),     // 11: kvd.v1.DescribeRequest.Key
-	(*DescribeResponse_Result)(nil), // 12: kvd.v1.DescribeResponse.Result
-	(*FetchRequest_Chunk)(nil),      // 13: kvd.v1.FetchRequest.Chunk
-	(*FetchResponse_Result)(nil),    // 14: kvd.v1.FetchResponse.Result
-	(*IndexTable)(nil),              // 15: kvd.v1.IndexTable
-	(*ListResponse_Item)(nil),       // 16: kvd.v1.ListResponse.Item
-	(*ItemError)(nil),               // 17: kvd.v1.ItemError
-	(*ByteRange)(nil),               // 18: kvd.v1.ByteRange
-	(*ListRequest)(nil),             // 19: kvd.v1.ListRequest
+	(*BrowseRequest)(nil),           // 10: kvd.v1.BrowseRequest
+	(*BrowseResponse)(nil),          // 11: kvd.v1.BrowseResponse
+	(*DescribeRequest_Key)(nil),     // 12: kvd.v1.DescribeRequest.Key
+	(*DescribeResponse_Result)(nil), // 13: kvd.v1.DescribeResponse.Result
+	(*FetchRequest_Chunk)(nil),      // 14: kvd.v1.FetchRequest.Chunk
+	(*FetchResponse_Result)(nil),    // 15: kvd.v1.FetchResponse.Result
+	(*IndexTable)(nil),              // 16: kvd.v1.IndexTable
+	(*ListResponse_Item)(nil),       // 17: kvd.v1.ListResponse.Item
+	(*ItemError)(nil),               // 18: kvd.v1.ItemError
+	(*ByteRange)(nil),               // 19: kvd.v1.ByteRange
 }
 var file_kvd_v1_cache_proto_depIdxs = []int32{
-	11, // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
-	12, // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
+	12, // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
+	13, // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
 	1,  // 2: kvd.v1.FetchRequest.mode:type_name -> kvd.v1.FetchRequest.Mode
-	13, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
-	15, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
-	14, // 5: kvd.v1.FetchResponse.results:type_name -> kvd.v1.FetchResponse.Result
-	16, // 6: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
+	14, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
+	16, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
+	15, // 5: kvd.v1.FetchResponse.results:type_name -> kvd.v1.FetchResponse.Result
+	17, // 6: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
 	4,  // 7: kvd.v1.DescribeRequest.Key.attributes:type_name -> kvd.v1.AttributesQuery
-	17, // 8: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
-	18, // 9: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
+	18, // 8: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
+	19, // 9: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
 	0,  // 10: kvd.v1.FetchResponse.Result.tier:type_name -> kvd.v1.Tier
-	17, // 11: kvd.v1.FetchResponse.Result.error:type_name -> kvd.v1.ItemError
+	18, // 11: kvd.v1.FetchResponse.Result.error:type_name -> kvd.v1.ItemError
 	2,  // 12: kvd.v1.FetchResponse.Result.delivery:type_name -> kvd.v1.FetchResponse.Delivery
 	3,  // 13: kvd.v1.Cache.Describe:input_type -> kvd.v1.DescribeRequest
 	6,  // 14: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
-	19, // 15: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
+	10, // 15: kvd.v1.Cache.Browse:input_type -> kvd.v1.BrowseRequest
 	8,  // 16: kvd.v1.Cache.GetVersioning:input_type -> kvd.v1.GetVersioningRequest
 	6,  // 17: kvd.v1.Cache.Maintain:input_type -> kvd.v1.FetchRequest
 	5,  // 18: kvd.v1.Cache.Describe:output_type -> kvd.v1.DescribeResponse
 	7,  // 19: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
-	10, // 20: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
+	11, // 20: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
 	9,  // 21: kvd.v1.Cache.GetVersioning:output_type -> kvd.v1.GetVersioningResponse
 	7,  // 22: kvd.v1.Cache.Maintain:output_type -> kvd.v1.FetchResponse
 	18, // [18:23] is the sub-list for method output_type
@@ -1298,14 +1390,14 @@ func file_kvd_v1_cache_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_cache_proto_msgTypes[11].OneofWrappers = []any{}
+	file_kvd_v1_cache_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cache_proto_rawDesc), len(file_kvd_v1_cache_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -35,8 +35,7 @@ const (
 // Methods that may wait for the origin return a stream. The node sends a heartbeat several times per
 // second until it sends a response with done set, so a client can tell a slow origin from a hung node.
 type CacheClient interface {
-	// Describe returns the sizes and versions of keys that no listing covers, from the node's cache
-	// or the origin.
+	// Describe returns the sizes and versions that keys have in the origin.
 	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DescribeResponse], error)
 	// Fetch reads chunks from the node's memory, its disks or the origin. A stream carries one request
 	// at a time. The next request, or the end of the stream, releases the slots of the previous one.
@@ -44,8 +43,8 @@ type CacheClient interface {
 	//
 	// The node answers at once for the chunks that it has, and for the others as they arrive.
 	Fetch(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FetchRequest, FetchResponse], error)
-	// Browse streams the origin's listing without recording it. It ignores the shards.
-	Browse(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error)
+	// Browse streams the origin's listing.
+	Browse(ctx context.Context, in *BrowseRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error)
 	// GetVersioning asks the origin whether it keeps the versions that are replaced or deleted.
 	GetVersioning(ctx context.Context, in *GetVersioningRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[GetVersioningResponse], error)
 	// Maintain is like Fetch, for the modes that return no data. It sends all results in its last
@@ -93,13 +92,13 @@ func (c *cacheClient) Fetch(ctx context.Context, opts ...grpc.CallOption) (grpc.
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Cache_FetchClient = grpc.BidiStreamingClient[FetchRequest, FetchResponse]
 
-func (c *cacheClient) Browse(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error) {
+func (c *cacheClient) Browse(ctx context.Context, in *BrowseRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[2], Cache_Browse_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[ListRequest, BrowseResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[BrowseRequest, BrowseResponse]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -159,8 +158,7 @@ type Cache_MaintainClient = grpc.ServerStreamingClient[FetchResponse]
 // Methods that may wait for the origin return a stream. The node sends a heartbeat several times per
 // second until it sends a response with done set, so a client can tell a slow origin from a hung node.
 type CacheServer interface {
-	// Describe returns the sizes and versions of keys that no listing covers, from the node's cache
-	// or the origin.
+	// Describe returns the sizes and versions that keys have in the origin.
 	Describe(*DescribeRequest, grpc.ServerStreamingServer[DescribeResponse]) error
 	// Fetch reads chunks from the node's memory, its disks or the origin. A stream carries one request
 	// at a time. The next request, or the end of the stream, releases the slots of the previous one.
@@ -168,8 +166,8 @@ type CacheServer interface {
 	//
 	// The node answers at once for the chunks that it has, and for the others as they arrive.
 	Fetch(grpc.BidiStreamingServer[FetchRequest, FetchResponse]) error
-	// Browse streams the origin's listing without recording it. It ignores the shards.
-	Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error
+	// Browse streams the origin's listing.
+	Browse(*BrowseRequest, grpc.ServerStreamingServer[BrowseResponse]) error
 	// GetVersioning asks the origin whether it keeps the versions that are replaced or deleted.
 	GetVersioning(*GetVersioningRequest, grpc.ServerStreamingServer[GetVersioningResponse]) error
 	// Maintain is like Fetch, for the modes that return no data. It sends all results in its last
@@ -191,7 +189,7 @@ func (UnimplementedCacheServer) Describe(*DescribeRequest, grpc.ServerStreamingS
 func (UnimplementedCacheServer) Fetch(grpc.BidiStreamingServer[FetchRequest, FetchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Fetch not implemented")
 }
-func (UnimplementedCacheServer) Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error {
+func (UnimplementedCacheServer) Browse(*BrowseRequest, grpc.ServerStreamingServer[BrowseResponse]) error {
 	return status.Error(codes.Unimplemented, "method Browse not implemented")
 }
 func (UnimplementedCacheServer) GetVersioning(*GetVersioningRequest, grpc.ServerStreamingServer[GetVersioningResponse]) error {
@@ -240,11 +238,11 @@ func _Cache_Fetch_Handler(srv interface{}, stream grpc.ServerStream) error {
 type Cache_FetchServer = grpc.BidiStreamingServer[FetchRequest, FetchResponse]
 
 func _Cache_Browse_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(ListRequest)
+	m := new(BrowseRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(CacheServer).Browse(m, &grpc.GenericServerStream[ListRequest, BrowseResponse]{ServerStream: stream})
+	return srv.(CacheServer).Browse(m, &grpc.GenericServerStream[BrowseRequest, BrowseResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.

@@ -676,7 +676,10 @@ type Precondition struct {
 	// which case it is that of the origin's object. Zero means that there is none.
 	UnwrittenVersion uint64 `protobuf:"varint,3,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
 	// The condition is that of a step in a read-modify-write, which an origin need not meet exactly.
-	Implicit      bool `protobuf:"varint,4,opt,name=implicit,proto3" json:"implicit,omitempty"`
+	Implicit bool `protobuf:"varint,4,opt,name=implicit,proto3" json:"implicit,omitempty"`
+	// The client has used the key's last known version during an outage of the origin, so the write may
+	// replace no other.
+	Unconfirmed   bool `protobuf:"varint,5,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -735,6 +738,13 @@ func (x *Precondition) GetUnwrittenVersion() uint64 {
 func (x *Precondition) GetImplicit() bool {
 	if x != nil {
 		return x.Implicit
+	}
+	return false
+}
+
+func (x *Precondition) GetUnconfirmed() bool {
+	if x != nil {
+		return x.Unconfirmed
 	}
 	return false
 }
@@ -2014,10 +2024,13 @@ type ListResponse_Item struct {
 	IsPrefix       bool                   `protobuf:"varint,6,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"` // The key is a common prefix, and no other field is set.
 	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
 	Etag           string                 `protobuf:"bytes,8,opt,name=etag,proto3" json:"etag,omitempty"`
-	OriginVersion  []byte                 `protobuf:"bytes,9,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"` // Set only by Cache.Browse.
+	OriginVersion  []byte                 `protobuf:"bytes,9,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"` // Set by Cache.Browse, and for a clean write-back key.
 	Deleted        bool                   `protobuf:"varint,10,opt,name=deleted,proto3" json:"deleted,omitempty"`                                // The key has a tombstone, or the common prefix has nothing else.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The key has a queued change. For a common prefix, its first key has, and is not deleted.
+	Dirty         bool `protobuf:"varint,11,opt,name=dirty,proto3" json:"dirty,omitempty"`
+	Foreign       bool `protobuf:"varint,12,opt,name=foreign,proto3" json:"foreign,omitempty"` // The write-back key stands for an object that was not written through the cluster.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListResponse_Item) Reset() {
@@ -2113,6 +2126,20 @@ func (x *ListResponse_Item) GetDeleted() bool {
 	return false
 }
 
+func (x *ListResponse_Item) GetDirty() bool {
+	if x != nil {
+		return x.Dirty
+	}
+	return false
+}
+
+func (x *ListResponse_Item) GetForeign() bool {
+	if x != nil {
+		return x.Foreign
+	}
+	return false
+}
+
 var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
@@ -2152,13 +2179,14 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"layout_gen\x18\x02 \x01(\x04R\tlayoutGen\x12\x16\n" +
 	"\x06region\x18\x03 \x01(\rR\x06region\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x16\n" +
-	"\x06length\x18\x05 \x01(\rR\x06length\"\x93\x01\n" +
+	"\x06length\x18\x05 \x01(\rR\x06length\"\xb5\x01\n" +
 	"\fPrecondition\x12\x1b\n" +
 	"\tif_absent\x18\x01 \x01(\bR\bifAbsent\x12\x1d\n" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04R\tifVersion\x12+\n" +
 	"\x11unwritten_version\x18\x03 \x01(\x04R\x10unwrittenVersion\x12\x1a\n" +
-	"\bimplicit\x18\x04 \x01(\bR\bimplicit\"\x84\x01\n" +
+	"\bimplicit\x18\x04 \x01(\bR\bimplicit\x12 \n" +
+	"\vunconfirmed\x18\x05 \x01(\bR\vunconfirmed\"\x84\x01\n" +
 	"\vWriterStamp\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
@@ -2245,12 +2273,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\x83\x04\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xb3\x04\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x19\n" +
 	"\blast_key\x18\x04 \x01(\fR\alastKey\x128\n" +
-	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\x8a\x02\n" +
+	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\xba\x02\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
@@ -2261,7 +2289,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x04etag\x18\b \x01(\tR\x04etag\x12%\n" +
 	"\x0eorigin_version\x18\t \x01(\fR\roriginVersion\x12\x18\n" +
 	"\adeleted\x18\n" +
-	" \x01(\bR\adeleted\x1aL\n" +
+	" \x01(\bR\adeleted\x12\x14\n" +
+	"\x05dirty\x18\v \x01(\bR\x05dirty\x12\x18\n" +
+	"\aforeign\x18\f \x01(\bR\aforeign\x1aL\n" +
 	"\vErrorsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05value:\x028\x01\"R\n" +

@@ -139,6 +139,7 @@ const (
 	WriteBackOp_ACTION_FREEZE        WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
 	// Discard the lost changes and those that wait for them, unless one has a version above the index.
 	WriteBackOp_ACTION_ROLLBACK         WriteBackOp_Action = 11
+	WriteBackOp_ACTION_CORRECT          WriteBackOp_Action = 12 // Make a clean key's record stand for the given origin state.
 	WriteBackOp_ACTION_ACKNOWLEDGE_LOSS WriteBackOp_Action = 80 // Resolve the losses under the prefix in key.
 	WriteBackOp_ACTION_RESTORE_LOSSES   WriteBackOp_Action = 81 // Add the losses of the snapshot whose number is the index.
 	WriteBackOp_ACTION_SET_PARTS        WriteBackOp_Action = 30 // The origin has these parts of the multipart upload with the given ID.
@@ -159,6 +160,7 @@ var (
 		9:  "ACTION_FORGET",
 		10: "ACTION_FREEZE",
 		11: "ACTION_ROLLBACK",
+		12: "ACTION_CORRECT",
 		80: "ACTION_ACKNOWLEDGE_LOSS",
 		81: "ACTION_RESTORE_LOSSES",
 		30: "ACTION_SET_PARTS",
@@ -176,6 +178,7 @@ var (
 		"ACTION_FORGET":           9,
 		"ACTION_FREEZE":           10,
 		"ACTION_ROLLBACK":         11,
+		"ACTION_CORRECT":          12,
 		"ACTION_ACKNOWLEDGE_LOSS": 80,
 		"ACTION_RESTORE_LOSSES":   81,
 		"ACTION_SET_PARTS":        30,
@@ -1575,28 +1578,28 @@ func (*RestoreLossesResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
-type PruneRequest struct {
+type ConfirmRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Keys          []*ConfirmRequest_Key  `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PruneRequest) Reset() {
-	*x = PruneRequest{}
+func (x *ConfirmRequest) Reset() {
+	*x = ConfirmRequest{}
 	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PruneRequest) String() string {
+func (x *ConfirmRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PruneRequest) ProtoMessage() {}
+func (*ConfirmRequest) ProtoMessage() {}
 
-func (x *PruneRequest) ProtoReflect() protoreflect.Message {
+func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1608,45 +1611,46 @@ func (x *PruneRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PruneRequest.ProtoReflect.Descriptor instead.
-func (*PruneRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
+func (*ConfirmRequest) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *PruneRequest) GetNamespaceId() uint32 {
+func (x *ConfirmRequest) GetNamespaceId() uint32 {
 	if x != nil {
 		return x.NamespaceId
 	}
 	return 0
 }
 
-func (x *PruneRequest) GetPrefix() []byte {
+func (x *ConfirmRequest) GetKeys() []*ConfirmRequest_Key {
 	if x != nil {
-		return x.Prefix
+		return x.Keys
 	}
 	return nil
 }
 
-type PruneResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+type ConfirmResponse struct {
+	state         protoimpl.MessageState    `protogen:"open.v1"`
+	Results       []*ConfirmResponse_Result `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"` // In the order of the keys.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PruneResponse) Reset() {
-	*x = PruneResponse{}
+func (x *ConfirmResponse) Reset() {
+	*x = ConfirmResponse{}
 	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PruneResponse) String() string {
+func (x *ConfirmResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PruneResponse) ProtoMessage() {}
+func (*ConfirmResponse) ProtoMessage() {}
 
-func (x *PruneResponse) ProtoReflect() protoreflect.Message {
+func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1658,9 +1662,16 @@ func (x *PruneResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PruneResponse.ProtoReflect.Descriptor instead.
-func (*PruneResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
+func (*ConfirmResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ConfirmResponse) GetResults() []*ConfirmResponse_Result {
+	if x != nil {
+		return x.Results
+	}
+	return nil
 }
 
 type EvictRequest struct {
@@ -2751,6 +2762,118 @@ func (x *RollbackPlan_Change) GetLost() bool {
 	return false
 }
 
+type ConfirmRequest_Key struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	MaxAgeNs      int64                  `protobuf:"varint,2,opt,name=max_age_ns,json=maxAgeNs,proto3" json:"max_age_ns,omitempty"` // See DescribeRequest.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmRequest_Key) Reset() {
+	*x = ConfirmRequest_Key{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmRequest_Key) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmRequest_Key) ProtoMessage() {}
+
+func (x *ConfirmRequest_Key) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmRequest_Key.ProtoReflect.Descriptor instead.
+func (*ConfirmRequest_Key) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
+}
+
+func (x *ConfirmRequest_Key) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ConfirmRequest_Key) GetMaxAgeNs() int64 {
+	if x != nil {
+		return x.MaxAgeNs
+	}
+	return 0
+}
+
+type ConfirmResponse_Result struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"` // Of the key's record afterwards, or zero if it has none.
+	AgeNs         int64                  `protobuf:"varint,2,opt,name=age_ns,json=ageNs,proto3" json:"age_ns,omitempty"`
+	Error         *ItemError             `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"` // Why the origin could not be asked.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmResponse_Result) Reset() {
+	*x = ConfirmResponse_Result{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmResponse_Result) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmResponse_Result) ProtoMessage() {}
+
+func (x *ConfirmResponse_Result) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmResponse_Result.ProtoReflect.Descriptor instead.
+func (*ConfirmResponse_Result) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19, 0}
+}
+
+func (x *ConfirmResponse_Result) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *ConfirmResponse_Result) GetAgeNs() int64 {
+	if x != nil {
+		return x.AgeNs
+	}
+	return 0
+}
+
+func (x *ConfirmResponse_Result) GetError() *ItemError {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
 // Chunks names an upload whose chunks a value uses.
 type Change_Chunks struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2762,7 +2885,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2774,7 +2897,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2814,7 +2937,7 @@ type WriteBackOp_Part struct {
 
 func (x *WriteBackOp_Part) Reset() {
 	*x = WriteBackOp_Part{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2826,7 +2949,7 @@ func (x *WriteBackOp_Part) String() string {
 func (*WriteBackOp_Part) ProtoMessage() {}
 
 func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2860,8 +2983,8 @@ func (x *WriteBackOp_Part) GetTag() string {
 type WriteBackOp_Step struct {
 	state           protoimpl.MessageState  `protogen:"open.v1"`
 	Action          WriteBackOp_Action      `protobuf:"varint,1,opt,name=action,proto3,enum=kvd.v1.WriteBackOp_Action" json:"action,omitempty"`
-	Index           uint64                  `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // Of the change, or the version to evict or forget.
-	Key             []byte                  `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`      // To forget.
+	Index           uint64                  `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // Of the change, or the version to evict, forget or correct.
+	Key             []byte                  `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`      // To forget or correct.
 	Origin          *OriginState            `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
 	UploadId        string                  `protobuf:"bytes,5,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
 	ReplacesOutside bool                    `protobuf:"varint,6,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // Of an attempt.
@@ -2875,7 +2998,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2887,7 +3010,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3112,11 +3235,20 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12&\n" +
 	"\x06losses\x18\x02 \x01(\v2\x0e.kvd.v1.LossesR\x06losses\x12\x1a\n" +
 	"\bsnapshot\x18\x03 \x01(\x04R\bsnapshot\"\x17\n" +
-	"\x15RestoreLossesResponse\"I\n" +
-	"\fPruneRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"\x0f\n" +
-	"\rPruneResponse\"\x8a\x01\n" +
+	"\x15RestoreLossesResponse\"\x9a\x01\n" +
+	"\x0eConfirmRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12.\n" +
+	"\x04keys\x18\x02 \x03(\v2\x1a.kvd.v1.ConfirmRequest.KeyR\x04keys\x1a5\n" +
+	"\x03Key\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1c\n" +
+	"\n" +
+	"max_age_ns\x18\x02 \x01(\x03R\bmaxAgeNs\"\xaf\x01\n" +
+	"\x0fConfirmResponse\x128\n" +
+	"\aresults\x18\x01 \x03(\v2\x1e.kvd.v1.ConfirmResponse.ResultR\aresults\x1ab\n" +
+	"\x06Result\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x15\n" +
+	"\x06age_ns\x18\x02 \x01(\x03R\x05ageNs\x12'\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"\x8a\x01\n" +
 	"\fEvictRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
 	"\n" +
@@ -3199,7 +3331,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
 	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf6\a\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\x8a\b\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
@@ -3221,7 +3353,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06losses\x18R \x01(\v2\x0e.kvd.v1.LossesR\x06losses\x1aO\n" +
 	"\fOriginsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12)\n" +
-	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.OriginStateR\x05value:\x028\x01\"\xcd\x02\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.OriginStateR\x05value:\x028\x01\"\xe1\x02\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
@@ -3235,20 +3367,21 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FORGET\x10\t\x12\x11\n" +
 	"\rACTION_FREEZE\x10\n" +
 	"\x12\x13\n" +
-	"\x0fACTION_ROLLBACK\x10\v\x12\x1b\n" +
+	"\x0fACTION_ROLLBACK\x10\v\x12\x12\n" +
+	"\x0eACTION_CORRECT\x10\f\x12\x1b\n" +
 	"\x17ACTION_ACKNOWLEDGE_LOSS\x10P\x12\x19\n" +
 	"\x15ACTION_RESTORE_LOSSES\x10Q\x12\x14\n" +
 	"\x10ACTION_SET_PARTS\x10\x1e\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xb8\x05\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xbe\x05\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
 	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse\x129\n" +
 	"\bRollback\x12\x17.kvd.v1.RollbackRequest\x1a\x14.kvd.v1.RollbackPlan\x12R\n" +
-	"\x0fAcknowledgeLoss\x12\x1e.kvd.v1.AcknowledgeLossRequest\x1a\x1f.kvd.v1.AcknowledgeLossResponse\x124\n" +
-	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x125\n" +
+	"\x0fAcknowledgeLoss\x12\x1e.kvd.v1.AcknowledgeLossRequest\x1a\x1f.kvd.v1.AcknowledgeLossResponse\x12:\n" +
+	"\aConfirm\x12\x16.kvd.v1.ConfirmRequest\x1a\x17.kvd.v1.ConfirmResponse\x125\n" +
 	"\tGetLosses\x12\x18.kvd.v1.GetLossesRequest\x1a\x0e.kvd.v1.Losses\x12L\n" +
 	"\rRestoreLosses\x12\x1c.kvd.v1.RestoreLossesRequest\x1a\x1d.kvd.v1.RestoreLossesResponse\x124\n" +
 	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x127\n" +
@@ -3269,7 +3402,7 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0),  // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),           // 1: kvd.v1.Change.Condition
@@ -3292,8 +3425,8 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*GetLossesRequest)(nil),        // 18: kvd.v1.GetLossesRequest
 	(*RestoreLossesRequest)(nil),    // 19: kvd.v1.RestoreLossesRequest
 	(*RestoreLossesResponse)(nil),   // 20: kvd.v1.RestoreLossesResponse
-	(*PruneRequest)(nil),            // 21: kvd.v1.PruneRequest
-	(*PruneResponse)(nil),           // 22: kvd.v1.PruneResponse
+	(*ConfirmRequest)(nil),          // 21: kvd.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),         // 22: kvd.v1.ConfirmResponse
 	(*EvictRequest)(nil),            // 23: kvd.v1.EvictRequest
 	(*EvictResponse)(nil),           // 24: kvd.v1.EvictResponse
 	(*SendPartRequest)(nil),         // 25: kvd.v1.SendPartRequest
@@ -3309,21 +3442,23 @@ var file_kvd_v1_writeback_proto_goTypes = []any{
 	(*Arrival)(nil),                 // 35: kvd.v1.Arrival
 	(*DirtyPieces_Group)(nil),       // 36: kvd.v1.DirtyPieces.Group
 	(*RollbackPlan_Change)(nil),     // 37: kvd.v1.RollbackPlan.Change
-	(*Change_Chunks)(nil),           // 38: kvd.v1.Change.Chunks
-	(*WriteBackOp_Part)(nil),        // 39: kvd.v1.WriteBackOp.Part
-	(*WriteBackOp_Step)(nil),        // 40: kvd.v1.WriteBackOp.Step
-	nil,                             // 41: kvd.v1.WriteBackOp.Step.OriginsEntry
-	(*Timeline)(nil),                // 42: kvd.v1.Timeline
-	(*ItemError)(nil),               // 43: kvd.v1.ItemError
+	(*ConfirmRequest_Key)(nil),      // 38: kvd.v1.ConfirmRequest.Key
+	(*ConfirmResponse_Result)(nil),  // 39: kvd.v1.ConfirmResponse.Result
+	(*Change_Chunks)(nil),           // 40: kvd.v1.Change.Chunks
+	(*WriteBackOp_Part)(nil),        // 41: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),        // 42: kvd.v1.WriteBackOp.Step
+	nil,                             // 43: kvd.v1.WriteBackOp.Step.OriginsEntry
+	(*Timeline)(nil),                // 44: kvd.v1.Timeline
+	(*ItemError)(nil),               // 45: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	42, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
-	43, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	44, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
+	45, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
 	32, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	43, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	45, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
 	6,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
 	5,  // 5: kvd.v1.Backlog.directories:type_name -> kvd.v1.DirectoryBacklog
-	43, // 6: kvd.v1.DirectoryBacklog.error:type_name -> kvd.v1.ItemError
+	45, // 6: kvd.v1.DirectoryBacklog.error:type_name -> kvd.v1.ItemError
 	36, // 7: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
 	4,  // 8: kvd.v1.DepartResponse.backlog:type_name -> kvd.v1.Backlog
 	9,  // 9: kvd.v1.DepartResponse.dependence:type_name -> kvd.v1.Dependence
@@ -3332,44 +3467,47 @@ var file_kvd_v1_writeback_proto_depIdxs = []int32{
 	15, // 12: kvd.v1.Losses.unresolved:type_name -> kvd.v1.Loss
 	15, // 13: kvd.v1.Losses.resolved:type_name -> kvd.v1.Loss
 	14, // 14: kvd.v1.RestoreLossesRequest.losses:type_name -> kvd.v1.Losses
-	26, // 15: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
-	33, // 16: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
-	1,  // 17: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	38, // 18: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	40, // 19: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 20: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	33, // 21: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	39, // 22: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
-	41, // 23: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
-	14, // 24: kvd.v1.WriteBackOp.Step.losses:type_name -> kvd.v1.Losses
-	33, // 25: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
-	3,  // 26: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	10, // 27: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	12, // 28: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
-	16, // 29: kvd.v1.WriteBack.AcknowledgeLoss:input_type -> kvd.v1.AcknowledgeLossRequest
-	21, // 30: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	18, // 31: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
-	19, // 32: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
-	23, // 33: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	7,  // 34: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
-	25, // 35: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	28, // 36: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 37: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	11, // 38: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	13, // 39: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	17, // 40: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
-	22, // 41: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	14, // 42: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
-	20, // 43: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
-	24, // 44: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	8,  // 45: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
-	27, // 46: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	29, // 47: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	37, // [37:48] is the sub-list for method output_type
-	26, // [26:37] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	38, // 15: kvd.v1.ConfirmRequest.keys:type_name -> kvd.v1.ConfirmRequest.Key
+	39, // 16: kvd.v1.ConfirmResponse.results:type_name -> kvd.v1.ConfirmResponse.Result
+	26, // 17: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
+	33, // 18: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
+	1,  // 19: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	40, // 20: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	42, // 21: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	45, // 22: kvd.v1.ConfirmResponse.Result.error:type_name -> kvd.v1.ItemError
+	2,  // 23: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	33, // 24: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	41, // 25: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	43, // 26: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
+	14, // 27: kvd.v1.WriteBackOp.Step.losses:type_name -> kvd.v1.Losses
+	33, // 28: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
+	3,  // 29: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	10, // 30: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	12, // 31: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	16, // 32: kvd.v1.WriteBack.AcknowledgeLoss:input_type -> kvd.v1.AcknowledgeLossRequest
+	21, // 33: kvd.v1.WriteBack.Confirm:input_type -> kvd.v1.ConfirmRequest
+	18, // 34: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
+	19, // 35: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
+	23, // 36: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	7,  // 37: kvd.v1.WriteBack.Depart:input_type -> kvd.v1.DepartRequest
+	25, // 38: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	28, // 39: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 40: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	11, // 41: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	13, // 42: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	17, // 43: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
+	22, // 44: kvd.v1.WriteBack.Confirm:output_type -> kvd.v1.ConfirmResponse
+	14, // 45: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
+	20, // 46: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
+	24, // 47: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	8,  // 48: kvd.v1.WriteBack.Depart:output_type -> kvd.v1.DepartResponse
+	27, // 49: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	29, // 50: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	40, // [40:51] is the sub-list for method output_type
+	29, // [29:40] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -3385,7 +3523,7 @@ func file_kvd_v1_writeback_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   39,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

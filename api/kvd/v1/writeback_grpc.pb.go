@@ -23,7 +23,7 @@ const (
 	WriteBack_Resolve_FullMethodName         = "/kvd.v1.WriteBack/Resolve"
 	WriteBack_Rollback_FullMethodName        = "/kvd.v1.WriteBack/Rollback"
 	WriteBack_AcknowledgeLoss_FullMethodName = "/kvd.v1.WriteBack/AcknowledgeLoss"
-	WriteBack_Prune_FullMethodName           = "/kvd.v1.WriteBack/Prune"
+	WriteBack_Confirm_FullMethodName         = "/kvd.v1.WriteBack/Confirm"
 	WriteBack_GetLosses_FullMethodName       = "/kvd.v1.WriteBack/GetLosses"
 	WriteBack_RestoreLosses_FullMethodName   = "/kvd.v1.WriteBack/RestoreLosses"
 	WriteBack_Evict_FullMethodName           = "/kvd.v1.WriteBack/Evict"
@@ -48,8 +48,8 @@ type WriteBackClient interface {
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*RollbackPlan, error)
 	// AcknowledgeLoss ends the reports of the losses under a prefix.
 	AcknowledgeLoss(ctx context.Context, in *AcknowledgeLossRequest, opts ...grpc.CallOption) (*AcknowledgeLossResponse, error)
-	// Prune removes the write-back keys that the current revision has made obsolete.
-	Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error)
+	// Confirm compares the clean records of some keys with the origin, and corrects those that differ.
+	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmResponse, error)
 	// GetLosses reads the record of discarded keys, linearizably. Only nodes may call it.
 	GetLosses(ctx context.Context, in *GetLossesRequest, opts ...grpc.CallOption) (*Losses, error)
 	// RestoreLosses adds the record that an earlier cluster has saved. Only nodes may call it.
@@ -113,10 +113,10 @@ func (c *writeBackClient) AcknowledgeLoss(ctx context.Context, in *AcknowledgeLo
 	return out, nil
 }
 
-func (c *writeBackClient) Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error) {
+func (c *writeBackClient) Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PruneResponse)
-	err := c.cc.Invoke(ctx, WriteBack_Prune_FullMethodName, in, out, cOpts...)
+	out := new(ConfirmResponse)
+	err := c.cc.Invoke(ctx, WriteBack_Confirm_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -199,8 +199,8 @@ type WriteBackServer interface {
 	Rollback(context.Context, *RollbackRequest) (*RollbackPlan, error)
 	// AcknowledgeLoss ends the reports of the losses under a prefix.
 	AcknowledgeLoss(context.Context, *AcknowledgeLossRequest) (*AcknowledgeLossResponse, error)
-	// Prune removes the write-back keys that the current revision has made obsolete.
-	Prune(context.Context, *PruneRequest) (*PruneResponse, error)
+	// Confirm compares the clean records of some keys with the origin, and corrects those that differ.
+	Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error)
 	// GetLosses reads the record of discarded keys, linearizably. Only nodes may call it.
 	GetLosses(context.Context, *GetLossesRequest) (*Losses, error)
 	// RestoreLosses adds the record that an earlier cluster has saved. Only nodes may call it.
@@ -236,8 +236,8 @@ func (UnimplementedWriteBackServer) Rollback(context.Context, *RollbackRequest) 
 func (UnimplementedWriteBackServer) AcknowledgeLoss(context.Context, *AcknowledgeLossRequest) (*AcknowledgeLossResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AcknowledgeLoss not implemented")
 }
-func (UnimplementedWriteBackServer) Prune(context.Context, *PruneRequest) (*PruneResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Prune not implemented")
+func (UnimplementedWriteBackServer) Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Confirm not implemented")
 }
 func (UnimplementedWriteBackServer) GetLosses(context.Context, *GetLossesRequest) (*Losses, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetLosses not implemented")
@@ -350,20 +350,20 @@ func _WriteBack_AcknowledgeLoss_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
-func _WriteBack_Prune_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PruneRequest)
+func _WriteBack_Confirm_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConfirmRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(WriteBackServer).Prune(ctx, in)
+		return srv.(WriteBackServer).Confirm(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: WriteBack_Prune_FullMethodName,
+		FullMethod: WriteBack_Confirm_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(WriteBackServer).Prune(ctx, req.(*PruneRequest))
+		return srv.(WriteBackServer).Confirm(ctx, req.(*ConfirmRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -500,8 +500,8 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _WriteBack_AcknowledgeLoss_Handler,
 		},
 		{
-			MethodName: "Prune",
-			Handler:    _WriteBack_Prune_Handler,
+			MethodName: "Confirm",
+			Handler:    _WriteBack_Confirm_Handler,
 		},
 		{
 			MethodName: "GetLosses",

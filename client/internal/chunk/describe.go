@@ -3,7 +3,7 @@ package chunk
 import (
 	"context"
 	"math"
-	"slices"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -11,83 +11,41 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Unlisted is a request for the description of an origin object that no listing covers.
-type Unlisted struct {
-	Key []byte
-	// OutdatedVersion, if set, is a version that the origin no longer has.
-	OutdatedVersion string
+// A Lookup asks what the origin has under a key. kvdv1.DescribeRequest defines its ages.
+type Lookup struct {
+	Key                   []byte
+	MaxAge, MaxAbsenceAge time.Duration
 
-	layout.Description
-	Err error // conn.ErrNotFound if the origin has no such object
+	Description layout.Description
+	Age         time.Duration
+	Err         error
 }
 
-// Describe asks the owner of each key's first chunk, and sets the outcomes. invalidations comes from
-// the namespace's head. With willRead, a node that has to ask the origin also fetches that chunk.
-func (r *Reader) Describe(ctx context.Context, keys []Unlisted, invalidations uint64, willRead bool) {
-	r.describe(ctx, keys, func(ctx context.Context, n *session.Node, parts []*part) {
-		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Invalidations: invalidations, Read: willRead}
-		r.requestDescriptions(ctx, n, req, r.readDescriptions(ctx, n, parts, keys, invalidations), keys)
-	})
-}
-
-// Revalidate is like Describe, but has the owners ask the origin, whatever they have cached.
-func (r *Reader) Revalidate(ctx context.Context, keys []Unlisted, invalidations uint64, willRead bool) {
-	r.describe(ctx, keys, func(ctx context.Context, n *session.Node, parts []*part) {
-		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Invalidations: invalidations, Read: willRead}
-		req.Revalidate = true
-		r.requestDescriptions(ctx, n, req, parts, keys)
-	})
-}
-
-// describe passes each owner and its share of the keys to ask.
-func (r *Reader) describe(ctx context.Context, keys []Unlisted, ask func(context.Context, *session.Node, []*part)) {
-	scope := r.Scope()
-	parts := make([]part, len(keys))
-	for i := range keys {
-		span := layout.Span{
-			ID: scope.DescriptionID(keys[i].Key), ChunkLen: layout.DescriptionSize, Length: layout.DescriptionSize,
-		}
-		parts[i] = part{Span: span, request: i, valueKey: keys[i].Key, dst: make([]byte, layout.DescriptionSize)}
+// Describe asks the owner of each key's first chunk, and sets the outcomes. With willRead, a node
+// that has to ask the origin about an uncached object also fetches that chunk.
+func (r *Reader) Describe(ctx context.Context, lookups []Lookup, willRead bool) {
+	parts := make([]part, len(lookups))
+	for i := range lookups {
+		parts[i] = part{request: i, valueKey: lookups[i].Key}
 	}
 	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
-		ask(ctx, n, parts)
+		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Read: willRead}
+		requestDescriptions(ctx, n, req, parts, lookups)
 	})
 	for i := range parts {
-		keys[i].Err = parts[i].Err
+		lookups[i].Err = parts[i].Err
 	}
 }
 
-// readDescriptions reads the valid descriptions that are in the memory of n, and returns the
-// remaining parts.
-func (r *Reader) readDescriptions(
-	ctx context.Context, n *session.Node, parts []*part, keys []Unlisted, invalidations uint64,
-) []*part {
-	if ctx.Err() != nil {
-		return parts
-	}
-	if s := n.Live(); readable(s) {
-		uncounted := NewReader(r.cluster) // descriptions are not data
-		uncounted.readResident(ctx, s, parts)
-	}
-	return slices.DeleteFunc(parts, func(p *part) bool {
-		u := &keys[p.request]
-		if !p.succeeded() || u.OutdatedVersion != "" {
-			return false
-		}
-		u.Description = layout.DecodeDescription((*[layout.DescriptionSize]byte)(p.dst))
-		return u.Invalidations == invalidations
-	})
-}
-
-func (r *Reader) requestDescriptions(
-	ctx context.Context, n *session.Node, req *kvdv1.DescribeRequest, parts []*part, keys []Unlisted,
+func requestDescriptions(
+	ctx context.Context, n *session.Node, req *kvdv1.DescribeRequest, parts []*part, lookups []Lookup,
 ) {
-	if len(parts) == 0 {
-		return
-	}
 	for _, p := range parts {
+		l := &lookups[p.request]
 		req.Keys = append(req.Keys, &kvdv1.DescribeRequest_Key{
-			Key: p.valueKey, OutdatedVersion: []byte(keys[p.request].OutdatedVersion),
+			Key:             l.Key,
+			MaxAgeNs:        int64(l.MaxAge),
+			MaxAbsenceAgeNs: int64(l.MaxAbsenceAge),
 		})
 	}
 	var resp *kvdv1.DescribeResponse
@@ -103,11 +61,13 @@ func (r *Reader) requestDescriptions(
 		result := resp.GetResults()[i]
 		if failure := result.GetError(); failure != nil {
 			p.Err = conn.FromDetail(n.Addr(), failure.GetDetail(), failure.GetMessage())
-		} else if !result.GetFound() {
-			p.Err = conn.ErrNotFound
 		}
-		keys[p.request].Description = layout.Description{
-			Size: result.GetSize(), ModTime: result.GetModifiedUnixMs(), Version: string(result.GetVersion()),
+		l := &lookups[p.request]
+		l.Age = time.Duration(result.GetAgeNs())
+		l.Description = layout.Description{
+			Size:    result.GetSize(),
+			ModTime: result.GetModifiedUnixMs(),
+			Version: string(result.GetVersion()),
 		}
 	}
 }

@@ -75,7 +75,7 @@ func (c *CacheCall) Describe(req *kvdv1.DescribeRequest) (*kvdv1.DescribeRespons
 
 // Browse passes the pages of the origin's listing to yield until that returns false. The time that
 // yield takes does not count as silence.
-func (c *CacheCall) Browse(req *kvdv1.ListRequest, yield func(*kvdv1.BrowseResponse) bool) error {
+func (c *CacheCall) Browse(req *kvdv1.BrowseRequest, yield func(*kvdv1.BrowseResponse) bool) error {
 	stream, err := c.client.Browse(c.ctx, req)
 	if err != nil {
 		return err

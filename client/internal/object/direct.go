@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -137,10 +136,7 @@ func (f *directFinder) lookupMany(
 // invalidate has nothing to do, because every lookup asks the origin.
 func (*directFinder) invalidate(context.Context, *Object) {}
 
-func (f *directFinder) lost(o *Object) error {
-	return fmt.Errorf("get %q: %w: %s does not serve the version that it reports; try again",
-		o.Key, conn.ErrChanged, f.info.Origin)
-}
+func (f *directFinder) lost(o *Object) error { return notServed(o, f.info.Origin) }
 
 func (f *directFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
 	prefix := string(q.Prefix)

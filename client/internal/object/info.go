@@ -73,7 +73,7 @@ func (ns *Namespace) withOriginAttributes(ctx context.Context, o *Object, info I
 // originAttributes is like chunk.Reader.Attributes for an object that is InOrigin.
 func (ns *Namespace) originAttributes(ctx context.Context, o *Object, verify bool) (string, bool, error) {
 	q := chunk.AttributesQuery{Key: o.Key, Manifest: o.Manifest, ModTime: o.ModTime, Verify: verify}
-	return ns.origin.chunks.Attributes(ctx, q)
+	return ns.layers.Chunks.Attributes(ctx, q)
 }
 
 func (ns *Namespace) describe(ctx context.Context, o *Object, consistency read.Consistency) (info Info, err error) {

@@ -1,16 +1,16 @@
 // Package object defines what a key is in each kind of namespace, and reads and writes values.
 //
 // In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
-// of the origin, as a revision lists it or as a node has found it. In written directories, records lie
-// over those objects. A direct namespace asks the origin itself. In each case a lookup yields an
-// [Object], which holds a small value itself and the manifest of a large one.
+// of the origin, as a revision lists it (fixed.go) or as the origin has it now (live.go, freshness.go).
+// In written directories, records lie over the latter. A direct namespace asks the origin itself. In
+// each case a lookup yields an [Object], which holds a small value itself and the manifest of a
+// large one.
 //
 // An object's bytes can go away while it is being used. Only [Namespace.successor] decides whether that
 // means that the value was replaced or that it is lost.
 package object
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -84,7 +84,7 @@ type Layers struct {
 	Writes    *write.Sender
 	Uploads   *upload.Uploader
 	Locks     *lock.Table
-	OriginTTL time.Duration // if set, replaces the TTL with which the node has its clients follow the origin
+	TTL       time.Duration // see freshness.go
 
 	Invalidations   *invalidation.Table // may be nil
 	IndexCacheBytes int                 // see tuning.Params
@@ -92,11 +92,12 @@ type Layers struct {
 
 // A Namespace looks up, reads and writes objects. It is safe for concurrent use.
 type Namespace struct {
-	layers Layers
-	finder finder
-	origin *originFinder // nil in a replicated or direct namespace
-	direct *directFinder // nil in other namespaces; if it is set, layers has only ReadAhead
-	chunks chunk.RangeReader
+	layers    Layers
+	finder    finder
+	revisions *revision.Store    // nil in a replicated or direct namespace
+	fixed     *revision.Snapshot // nil unless the Namespace reads one revision
+	direct    *directFinder      // nil in other namespaces; if it is set, layers has only ReadAhead
+	chunks    chunk.RangeReader
 }
 
 // NewNamespace returns the Namespace that the cluster was dialed for.
@@ -107,13 +108,14 @@ func NewNamespace(l Layers) *Namespace {
 		ns.finder = &replicatedFinder{cluster: l.Cluster, records: l.Records}
 		return ns
 	}
-	revisions := revision.NewStore(l.Cluster, l.Records, l.IndexCacheBytes)
-	ns.origin = &originFinder{cluster: l.Cluster, chunks: l.Chunks, revisions: revisions}
-	ns.origin.localWrites = l.Invalidations
-	if info.FollowsOrigin() {
-		ns.origin.follower = newFollower(l.Cluster.Nanos, cmp.Or(l.OriginTTL, info.OriginTTL))
+	ns.revisions = revision.NewStore(l.Cluster, l.Records, l.IndexCacheBytes)
+	ns.finder = &liveFinder{
+		cluster:   l.Cluster,
+		records:   l.Records,
+		revisions: ns.revisions,
+		origin:    newLiveOrigin(l),
+		ages:      maxAges{ttl: l.TTL},
 	}
-	ns.finder = &writableFinder{cluster: l.Cluster, records: l.Records, origin: ns.origin}
 	return ns
 }
 
@@ -125,23 +127,11 @@ func (ns *Namespace) Info() *session.Namespace {
 	return ns.layers.Cluster.Namespace()
 }
 
-// withOrigin returns a copy of a cache namespace that consults the origin through another finder. A
-// finder of one revision hides the write-back keys.
-func (ns *Namespace) withOrigin(origin *originFinder) *Namespace {
-	view := &Namespace{layers: ns.layers, finder: origin, origin: origin, chunks: ns.chunks}
-	if f, ok := ns.finder.(*writableFinder); ok && origin.fixed == nil {
-		writable := *f
-		writable.origin = origin
-		view.finder = &writable
-	}
-	return view
-}
-
 // DefaultConsistency returns the level of reads that do not ask for one. Only the objects of an origin
 // can be known without a quorum. Written keys are linearizable at that level too.
 func (ns *Namespace) DefaultConsistency() read.Consistency {
 	// A writable namespace that is opened by name is used as a store, and not for a dataset.
-	if ns.origin != nil && (!ns.WritesBack() || objecturl.Is(ns.layers.Cluster.Config().Namespace)) {
+	if ns.revisions != nil && (!ns.WritesBack() || objecturl.Is(ns.layers.Cluster.Config().Namespace)) {
 		return read.Newest
 	}
 	return read.Linearizable
@@ -200,7 +190,7 @@ func (ns *Namespace) readInstead(ctx context.Context, o *Object, dst []byte, cau
 		return current, err
 	case !errors.Is(cause, conn.ErrChanged):
 		return nil, cause
-	case ns.origin != nil && ns.origin.fixed != nil: // a revision has no other version
+	case ns.fixed != nil: // a revision has no other version
 		return nil, cause
 	}
 	return ns.successor(ctx, o, dst)

@@ -1,170 +1,332 @@
 package object
 
 import (
+	"bytes"
 	"context"
-	"fmt"
+	"errors"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/read"
-	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/internal/invalidation"
-	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/internal/gencache"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// originFinder finds the objects of a cache namespace. A key that a listing covers is what the
-// revision's index says. Any other key is what its owner last learned from the origin.
-type originFinder struct {
-	cluster   *session.Cluster
-	chunks    *chunk.Reader
-	revisions *revision.Store
-	fixed     *revision.Snapshot // nil to follow the head
-	follower  *follower          // nil unless reads follow the origin; see follow.go
-	seen      *listingCache      // may be nil
-	// localWrites, which may be nil, invalidates what follower and seen remember.
-	localWrites *invalidation.Table
+// A liveOrigin gets the origin's answers through the nodes, and remembers them for all views of a
+// client. It is safe for concurrent use.
+type liveOrigin struct {
+	cluster *session.Cluster
+	chunks  *chunk.Reader
+	horizon *horizon
+	answers answerCache
+	silence silenceTimer
+
+	confirmed *gencache.Cache[string, confirmation]
+	assumed   *gencache.Cache[string, uint64] // see assume
+	waited    atomic.Int64                    // see Namespace.LookupTime
 }
 
-// head returns the state in which to look up keys.
-func (f *originFinder) head(ctx context.Context, consistency read.Consistency) (*revision.Head, error) {
-	if f.fixed == nil {
-		return f.revisions.Head(ctx, consistency)
-	}
-	f.fixed.Hold()
-	return &revision.Head{}, nil
-}
-
-// reads reports whether the head's revision is used for a key or prefix, apart from external directories.
-func (f *originFinder) reads(name string) bool {
-	return f.fixed != nil && f.fixed.View().Covers(name)
-}
-
-func (f *originFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
-	var results [1]read.Result
-	f.find(ctx, [][]byte{key}, results[:], opts, !opts.OmitValue)
-	return results[0].Record, results[0].Err
-}
-
-func (f *originFinder) lookup(ctx context.Context, key, _ []byte, opts read.Options) (read.Record, error) {
-	var results [1]read.Result
-	f.find(ctx, [][]byte{key}, results[:], opts, true)
-	return results[0].Record, results[0].Err
-}
-
-func (f *originFinder) lookupMany(
-	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
-) {
-	f.find(ctx, keys, results, opts, true)
-	for i := range results {
-		pack.Store(&results[i])
+func newLiveOrigin(l Layers) *liveOrigin {
+	return &liveOrigin{
+		cluster:   l.Cluster,
+		chunks:    l.Chunks,
+		horizon:   newHorizon(l.Cluster, l.Invalidations),
+		answers:   newAnswerCache(),
+		confirmed: gencache.New[string, confirmation](maxRememberedKeys, nil),
+		assumed:   gencache.New[string, uint64](maxRememberedKeys, nil),
 	}
 }
 
-// find looks up all keys in one revision. With willRead, a node that has to ask the origin about a
-// key reads its first chunk with the same request.
-func (f *originFinder) find(
-	ctx context.Context, keys [][]byte, results []read.Result, opts read.Options, willRead bool,
-) {
-	head, err := f.head(ctx, opts.Consistency)
-	if err != nil {
-		failAll(results, err)
+// LookupTime returns the total time for which calls have waited to learn a key's current version.
+func (ns *Namespace) LookupTime() time.Duration {
+	if f, ok := ns.finder.(*liveFinder); ok {
+		return time.Duration(f.origin.waited.Load())
+	}
+	return 0
+}
+
+func (o *liveOrigin) countWait(start time.Time) { o.waited.Add(int64(time.Since(start))) }
+
+// A lookup is one key of a call, and the place of its result.
+type lookup struct {
+	name   string
+	result *read.Result
+}
+
+func namesOf(lookups []lookup) []string {
+	names := make([]string, len(lookups))
+	for i, l := range lookups {
+		names[i] = l.name
+	}
+	return names
+}
+
+// find sets the results to what the origin has.
+func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p purpose) {
+	var unknown, expired []lookup
+	for _, l := range lookups {
+		a, ok := o.answers.key(l.name)
+		if !ok || !f.isValid(l.name, a.stamp) {
+			unknown = append(unknown, l)
+			continue
+		}
+		*l.result = o.resultOf(l.name, a.Description)
+		if a.sent < f.cutoffOf(l.name, a.Description, p) {
+			expired = append(expired, l)
+		}
+	}
+	if len(unknown) == 0 && len(expired) == 0 {
 		return
 	}
-	f.findAt(ctx, head, keys, results, willRead)
+	defer o.countWait(time.Now())
+	if len(unknown) > 0 {
+		for i, r := range o.describe(ctx, f, namesOf(unknown), p) {
+			*unknown[i].result = r
+		}
+	}
+	// A batch must end well before it would count as silence.
+	for batch := range slices.Chunk(expired, layout.MaxCacheBatch) {
+		o.renew(ctx, f, batch, p)
+	}
 }
 
-// findAt is like find for a caller that has read the head.
-func (f *originFinder) findAt(
-	ctx context.Context, head *revision.Head, keys [][]byte, results []read.Result, willRead bool,
-) {
-	names := make([]string, len(keys))
-	for i, key := range keys {
-		names[i] = string(key)
+// renew replaces results that come from expired answers, unless the origin is down.
+func (o *liveOrigin) renew(ctx context.Context, f freshness, expired []lookup, p purpose) {
+	names := namesOf(expired)
+	ask := func(ctx context.Context) ([]read.Result, error) { return o.describe(ctx, f, names, p), nil }
+	results, err := askUnlessDown(ctx, o, f.patience(p), ask)
+	for i, l := range expired {
+		r := read.Result{Err: err}
+		if err == nil {
+			r = results[i]
+		}
+		if errors.Is(r.Err, conn.ErrOriginUnavailable) {
+			o.assume(l.name, l.result.Version, r.Err)
+			continue
+		}
+		o.assumed.Delete(l.name)
+		*l.result = r
 	}
-	var entries []index.Entry
+}
+
+// describe asks the keys' owners, and remembers the answers.
+func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, p purpose) []read.Result {
+	asked := o.horizon.now()
+	queries := make([]chunk.Lookup, len(names))
+	for i, name := range names {
+		queries[i] = chunk.Lookup{
+			Key:           []byte(name),
+			MaxAge:        f.nodeAge(name, f.cutoff(name, p)),
+			MaxAbsenceAge: f.nodeAge(name, f.absenceCutoff(name)),
+		}
+	}
+	o.chunks.Describe(ctx, queries, p == forRead)
+	results := make([]read.Result, len(names))
+	for i, q := range queries {
+		if q.Err != nil {
+			results[i].Err = q.Err
+			continue
+		}
+		name := names[i]
+		cutoff := f.cutoffOf(name, q.Description, p)
+		o.answers.addKey(name, keyAnswer{asked.backdate(q.Age, cutoff), q.Description})
+		o.silence.observe(q.Age)
+		results[i] = o.resultOf(name, q.Description)
+	}
+	return results
+}
+
+func (o *liveOrigin) resultOf(name string, d layout.Description) read.Result {
+	if !d.Exists() {
+		return read.Result{Err: conn.ErrNotFound}
+	}
+	return read.Result{Record: originRecord(o.chunks.Scope(), []byte(name), d)}
+}
+
+// originRecord returns the record of an origin's object.
+func originRecord(scope layout.CacheScope, key []byte, d layout.Description) read.Record {
+	m := scope.Manifest(key, d.Version, d.Size)
+	return read.Record{Manifest: &m, Version: m.ObjectVersion(), ModTime: d.ModTime}
+}
+
+// list is like browse, but remembers the first page of a directory.
+func (o *liveOrigin) list(ctx context.Context, f freshness, q Query, yield func([]Item) bool) error {
+	dir := directory{prefix: string(q.Prefix), recursive: len(q.Delimiter) == 0}
+	isDirectory := dir.prefix == "" || strings.HasSuffix(dir.prefix, "/")
+	otherDelimiter := len(q.Delimiter) > 0 && string(q.Delimiter) != "/"
+	if !isDirectory || otherDelimiter {
+		return o.browse(ctx, f, q, yield)
+	}
+	last := o.answers.page(dir)
+	if last != nil && !f.isValid(dir.prefix, last.stamp) {
+		last = nil
+	}
+	if _, reachesStart := last.find(string(q.StartAfter) + "\x00"); len(q.StartAfter) > 0 && !reachesStart {
+		return o.browse(ctx, f, q, yield)
+	}
+	first, err := o.firstPage(ctx, f, dir, last)
+	if err != nil {
+		return err
+	}
+	if len(q.StartAfter) == 0 {
+		q.Skipped.add(first.skipped)
+	}
+	var page []Item
+	for _, it := range first.items {
+		if bytes.Compare(it.Key, q.StartAfter) <= 0 {
+			continue
+		}
+		q.StartAfter = it.Key
+		it.Key = bytes.Clone(it.Key)
+		page = append(page, it)
+	}
+	if !yield(q.filter(page)) || first.complete {
+		return nil
+	}
+	return o.browse(ctx, f, q, yield)
+}
+
+// firstPage returns the start of a listing. last is the remembered one, or nil.
+func (o *liveOrigin) firstPage(ctx context.Context, f freshness, dir directory, last *firstPage) (*firstPage, error) {
+	if last == nil {
+		return o.fetchFirstPage(ctx, f, dir)
+	}
+	if last.sent >= f.cutoff(dir.prefix, forList) {
+		return last, nil
+	}
+	ask := func(ctx context.Context) (*firstPage, error) { return o.renewFirstPage(ctx, f, dir) }
+	first, err := askUnlessDown(ctx, o, f.patience(forList), ask)
+	if !errors.Is(err, conn.ErrOriginUnavailable) {
+		return first, err
+	}
+	o.cluster.WarnStale(dir.prefix, err)
+	return last, nil
+}
+
+// renewFirstPage is like fetchFirstPage for a listing whose answer has expired. If the listing of the
+// parent directory lacked the name, it renews that one instead. A program that looks for one missing name
+// tends to look for more beside it, as it does before each file that it creates.
+func (o *liveOrigin) renewFirstPage(ctx context.Context, f freshness, dir directory) (*firstPage, error) {
+	parent := directory{prefix: parentOf(dir.prefix)}
+	if dir.prefix == "" || f.ages.listing == 0 || !o.answers.page(parent).lacks(dir.prefix) {
+		return o.fetchFirstPage(ctx, f, dir)
+	}
+	listing, err := o.fetchFirstPage(ctx, f, parent)
+	if err != nil {
+		return nil, err
+	}
+	if listing.lacks(dir.prefix) {
+		return &firstPage{stamp: listing.stamp, complete: true}, nil
+	}
+	return o.fetchFirstPage(ctx, f, dir)
+}
+
+// fetchFirstPage asks for the start of a listing, and remembers it.
+func (o *liveOrigin) fetchFirstPage(ctx context.Context, f freshness, dir directory) (*firstPage, error) {
+	first := &firstPage{}
+	// A whole page costs the origin no more than one key.
+	q := Query{Prefix: []byte(dir.prefix), Limit: listPageSize, Skipped: &first.skipped}
+	if !dir.recursive {
+		q.Delimiter = []byte("/")
+	}
 	var err error
-	if f.fixed != nil {
-		err = f.fixed.Read(ctx, func(view index.View) (err error) {
-			entries, err = view.Find(ctx, names)
-			return err
-		})
+	first.stamp, err = o.browseWithMarkers(ctx, f, q, func(page []Item) bool {
+		first.items = append(first.items, page...)
+		return len(first.items) < listPageSize
+	})
+	if err != nil {
+		return nil, err
 	}
+	first.complete = len(first.items) < listPageSize
+	o.answers.addPage(dir, first)
+	return first, nil
+}
 
-	var unlisted, external []int // positions in keys
-	for i, key := range keys {
-		covered := f.reads(names[i])
-		r := &results[i]
-		*r = read.Result{Err: f.cluster.Namespace().CheckKey(key)}
-		switch {
-		case r.Err != nil:
-		case head.External.Contains(names[i]):
-			external = append(external, i)
-		case covered && err != nil:
-			r.Err = err
-		case covered && entries[i].Key == "":
-			r.Err = conn.ErrNotFound
-		case covered:
-			r.Record = f.record(key, entries[i])
-		case f.fixed != nil && f.fixed.View().Covers(names[i]+"/"):
-			r.Err = conn.ErrNotFound // programs try a directory's name as a file before they list it
-		case f.fixed != nil:
-			r.Err = notListed("get", key, f.fixed)
-		default:
-			unlisted = append(unlisted, i)
-		}
-	}
-	ask := func(describe describeFunc, positions []int) {
-		if len(positions) == 0 {
-			return
-		}
-		asked := make([]chunk.Unlisted, len(positions))
-		for j, i := range positions {
-			asked[j].Key = keys[i]
-		}
-		f.describeUnlisted(ctx, describe, asked, head.Invalidations, willRead)
-		for j, u := range asked {
-			r := &results[positions[j]]
-			r.Err = u.Err
-			if u.Err == nil {
-				r.Record = f.record(u.Key, index.Entry{Size: u.Size, ModTime: u.ModTime, Version: u.Version})
+// browse streams the origin's listing.
+func (o *liveOrigin) browse(ctx context.Context, f freshness, q Query, yield func([]Item) bool) error {
+	for {
+		listed := 0
+		omitted := 0
+		more := true
+		_, err := o.browseWithMarkers(ctx, f, q, func(page []Item) bool {
+			if len(page) > 0 {
+				q.StartAfter = bytes.Clone(page[len(page)-1].Key)
 			}
+			listed += len(page)
+			wanted := q.filter(page)
+			omitted += len(page) - len(wanted)
+			more = yield(wanted)
+			return more
+		})
+		// Markers count toward the node's limit.
+		if err != nil || !more || listed != q.Limit || omitted == 0 {
+			return err
 		}
 	}
-	ask((*originFinder).describeRecent, unlisted)
-	ask((*originFinder).revalidate, external)
 }
 
-// A describeFunc is like chunk.Reader.Describe.
-type describeFunc func(f *originFinder, ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool)
-
-func notListed(op string, name []byte, s *revision.Snapshot) error {
-	return fmt.Errorf("%s %q: %w in revision %s", op, name, conn.ErrNotListed, s.ID)
-}
-
-func (f *originFinder) record(key []byte, e index.Entry) read.Record {
-	m := f.chunks.Scope().Manifest(key, e.Version, e.Size)
-	return read.Record{Manifest: &m, Version: m.ObjectVersion(), ModTime: e.ModTime}
-}
-
-// invalidate makes the owner of an unlisted key ask the origin again. If that fails, the next read
-// tries again. A listed key keeps its version, because reads never change a revision.
-func (f *originFinder) invalidate(ctx context.Context, o *Object) {
-	head, err := f.head(ctx, read.Newest)
-	if err == nil && !f.reads(string(o.Key)) {
-		f.chunks.Describe(ctx,
-			[]chunk.Unlisted{{Key: o.Key, OutdatedVersion: o.Manifest.OriginVersion}}, head.Invalidations, false)
+// browseWithMarkers asks the prefix's owner for the origin's listing, and returns the stamp of its
+// oldest page. If the node fails, another continues after the last key. The listing is also an answer
+// about each of its keys.
+func (o *liveOrigin) browseWithMarkers(
+	ctx context.Context, f freshness, q Query, yield func([]Item) bool,
+) (stamp, error) {
+	req := &kvdv1.BrowseRequest{
+		NamespaceId: o.cluster.Namespace().ID,
+		Prefix:      q.Prefix,
+		StartAfter:  q.StartAfter,
+		Delimiter:   q.Delimiter,
 	}
+	left := q.Limit
+	cutoff := f.cutoff(string(q.Prefix), forList)
+	asked := o.horizon.now()
+	oldest := asked
+	req.MaxAgeNs = int64(f.nodeAge(dirset.Dir(string(q.Prefix)), cutoff))
+	err := owner.Call(ctx, o.cluster, "list", q.Prefix, func(call *conn.CacheCall) error {
+		req.Limit = uint32(min(left, 1<<30))
+		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
+			if len(resp.GetItems()) == 0 && !resp.GetDone() {
+				return true // a heartbeat
+			}
+			age := time.Duration(resp.GetAgeNs())
+			listed := asked.backdate(age, cutoff)
+			oldest.sent = min(oldest.sent, listed.sent)
+			o.silence.observe(age)
+			q.Skipped.add(Skipped{resp.GetSkipped(), resp.GetSkippedExample()})
+			page := make([]Item, len(resp.GetItems()))
+			for i, it := range resp.GetItems() {
+				req.StartAfter = bytes.Clone(it.GetKey())
+				page[i] = browsedItem(it, listed)
+				if !it.GetIsPrefix() {
+					o.answers.addKey(string(it.GetKey()), page[i].answer())
+				}
+			}
+			left = max(left-len(page), 0)
+			return yield(page)
+		})
+	})
+	return oldest, err
 }
 
-func (f *originFinder) lost(o *Object) error {
-	return fmt.Errorf(
-		"get %q: %w: %s no longer has the listed version; open the dataset again without a revision",
-		o.Key, conn.ErrChanged, f.cluster.Namespace().Origin)
-}
-
-func failAll(results []read.Result, err error) {
-	for i := range results {
-		results[i] = read.Result{Err: err}
+func browsedItem(it *kvdv1.ListResponse_Item, listed stamp) Item {
+	item := listedItem(it)
+	if !item.IsPrefix {
+		item.Version = layout.ObjectVersion(item.originVersion, item.Size)
+		item.ETag = layout.OriginETag(item.originVersion, item.Size)
+		item.listed = listed
 	}
+	return item
+}
+
+// answer returns what an item of the origin's listing says about its key.
+func (it Item) answer() keyAnswer {
+	return keyAnswer{it.listed, layout.Description{Size: it.Size, ModTime: it.ModTime, Version: it.originVersion}}
 }

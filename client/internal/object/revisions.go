@@ -15,29 +15,27 @@ import (
 // Origin offers the operations that only a cache namespace has.
 type Origin struct {
 	*revision.Store
-	finder *originFinder
-	ns     *Namespace
+	ns *Namespace
 }
 
 // Origin returns the operations of a cache namespace. For a replicated one, it returns an error
 // that names op.
 func (ns *Namespace) Origin(op string) (Origin, error) {
-	if ns.origin == nil {
+	if ns.revisions == nil {
 		return Origin{}, fmt.Errorf("%s: %w: the namespace has no origin", op, conn.ErrInvalid)
 	}
-	return Origin{Store: ns.origin.revisions, finder: ns.origin, ns: ns}, nil
+	return Origin{Store: ns.revisions, ns: ns}, nil
 }
 
 // At returns a Namespace that reads only the given revision.
 func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
 	snapshot.Hold()
-	f := *o.finder
-	f.fixed = snapshot
-	f.follower = nil
-	view := o.ns.withOrigin(&f)
+	view := *o.ns
+	view.fixed = snapshot
 	view.layers.Chunks = view.layers.Chunks.At(snapshot.ID)
 	view.chunks = view.layers.Chunks
-	return view
+	view.finder = &revisionFinder{cluster: view.layers.Cluster, chunks: view.layers.Chunks, snapshot: snapshot}
+	return &view
 }
 
 // List is like revision.Store.List, but first warns if the origin lacks changes under the prefix. A check
@@ -45,7 +43,7 @@ func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
 func (o Origin) List(
 	ctx context.Context, prefix string, consistency read.Consistency, progress func(*kvdv1.Job),
 ) (*revision.Snapshot, error) {
-	if f, ok := o.ns.finder.(*writableFinder); ok && f.findsDirty(ctx, prefix) {
+	if f, ok := o.ns.finder.(*liveFinder); ok && f.findsDirty(ctx, prefix) {
 		f.cluster.Config().Logger.Warn("the revision may lack changes that have not reached the bucket; "+
 			"to include them, run kvctl flush on its URL first", "url", o.ns.Info().Origin+prefix)
 	}
@@ -54,8 +52,8 @@ func (o Origin) List(
 
 // findsDirty reports whether it finds a dirty record under a prefix. It gives up soon, because a job can
 // start without a quorum.
-func (f *writableFinder) findsDirty(ctx context.Context, prefix string) bool {
-	head, err := f.origin.revisions.Head(ctx, read.Newest)
+func (f *liveFinder) findsDirty(ctx context.Context, prefix string) bool {
+	head, err := f.revisions.Head(ctx, read.Newest)
 	if err != nil || !head.Written.Overlaps(prefix) {
 		return false
 	}
@@ -76,4 +74,4 @@ func (f *writableFinder) findsDirty(ctx context.Context, prefix string) bool {
 }
 
 // Item converts an entry of an index.
-func (o Origin) Item(e index.Entry) Item { return o.finder.item(e) }
+func (o Origin) Item(e index.Entry) Item { return entryItem(o.ns.layers.Chunks.Scope(), e) }

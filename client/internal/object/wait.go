@@ -12,19 +12,19 @@ import (
 )
 
 // originPollInterval is how often a waiter looks for changes that do not pass through its key's shard,
-// such as a refresh.
+// such as another program's.
 const originPollInterval = time.Second
 
 // Wait returns a key's version once it differs from old. The version of an absent key is zero.
 func (ns *Namespace) Wait(ctx context.Context, key []byte, old uint64) (version uint64, err error) {
-	if ns.origin != nil && ns.origin.fixed != nil {
+	if ns.fixed != nil {
 		return 0, fmt.Errorf("%w: a revision never changes; wait without naming one", conn.ErrInvalid)
 	}
 	if err := ns.Info().CheckKey(key); err != nil {
 		return 0, err
 	}
 	// The shard's index moves with every write of another key, which is no reason to ask the origin again.
-	cached := ns.CacheListings(originPollInterval)
+	cached := ns.withAges(func(a *maxAges) { *a = maxAges{ttl: originPollInterval, listing: originPollInterval} })
 	opts := read.Options{Consistency: read.Linearizable, OmitValue: true, Unreported: true}
 	var changed poll.Condition
 	changed.Check = func() (bool, error) {

@@ -96,16 +96,16 @@ func (ns *Namespace) checkDelete(key []byte) error {
 	switch {
 	case ns.Writable():
 		return ns.Info().CheckKey(key)
-	case ns.origin.fixed != nil:
+	case ns.fixed != nil:
 		return fmt.Errorf("%w: revision %s is read-only; write without naming a revision",
-			conn.ErrInvalid, ns.origin.fixed.ID)
+			conn.ErrInvalid, ns.fixed.ID)
 	}
 	return fmt.Errorf("%w: this is a read-only cache of %s; to write, open the URL of a directory with --writable, "+
 		"or with writable=True in Python", conn.ErrInvalid, ns.Info().Origin+ns.Info().Prefix)
 }
 
 // Writable reports whether the namespace accepts writes.
-func (ns *Namespace) Writable() bool { return ns.origin == nil || ns.WritesBack() }
+func (ns *Namespace) Writable() bool { return ns.revisions == nil || ns.WritesBack() }
 
 // inlineLimit returns the size in bytes of the largest value that is not split into chunks.
 func (ns *Namespace) inlineLimit() int {
@@ -160,7 +160,11 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	if err != nil {
 		return 0, fmt.Errorf("put: %w", err)
 	}
+	changed := ns.trackChange(p.key)
 	resp, err := ns.send(ctx, p, req)
+	if touched := p.source != nil && bytes.Equal(p.key, p.sourceKey); !touched {
+		changed(resp)
+	}
 	switch {
 	case err != nil:
 		return 0, err
@@ -233,7 +237,7 @@ func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRe
 // putCondition returns the complete condition of a put, or nil.
 func (ns *Namespace) putCondition(ctx context.Context, p *put) (*kvdv1.Precondition, error) {
 	if !p.conditional() {
-		return nil, nil
+		return ns.withAssumption(p.key, nil), nil
 	}
 	return ns.withUnwrittenVersion(ctx, p.key, &p.WriteOptions)
 }
@@ -268,6 +272,7 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
+	changed := ns.trackChange(key)
 	resp, err := ns.layers.Locks.Guard(ctx, nil, func(lockedAt uint64) (*kvdv1.WriteResponse, error) {
 		req.LockedAt = lockedAt
 		return ns.layers.Writes.Delete(ctx, req)
@@ -275,6 +280,7 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 	if err != nil {
 		return 0, err
 	}
+	changed(resp)
 	return ns.outcome("delete", resp, &opts)
 }
 

@@ -23,7 +23,7 @@ func (ns *Namespace) WritesBack() bool {
 
 // hasQueue reports whether the namespace can have dirty changes, by this client or by others.
 func (ns *Namespace) hasQueue() bool {
-	_, ok := ns.finder.(*writableFinder)
+	_, ok := ns.finder.(*liveFinder)
 	return ok
 }
 
@@ -258,5 +258,5 @@ func (ns *Namespace) withUnwrittenVersion(
 	}
 	p = cmp.Or(p, &kvdv1.Precondition{})
 	p.UnwrittenVersion = o.Version
-	return p, nil
+	return ns.withAssumption(key, p), nil
 }

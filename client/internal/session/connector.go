@@ -197,7 +197,6 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		maxName:    int(o.GetMaxNameBytes()),
 		MaxValue:   int(o.GetMaxInlineBytes()),
 		ChunkGrace: time.Duration(o.GetChunkGraceMs()) * time.Millisecond,
-		OriginTTL:  time.Duration(o.GetOriginTtlMs()) * time.Millisecond,
 		shardState: make([]Shard, o.GetShards()+1),
 	}
 	if !c.cfg.DerivedURL {

@@ -8,7 +8,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -31,19 +30,12 @@ type Namespace struct {
 	maxName    int // of a new object in the origin, if WritesBack
 	MaxValue   int
 	ChunkGrace time.Duration // how long a replaced large value stays readable without a hold
-	OriginTTL  time.Duration // if set, reads follow the origin and lag it by at most this long
 	shardState []Shard       // indexed by shard ID; element 0 is unused
 }
 
 // DirectNamespace describes a writable URL without a cluster, whose keys have at most maxName bytes.
 func DirectNamespace(url string, maxName int) *Namespace {
 	return &Namespace{Name: url, Origin: url, WritesBack: true, maxName: maxName}
-}
-
-// FollowsOrigin reports whether reads ask the origin what it has now, instead of using the current revision.
-// They never do for an origin that cannot change, so its cached objects are readable while it is down.
-func (ns *Namespace) FollowsOrigin() bool {
-	return ns.OriginTTL > 0 && !objecturl.IsImmutable(ns.Origin)
 }
 
 // Source says where the namespace's chunks come from, for the message of a timeout.

@@ -32,12 +32,12 @@ func (c *Cluster) WarnBlocked(cause string) {
 	}
 }
 
-// WarnStale logs that a lookup or listing of name got the origin's answer from the time asked,
-// because the origin cannot give a new one.
-func (c *Cluster) WarnStale(name string, asked time.Time, cause error) {
+// WarnStale logs that a lookup or listing of name has used a record or an earlier answer, which the
+// origin cannot confirm.
+func (c *Cluster) WarnStale(name string, cause error) {
 	if c.staleWarning.due() {
-		c.cfg.Logger.Warn("using earlier listings, which lack what other programs have since changed in the bucket",
-			"namespace", c.cfg.Namespace, "name", name, "age", time.Since(asked).Round(time.Second), "cause", cause.Error())
+		c.cfg.Logger.Warn("using earlier listings and versions, which lack what others have since changed in the bucket",
+			"namespace", c.cfg.Namespace, "name", name, "cause", cause.Error())
 	}
 }
 

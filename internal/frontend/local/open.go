@@ -74,7 +74,7 @@ func (h *Handle) Configure(cfg client.Config) client.Config {
 	cfg.Dialer = h.dial
 	cfg.Namespace = h.namespace
 	tuning.Of(&cfg).Requester = h.requester
-	tuning.Of(&cfg).OriginTTL = h.ttl
+	cfg.TTL = cmp.Or(cfg.TTL, h.ttl)
 	tuning.Of(&cfg).Invalidations = h.invalidations
 	return cfg
 }

@@ -46,7 +46,7 @@ var utilities = []string{
 	"internal/backoff", "internal/connlimit", "internal/hostcheck", "internal/pki", "internal/syncutil", "internal/tuning",
 	"internal/failover", "internal/nodehealth", "internal/tcpinfo", "internal/objecturl",
 	"internal/machine", "internal/shellword",
-	"internal/invalidation", "internal/dirset",
+	"internal/invalidation", "internal/dirset", "internal/gencache",
 }
 
 // allowed maps a directory to the packages of this module that non-test code in it may import. The

@@ -32,6 +32,7 @@ var rareVariants = []string{
 	"overwrite-reversed", "increment-twice", "token-from-lease",
 	// Unit tests catch these.
 	"rollback-unbounded", "rollback-intransitive", "fenced-by-key", "resolved-loss-forgotten", "append-resolves-loss",
+	"old-answer-contradicts", "old-answer-outlives-record",
 	"rows-unfenced",
 	"upload-unordered", "key-unordered", "merged-across", "log-unordered", "delete-before-log", "late-request-ignored",
 	"nested-unordered", "siblings-ordered", "new-file-unordered", "overwrite-unordered",

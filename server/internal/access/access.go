@@ -83,12 +83,11 @@ func New(cfg Config) *Access {
 
 // SessionsConfig describes what the node offers in its sessions. All fields are required.
 type SessionsConfig struct {
-	// HostID, MaxInlineBytes, ChunkGrace and OriginTTL are settings of this node that each client
+	// HostID, MaxInlineBytes and ChunkGrace are settings of this node that each client
 	// is told when it opens a session.
 	HostID         string
 	MaxInlineBytes int
 	ChunkGrace     time.Duration
-	OriginTTL      time.Duration
 
 	Stores   []origin.Store
 	Arena    *arena.Arena
@@ -111,7 +110,6 @@ func (a *Access) OpenSessions(cfg SessionsConfig) {
 		HostID:         cfg.HostID,
 		MaxInlineBytes: cfg.MaxInlineBytes,
 		ChunkGrace:     cfg.ChunkGrace,
-		OriginTTL:      cfg.OriginTTL,
 		Stores:         cfg.Stores,
 		Arena:          cfg.Arena,
 		Cache:          cfg.Cache,

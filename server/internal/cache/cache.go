@@ -48,9 +48,8 @@ type Config struct {
 	Requesters *origin.Requesters
 	// Providers lists the transports over which this node reads the memory of others, best first.
 	Providers []rdma.Provider
-	// FollowsOrigins means that clients read what an origin has now instead of a stored listing of
-	// it.
-	FollowsOrigins bool
+	// Local means that the node is the local cache.
+	Local bool
 	// ChunkGrace is how long the cluster keeps the chunks of a partly written index of an origin's
 	// objects, unless the writer renews them.
 	ChunkGrace time.Duration
@@ -133,7 +132,7 @@ func Open(cfg Config) *Cache {
 		Owned:          func() func(layout.KeyHash) bool { return OwnedChunks(members) },
 		Chunks:         c.Chunks,
 		OverflowBytes:  cfg.Memory.LocalCopyOverflow(),
-		FollowsOrigins: cfg.FollowsOrigins,
+		Local:          cfg.Local,
 		Limiter:        cfg.Limiter,
 		Logger:         cfg.Logger,
 		Metrics:        cfg.Metrics,

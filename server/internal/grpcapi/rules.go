@@ -99,7 +99,7 @@ var rules = map[string]rule{
 	kvdv1.WriteBack_GetBacklog_FullMethodName: {audience: clients},
 	kvdv1.WriteBack_Resolve_FullMethodName:    {audience: clients, audited: true},
 	kvdv1.WriteBack_Rollback_FullMethodName:   {audience: clients, audited: true},
-	kvdv1.WriteBack_Prune_FullMethodName:      {audience: clients},
+	kvdv1.WriteBack_Confirm_FullMethodName:    {audience: clients},
 	kvdv1.WriteBack_Evict_FullMethodName:      {audience: peers},
 	kvdv1.WriteBack_Depart_FullMethodName:     {audience: peers},
 	kvdv1.WriteBack_Probe_FullMethodName:      {audience: peers},

@@ -77,6 +77,14 @@ func (b *bucket) HasSnapshots() bool {
 	return ok && s.HasSnapshots()
 }
 
+func (b *bucket) CurrentSnapshot(ctx context.Context) (name string, err error) {
+	err = b.authorized(ctx, func() (err error) {
+		name, err = b.api.(origin.Snapshotter).CurrentSnapshot(ctx)
+		return err
+	})
+	return name, err
+}
+
 // authorized runs a request, repeats it with reloaded credentials if it is denied, and classifies its
 // outcome.
 func (b *bucket) authorized(ctx context.Context, request func() error) error {

@@ -281,6 +281,12 @@ func (r *hubRepository) reloadCredentials() { r.hub.access.Credentials.Reload() 
 // HasSnapshots implements origin.Snapshotter.
 func (*hubRepository) HasSnapshots() bool { return true }
 
+// CurrentSnapshot implements origin.Snapshotter.
+func (r *hubRepository) CurrentSnapshot(ctx context.Context) (string, error) {
+	c, err := r.commit(ctx, r.revision)
+	return c.ID, err
+}
+
 // unsorted is true because the Hub lists directories before files.
 func (*hubRepository) unsorted() bool { return true }
 

@@ -171,7 +171,6 @@ func (c *cache) start(ctx context.Context) (err error) {
 	cfg := newConfig(c.dir, c.disk, c.memory, c.log)
 	cfg.Stores = origin.RequesterStores()
 	cfg.Requesters = &c.users.requesters
-	cfg.OriginTTL = local.DefaultTTL
 	c.node, err = startDisposable(ctx, c.dir, cfg)
 	if err != nil {
 		return startError(c.dir.Path, err)

@@ -49,13 +49,12 @@ type Timelines interface {
 
 // Config configures a Manager.
 type Config struct {
-	// BootID, HostID, MaxInlineBytes, ChunkGrace and OriginTTL are reported to clients when they
+	// BootID, HostID, MaxInlineBytes and ChunkGrace are reported to clients when they
 	// open a session.
 	BootID         uint64
 	HostID         string
 	MaxInlineBytes int
 	ChunkGrace     time.Duration
-	OriginTTL      time.Duration
 
 	// Stores are the configured object stores, which limit the length of names in writable
 	// namespaces.
@@ -245,7 +244,6 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		MaxKeyBytes:    layout.MaxKeySize,
 		MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
 		ChunkGraceMs:   uint64(m.cfg.ChunkGrace.Milliseconds()),
-		OriginTtlMs:    uint64((m.cfg.OriginTTL + time.Millisecond - time.Nanosecond).Milliseconds()), // rounded up
 		HostId:         m.cfg.HostID,
 		Transports:     m.transportsFor(s),
 		Members:        members,

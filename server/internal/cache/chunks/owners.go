@@ -180,20 +180,16 @@ func (r *Reader) MaintainAt(
 	return resp, err
 }
 
-// Describe gets the size and version of an object that no listing covers, from the owner of its
-// first chunk. It returns false if this node is the owner, or if the owner fails.
+// Describe asks the owner of an object's first chunk for its size and version. It returns nil if
+// this node is the owner, or if the owner fails.
 func (r *Reader) Describe(
-	ctx context.Context, namespace uint32, key string, invalidations uint64,
-) (layout.Description, bool) {
-	owner := r.Owner(r.Nodes(), namespace, key, 0)
+	ctx context.Context, namespace uint32, key *kvdv1.DescribeRequest_Key,
+) *kvdv1.DescribeResponse_Result {
+	owner := r.Owner(r.Nodes(), namespace, string(key.GetKey()), 0)
 	if owner == r.cfg.NodeID {
-		return layout.Description{}, false
+		return nil
 	}
-	req := &kvdv1.DescribeRequest{
-		NamespaceId:   namespace,
-		Keys:          []*kvdv1.DescribeRequest_Key{{Key: []byte(key)}},
-		Invalidations: invalidations,
-	}
+	req := &kvdv1.DescribeRequest{NamespaceId: namespace, Keys: []*kvdv1.DescribeRequest_Key{key}}
 	var resp *kvdv1.DescribeResponse
 	err := r.call(ctx, owner, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error {
 		stream, err := kvdv1.NewCacheClient(conn).Describe(ctx, req)
@@ -203,8 +199,7 @@ func (r *Reader) Describe(
 		return err
 	})
 	if err != nil || len(resp.GetResults()) != 1 || resp.GetResults()[0].GetError() != nil {
-		return layout.Description{}, false
+		return nil
 	}
-	d := resp.GetResults()[0]
-	return layout.Description{Size: d.GetSize(), ModTime: d.GetModifiedUnixMs(), Version: string(d.GetVersion())}, true
+	return resp.GetResults()[0]
 }

@@ -97,7 +97,7 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 			// The requested version is no longer in the origin. A client sets Verify when it is
 			// about to overwrite the key and needs the attributes of the object that it replaces,
 			// so return those of the current version.
-			return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(current.Attributes)}
+			return &kvdv1.DescribeResponse_Result{Attributes: []byte(current.Attributes)}
 		default:
 			attributes, err = st.noncurrentAttributes(ctx,
 				origin.Object{Key: record.key, Size: m.Size, Version: m.OriginVersion})
@@ -112,7 +112,7 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 	if !cached || outdated {
 		record.store(attributes)
 	}
-	return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(attributes), Verified: verified}
+	return &kvdv1.DescribeResponse_Result{Attributes: []byte(attributes), Verified: verified}
 }
 
 // An attributesRecord stores an object's attributes (metadata) in the memory and disk caches, as up

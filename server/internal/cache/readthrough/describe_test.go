@@ -11,7 +11,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -48,12 +47,4 @@ func TestFirstChunksCountTowardOriginMemory(t *testing.T) {
 		lookups.Wait()
 		require.EqualValues(t, 4, d.reads.Load())
 	})
-}
-
-func TestPanicEndsFlightOfDescription(t *testing.T) {
-	st := &store{} // has no tiers to read from
-	require.Panics(t, func() {
-		_, _ = new(Service).describe(t.Context(), st, &kvdv1.DescribeRequest_Key{Key: []byte("key")}, describeOptions{})
-	})
-	require.Empty(t, st.ownerFlights.active)
 }

@@ -46,8 +46,7 @@
 // # Other protocols
 //
 //   - peers.go explains how a node fills misses from other nodes.
-//   - describe.go explains how clients learn the size and version of an object that no listing
-//     covers, and how those answers are invalidated.
+//   - answers.go explains how live clients share their lookups and listings of the origin.
 //   - ranges.go explains why some misses get only their range from the origin.
 //   - indexes.go explains how listings are cached like objects.
 //   - history.go explains how a tagged revision stays readable after the origin has changed.
@@ -67,8 +66,8 @@
 //  3. A chunk is cached only if it is complete, and only under the size and version with which the
 //     origin served it. A request with an invented size or version fails and caches nothing, so one
 //     client cannot corrupt the reads of others.
-//  4. A description is stamped with a count of invalidations that the catalog had reached before
-//     the origin was contacted. Otherwise a slow lookup could undo a refresh.
+//  4. An answer's age counts from before its request was sent. Otherwise a slow lookup could give
+//     a new job what the origin had before that started.
 //  5. This package never changes a catalog, and a fetch reads one only if the requested version is
 //     no longer current. Thus a missing mount cannot shrink a dataset, and reads need no quorum.
 //  6. A slot is never reused during disk or origin I/O, because late I/O would overwrite a chunk

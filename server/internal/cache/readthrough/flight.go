@@ -18,7 +18,7 @@ const (
 	silenceInterval = maxSilence / 4
 )
 
-// flights lets concurrent requests for a chunk or an object's size and version share one read.
+// flights lets concurrent requests for a chunk or an answer share one read.
 // Unlike with package singleflight, canceling the caller that reads does not fail the callers that
 // wait.
 type flights struct {

@@ -178,19 +178,6 @@ func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchReq
 	}
 }
 
-// isCachedAtOwners reports whether every chunk of an object is cached by the node that it is
-// assigned to.
-func (s *Service) isCachedAtOwners(ctx context.Context, namespace uint32, o origin.Object) bool {
-	isMissing := func(c *chunks.Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
-	for batch := range batchesOf(o) {
-		err := s.MaintainAtOwners(ctx, namespace, "", kvdv1.FetchRequest_MODE_LOCATE, batch)
-		if err != nil || slices.ContainsFunc(batch, isMissing) {
-			return false
-		}
-	}
-	return true
-}
-
 // batchesOf yields the chunks of an object, as many at a time as a request without data can name.
 func batchesOf(o origin.Object) iter.Seq[[]*chunks.Chunk] {
 	return func(yield func([]*chunks.Chunk) bool) {

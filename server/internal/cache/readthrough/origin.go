@@ -55,6 +55,12 @@ func (s *meteredOrigin) stat(ctx context.Context, key string) (origin.Object, er
 	return obj, s.recordFailure(ctx, err)
 }
 
+func (s *meteredOrigin) currentSnapshot(ctx context.Context) (string, error) {
+	defer s.counts.pending.begin(s.counts.name)()
+	name, err := s.raw.For(ctx).CurrentSnapshot(ctx)
+	return name, s.recordFailure(ctx, err)
+}
+
 func (s *meteredOrigin) readRange(
 	ctx context.Context, obj origin.Object, off int64, n int, alloc func(origin.Object) []byte,
 ) error {
@@ -199,7 +205,7 @@ func (s *Service) check(
 	defer cancel()
 	err = f(ctx, o.For(ctx))
 	node := fmt.Sprintf("node %d: ", s.cfg.NodeID)
-	if s.cfg.FollowsOrigins { // the user of a local cache knows of no nodes
+	if s.cfg.Local {
 		node = ""
 	}
 	switch {

@@ -66,11 +66,10 @@ type Config struct {
 	// OverflowBytes limits the chunks that are kept on the heap for this host's clients when the
 	// arena is full.
 	OverflowBytes uint64
-	// FollowsOrigins lets a client make the node ask the origin about a key even though the
-	// object's size and version are cached.
-	FollowsOrigins bool
-	Logger         *slog.Logger
-	Metrics        prometheus.Registerer
+	// Local means that the node is the local cache, whose user knows of no nodes.
+	Local   bool
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
 }
 
 // Service caches the objects of origins on this node. [Server] offers it to clients.
@@ -82,6 +81,7 @@ type Service struct {
 	slotQuotas   *slotQuotas
 	overflow     overflowCache
 	recentMisses recentMisses
+	answers      *answerCache
 
 	mu struct {
 		sync.Mutex
@@ -95,6 +95,7 @@ func New(cfg Config) *Service {
 	cfg.OriginBytes = cmp.Or(cfg.OriginBytes, defaultOriginBytes)
 	s := &Service{
 		cfg:          cfg,
+		answers:      newAnswerCache(),
 		originMemory: origin.NewMemory(int64(cfg.OriginBytes)),
 		metrics:      newMetrics(cfg.Metrics),
 		slotQuotas:   &slotQuotas{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}},
@@ -144,6 +145,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		info:              ns,
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,
+		answers:           s.answers,
 		recentMisses:      &s.recentMisses,
 		prefetches:        semaphore.NewWeighted(int64(max(s.cfg.ReadRequests, minPrefetches))),
 		indexLoads:        semaphore.NewWeighted(maxIndexLoads),

@@ -41,12 +41,13 @@ type store struct {
 	hasPreviousOwners bool
 	previousOwners    circuitBreaker
 	overflow          *overflowCache // shared by all namespaces
+	answers           *answerCache   // shared by all namespaces
 	recentMisses      *recentMisses  // shared by all namespaces
 
 	// These fields track the reads in progress, so that concurrent requests can share them. Each
 	// role in which a node loads chunks (see roles.go) has its own set. With a single set, two
 	// nodes that each asked the other for a chunk would deadlock, because each incoming request
-	// would wait for the outgoing one. Lookups of an object's size and version use ownerFlights.
+	// would wait for the outgoing one.
 	ownerFlights flights
 	relayFlights flights
 	hostFlights  flights
@@ -62,10 +63,6 @@ type store struct {
 	// indexLoads has a unit for each chunk of an index that may be loading.
 	indexLoads *semaphore.Weighted
 
-	// invalidations is the highest value of the catalog's invalidation counter that this node has
-	// seen. Object sizes and versions that were cached under a lower value are out of date.
-	invalidations  atomic.Uint64
-	absent         negativeCache
 	seenAttributes attributeCache
 	tagged         taggedRevisions
 	versionIDs     versionIDs

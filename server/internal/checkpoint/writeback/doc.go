@@ -32,6 +32,7 @@
 //   - loss.go: changes that have lost their data, and rollback.
 //   - rebuild.go: logs that have lost only what the origin already has.
 //   - stop.go: stopping a node without losing writes.
+//   - confirm.go: clean records whose objects another program has changed.
 //   - space.go: evicting clean values and pruning their records.
 //   - marks.go: making sure that all nodes write to the same origin.
 //
@@ -68,4 +69,6 @@
 //     request that changes an origin only while that lease is valid. A cluster and its successor
 //     therefore never upload at once, although a request that was already under way can arrive
 //     late. Creating a namespace writes hidden objects (its mark and probes) without that check.
+//  10. Only a lookup that was sent after a key's upload had finished can contradict its record.
+//     An earlier answer, or an omission from a listing, would undo an acknowledged write.
 package writeback

@@ -2,14 +2,12 @@ package writeback
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -64,18 +62,8 @@ func (l *leader) rollbackAfter() time.Duration {
 
 // Describe implements Cluster. It returns the origin's object, ignoring writes of the key.
 func (l *leader) Describe(ctx context.Context, key string) (layout.Description, error) {
-	c, err := l.cfg.Catalogs.Read(ctx, l.ns.GetId())
-	if err != nil {
-		return layout.Description{}, err
-	}
-	if c.IsExternal([]byte(key)) {
-		obj, err := l.origin.Stat(ctx, key)
-		if errors.Is(err, origin.ErrNotFound) {
-			return layout.Description{}, nil
-		}
-		return layout.Description{Size: obj.Size, ModTime: readthrough.ModTime(obj), Version: obj.Version}, err
-	}
-	return l.cfg.Cache.DescribeAtOwner(ctx, l.ns, key, c.Head.Invalidations)
+	d, _, err := l.cfg.Cache.DescribeAtOwner(ctx, l.ns, key, learnMaxAge)
+	return d, err
 }
 
 // Read implements Cluster.

@@ -16,6 +16,8 @@ import (
 const (
 	learnInterval      = time.Second
 	learnRetryInterval = 10 * time.Second
+	// learnMaxAge lets the lookup with which a writer began also serve its upload.
+	learnMaxAge = time.Minute
 	// learnConcurrency is the number of keys that are looked up in the origin at a time, for all
 	// jobs together. A key that is known to be absent takes one request to upload instead of two.
 	learnConcurrency = 64
@@ -105,6 +107,5 @@ func (u *uploader) learnKey(ctx context.Context, c *kvdv1.Change) (*kvdv1.WriteB
 	if err != nil {
 		return nil, err
 	}
-	state := &kvdv1.OriginState{Version: []byte(d.Version), Size: d.Size, ModifiedUnixMs: d.ModTime}
-	return &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_LEARN, Index: c.Index, Origin: state}, nil
+	return &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_LEARN, Index: c.Index, Origin: originStateOf(d)}, nil
 }

@@ -196,25 +196,19 @@ func (s *Service) Forget(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix st
 
 func (l *leader) forgetAll(ctx context.Context, prefix []byte) (bool, error) {
 	id := l.ns.GetId()
-	c, err := l.cfg.Catalogs.Read(ctx, id)
-	if err != nil {
+	// An empty commit waits for the proposals whose clients have given up.
+	if err := l.Commit(ctx); err != nil {
 		return false, err
 	}
-	// The state machine keeps a key that has a dirty change. Even without steps, the commit waits for the
-	// proposals whose clients have given up.
-	err = l.scanClean(prefix, layout.EncodeWatermarks(nil, math.MaxUint64), func(page []record) error {
-		var steps []*kvdv1.WriteBackOp_Step
-		for _, r := range page {
-			if !c.IsExternal(r.name) {
-				continue // a writer has returned, and readers would fall back to an older listing
-			}
-			steps = append(steps, &kvdv1.WriteBackOp_Step{
-				Action: kvdv1.WriteBackOp_ACTION_FORGET,
-				Key:    layout.WriteBackKey(id, r.name),
-				Index:  r.version,
-			})
+	// Another job can hold the watermarks back, so each page has an invalidation of its own.
+	err := l.scanClean(prefix, layout.EncodeWatermarks(nil, math.MaxUint64), func(page []record) error {
+		if len(page) == 0 {
+			return nil
 		}
-		return l.Commit(ctx, steps...)
+		if err := l.invalidateAnswers(ctx); err != nil {
+			return err
+		}
+		return l.forget(ctx, page)
 	})
 	if err != nil {
 		return false, err

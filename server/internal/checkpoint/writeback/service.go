@@ -60,8 +60,8 @@ type Cache interface {
 	OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error)
 	MarkID(ns *kvdv1.NamespaceInfo) string
 	DescribeAtOwner(
-		ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
-	) (layout.Description, error)
+		ctx context.Context, ns *kvdv1.NamespaceInfo, key string, maxAge time.Duration,
+	) (d layout.Description, age time.Duration, err error)
 }
 
 // Replicas provides access to the node's shard replicas. replica.Manager implements it.
@@ -480,18 +480,6 @@ func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(
 		return rpcerr.NotLeader(r.Number, r.Raft)
 	}
 	return readthrough.ToStatus(err)
-}
-
-// Prune implements kvdv1.WriteBackServer. It removes the cluster's records of the uploaded keys
-// under a prefix that reads no longer need.
-func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.PruneResponse, error) {
-	ns, err := s.authorizeCache(ctx, meta.RightWrite, req.GetNamespaceId())
-	if err != nil || !ns.HasQueue() {
-		return &kvdv1.PruneResponse{}, err
-	}
-	return &kvdv1.PruneResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
-		return l.prune(ctx, req.GetPrefix())
-	})
 }
 
 // Evict implements kvdv1.WriteBackServer. It evicts uploaded values to free disk space on the

@@ -1,6 +1,7 @@
 package writeback
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -8,8 +9,10 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -19,50 +22,44 @@ import (
 // # Eviction and pruning
 //
 // After its upload, a value stays in the cluster so that a restarted job can read it quickly. Its
-// key also keeps a record, because reads of other keys use the namespace's current revision, which
-// is a listing of the origin that may predate the upload. Both must be bounded, and
-// leader.reclaimSpace does that in two stages.
+// key also keeps a record, because clients remember answers of the origin that may predate the
+// upload. Both must be bounded, and leader.reclaimSpace does that in two stages.
 //
 // Eviction frees the data. It replaces a clean value by a stub, which is a manifest that points to
 // the origin's object and keeps the value's version, attributes and ETag. The oldest values go
 // first. Clean values may use what dirty values and reservations leave of the dirty limit (evict),
 // and no more of a node's disk than that node has free (Service.makeRoom, evictFromNode).
 //
-// Pruning removes records: clean values, stubs, and tombstones, which are the records of deleted
-// keys. Without its record, a key reads as the current revision has it, so a record can go only if
-// that is not older (invariant 6):
+// Pruning removes old stubs, and tombstones, which are the records of deleted keys. Without its
+// record, a key reads as the origin has it, so no answer from before the upload may count any
+// longer (invariant 6):
 //
-//  1. A listing job records the namespace's watermark before it lists the origin.
-//  2. Once the listing is published, it is at least as recent as every record up to that watermark.
-//     prune removes those that are tombstones, that the listing contradicts, or that are old stubs
-//     (record.obsolete).
-//  3. If the listing merely omits an uploaded object, findHidden first looks the object up.
-//  4. A tombstone that hides no listed object is removed without a new listing, because a job that
-//     rotates checkpoints may never list.
+//  1. The leader notes the watermarks, up to which all records are clean.
+//  2. It raises the count of invalidations in the namespace's head.
+//  3. It removes records up to those watermarks.
+//  4. A client that finds no record reads the head afterwards. If the count is new to it, it
+//     accepts no earlier answer about a written directory, whether its own or a node's.
 //
-// For example, the current revision has the key a, and a job deletes it. Removing the tombstone
-// right after the upload would make a reappear. The tombstone therefore stays until a listing that
-// began after the delete reached the origin has been published.
+// For example, a reader has looked up the key a, and a job deletes it. Without step 2, removing the
+// tombstone would make a reappear for the rest of the reader's TTL.
 
 const (
 	evictInterval = time.Second
 	pruneInterval = time.Minute
 	// maxSteps limits the number of keys that one log entry evicts or removes.
 	maxSteps = 256
-	// minUnlistedTombstones is how many tombstones must accumulate outside the prefixes that have a
-	// saved listing before prune removes them. Removing even one requires invalidating all nodes'
-	// cached lookups of such keys, which may still have the deleted object.
-	minUnlistedTombstones = 1000
-	// keptStubs is the number of a namespace's newest stubs, the records of evicted values, that
-	// prune keeps even though a listing has their objects. Removing a stub is visible to clients,
-	// because the value then gets the version, ETag and time of the origin's object.
+	// minPruned is how many records must be due before prune removes them, because removing even one
+	// costs all clients their answers.
+	minPruned = 1000
+	// keptStubs is the number of a namespace's newest stubs that prune keeps. Removing a stub is
+	// visible to clients, because the value then gets the version, ETag and time of the origin's object.
 	keptStubs = 100_000
 )
 
 // reclaimSpace periodically evicts uploaded values and prunes obsolete records, until ctx is done.
 func (l *leader) reclaimSpace(ctx context.Context) {
 	pruned := time.Now()
-	var last pruneInputs
+	var last layout.Watermarks
 	for syncutil.Sleep(ctx, evictInterval) {
 		ns := l.cfg.Namespaces.ByID(l.ns.GetId())
 		if ns == nil {
@@ -185,48 +182,54 @@ func bytesByHolder(all []*kvdv1.Piece) map[uint64]int64 {
 	return bytes
 }
 
-// pruneInputs summarizes the state that decides which records of uploaded keys can be removed.
-// watermarks say up to which Raft log indexes the origin has all writes. sequence is the version of
-// the catalog of the origin's listings, and running is the number of listings in progress. Pruning
-// has new work only if one of them has changed.
-type pruneInputs struct {
-	watermarks string
-	sequence   uint64
-	running    int
-}
-
-// pruneIfChanged removes the obsolete records of all keys unless the inputs equal last, and returns
-// the inputs of the latest successful pruning. Skipping the work lets idle shards stay quiesced.
-func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInputs, error) {
+// pruneIfChanged prunes unless the watermarks equal last, and returns those of the latest
+// successful pruning. Skipping the work lets idle shards stay quiesced.
+func (l *leader) pruneIfChanged(ctx context.Context, last layout.Watermarks) (layout.Watermarks, error) {
 	watermarks, err := l.uploader.queue.Watermarks()
-	if err != nil {
+	if err != nil || bytes.Equal(watermarks, last) {
 		return last, err
 	}
-	c, err := l.cfg.Catalogs.Peek(ctx, l.ns.GetId())
-	if err != nil {
+	if err := l.prune(ctx, watermarks); err != nil {
 		return last, err
 	}
-	inputs := pruneInputs{watermarks: string(watermarks), sequence: c.Sequence, running: len(c.Running())}
-	if inputs == last {
-		return last, nil
-	}
-	if err := l.prune(ctx, nil); err != nil {
-		return last, err
-	}
-	return inputs, nil
+	return watermarks, nil
 }
 
 // A record describes what the cluster stores for a key whose changes have all reached the origin.
 type record struct {
-	name    []byte
+	key     []byte // see layout.WriteBackKey
 	version uint64
 	// placeholder is set if the record is a stub or a tombstone.
 	placeholder, tombstone bool
-	originVersion          string // the version of the origin's object, as the cluster last knew it
 }
 
-// prune removes nothing yet.
-func (l *leader) prune(context.Context, []byte) error { return nil }
+// prune removes the tombstones and old stubs up to the watermarks, if there are enough of them.
+func (l *leader) prune(ctx context.Context, watermarks layout.Watermarks) error {
+	tombstones := 0
+	var stubs []uint64
+	err := l.scanClean(nil, watermarks, func(page []record) error {
+		for _, r := range page {
+			if r.tombstone {
+				tombstones++
+			} else if r.placeholder {
+				stubs = append(stubs, r.version)
+			}
+		}
+		return nil
+	})
+	due := tombstones + max(len(stubs)-keptStubs, 0)
+	if err != nil || due < minPruned {
+		return err
+	}
+	if err := l.invalidateAnswers(ctx); err != nil {
+		return err
+	}
+	oldestKept := oldestOfNewest(stubs, keptStubs)
+	isKept := func(r record) bool { return !r.tombstone && (!r.placeholder || r.version >= oldestKept) }
+	return l.scanClean(nil, watermarks, func(page []record) error {
+		return l.forget(ctx, slices.DeleteFunc(page, isKept))
+	})
+}
 
 // oldestOfNewest returns the lowest of the n highest versions, or zero if there are fewer than n.
 // It may sort versions in place.
@@ -238,30 +241,28 @@ func oldestOfNewest(versions []uint64, n int) uint64 {
 	return versions[len(versions)-n]
 }
 
-// forget removes obsolete records. It keeps a record whose object the origin still has and
-// merely omits from listings.
-func (l *leader) forget(ctx context.Context, records []obsoleteRecord) error {
-	hidden, err := findHidden(ctx, l.origin.Stat, l.uploader.log, records)
-	if err != nil {
-		return err
+// invalidateAnswers ends the clients' use of what the origin has said about written directories.
+func (l *leader) invalidateAnswers(ctx context.Context) error {
+	if chaos.Broken(chaos.OldAnswerOutlivesRecord) {
+		return nil
 	}
-	var steps []*kvdv1.WriteBackOp_Step
+	_, err := l.cfg.Catalogs.Update(ctx, l.ns.GetId(), func(c catalog.Catalog) error {
+		c.Invalidate()
+		return nil
+	})
+	return err
+}
+
+// forget removes records that were already clean before a call of invalidateAnswers.
+func (l *leader) forget(ctx context.Context, records []record) error {
+	if len(records) == 0 {
+		return nil
+	}
+	steps := make([]*kvdv1.WriteBackOp_Step, len(records))
 	for i, r := range records {
-		if hidden[i] {
-			continue
-		}
-		steps = append(steps, &kvdv1.WriteBackOp_Step{
-			Action: kvdv1.WriteBackOp_ACTION_FORGET,
-			Key:    layout.WriteBackKey(l.ns.GetId(), []byte(r.name)),
-			Index:  r.version,
-		})
+		steps[i] = &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FORGET, Key: r.key, Index: r.version}
 	}
-	for batch := range slices.Chunk(steps, maxSteps) {
-		if err := l.Commit(ctx, batch...); err != nil {
-			return err
-		}
-	}
-	return nil
+	return l.Commit(ctx, steps...)
 }
 
 // scanClean calls f with pages of the records under a prefix whose versions are at or below their
@@ -290,13 +291,19 @@ func (l *leader) scanClean(prefix []byte, watermarks layout.Watermarks, f func([
 			if err != nil {
 				return rpcerr.FromEngine(err)
 			}
-			dirty := it.Value.Version > watermarks.Under(layout.WriteBackName(it.Key))
+			stored, err := l.uploader.queue.Record(it.Key)
+			if err != nil {
+				return rpcerr.FromEngine(err)
+			}
+			dirty := stored.Dirty || it.Value.Version > watermarks.Under(layout.WriteBackName(it.Key))
 			if dirty || state.GetUnsettledUntilUnixMs() > l.cfg.Clock.Now().UnixMilli() {
 				continue
 			}
 			page = append(page, record{
-				name: layout.WriteBackName(it.Key), version: it.Value.Version, originVersion: string(state.GetVersion()),
-				placeholder: fsm.IsPlaceholder(it.Value), tombstone: fsm.IsTombstone(it.Value),
+				key:         it.Key,
+				version:     it.Value.Version,
+				placeholder: fsm.IsPlaceholder(it.Value),
+				tombstone:   fsm.IsTombstone(it.Value),
 			})
 		}
 		if err := f(page); err != nil || !more {

@@ -12,6 +12,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/gencache"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
@@ -58,6 +59,7 @@ type task struct {
 	*turn
 	queue            fsm.Queue
 	originClock      *originClock
+	uploadTimes      *gencache.Cache[uint64, time.Time]
 	serverSideCopies *semaphore.Weighted
 	sharedParts      chan struct{}
 	// checkEarlier returns an error while a change before the given Raft log index cannot be
@@ -716,6 +718,7 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 // the version of the object that the origin now has.
 func (t *task) finish(ctx context.Context, version string) error {
 	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size, ModifiedUnixMs: t.change.UnixMs}
+	t.uploadTimes.Put(t.change.Version, time.Now())
 	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Origin: state}); err != nil {
 		return err
 	}

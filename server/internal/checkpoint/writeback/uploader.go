@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/gencache"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
@@ -147,6 +148,8 @@ type uploader struct {
 	pauses           chan pause
 	dispatcher       *dispatcher
 	dependents       dependentsCache
+	// uploadTimes has, by version, when the latest uploaded records were last known to be dirty.
+	uploadTimes *gencache.Cache[uint64, time.Time]
 }
 
 // A pause is a request to stop the tasks of some changes, call work, and start them again.
@@ -164,6 +167,7 @@ func newUploader(cfg uploaderConfig) *uploader {
 		serverSideCopies: semaphore.NewWeighted(maxServerSideCopies),
 		sharedParts:      make(chan struct{}, maxSharedParts),
 		pauses:           make(chan pause),
+		uploadTimes:      gencache.New[uint64, time.Time](recentUploads, nil),
 	}
 	u.dispatcher = newDispatcher(u.queue, u.newTask)
 	return u
@@ -248,6 +252,7 @@ func (u *uploader) newTask(c *kvdv1.Change, turn *turn) *task {
 	return &task{
 		uploaderConfig:   &u.uploaderConfig,
 		originClock:      u.originClock,
+		uploadTimes:      u.uploadTimes,
 		turn:             turn,
 		queue:            u.queue,
 		serverSideCopies: u.serverSideCopies,
@@ -365,7 +370,7 @@ func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
 func (u *uploader) inspectDiscarded(ctx context.Context, key []byte) *kvdv1.OriginState {
 	current, _, err := inspect(ctx, u.origin, string(layout.WriteBackName(key)))
 	if err != nil {
-		u.log.Warn("failed to look up a discarded key; until a refresh, reads expect its last known version", "err", err)
+		u.log.Warn("failed to look up a discarded key; reads expect its last known version for now", "err", err)
 	}
 	return current
 }

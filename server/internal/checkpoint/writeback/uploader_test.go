@@ -10,12 +10,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -603,43 +601,6 @@ func TestRenameKeepsANewerSource(t *testing.T) {
 			// Only the creation, whose writer has not seen the newer object, stops.
 			require.Equal(w.t, theirs != "first", w.backlog().Changes == 1)
 		})
-	}
-}
-
-func TestObsolete(t *testing.T) {
-	c := catalog.New()
-	c.Listings = []*kvdv1.Listing{{Prefix: []byte("listed/"), Watermark: 10}}
-	c.Jobs = []*kvdv1.Job{{Prefix: []byte("busy/"), Watermark: 10}}
-	value := record{originVersion: "ours"}
-	stub := record{placeholder: true, originVersion: "ours"}
-	tombstone := record{placeholder: true, tombstone: true}
-	oldestKept := oldestOfNewest([]uint64{10, 7, 8}, 2)
-	for _, test := range []struct {
-		record  record
-		name    string
-		version uint64
-		listed  string
-		want    bool
-	}{
-		{record: value, name: "listed/k", version: 10, listed: "ours", want: false},
-		{record: value, name: "listed/k", version: 10, listed: "theirs", want: true},
-		{record: value, name: "listed/k", version: 11, listed: "older", want: false},
-		{record: stub, name: "listed/k", version: 10, listed: "ours", want: false},
-		{record: stub, name: "listed/k", version: 10, listed: "theirs", want: true},
-		{record: stub, name: "listed/k", version: 8, listed: "ours", want: false},
-		{record: stub, name: "listed/k", version: 7, listed: "ours", want: true},
-		{record: stub, name: "listed/k", version: 11, listed: "older", want: false},
-		{record: stub, name: "unlisted/k", version: 5, want: false},
-		{record: tombstone, name: "listed/k", version: 10, listed: "theirs", want: true},
-		{record: tombstone, name: "listed/k", version: 11, listed: "older", want: false},
-		{record: tombstone, name: "listed/k", version: 11, want: true},
-		{record: tombstone, name: "busy/k", version: 10, want: true},
-		{record: tombstone, name: "busy/k", version: 11, want: false},
-	} {
-		r := test.record
-		r.name = []byte(test.name)
-		r.version = test.version
-		assert.Equal(t, test.want, r.obsolete(c, test.listed, oldestKept), "%+v", test)
 	}
 }
 

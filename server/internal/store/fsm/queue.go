@@ -286,6 +286,38 @@ func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 	return loadOriginState(q.shard.Store, key)
 }
 
+// A Record says how the value of a write-back key relates to the origin.
+type Record struct {
+	Version uint64 // zero if the key has no record
+	Dirty   bool   // the key has a queued change
+	// OriginVersion is that of the object that a clean record stands for. It is empty for a tombstone.
+	OriginVersion string
+}
+
+// Record describes a write-back key. If the key is being written, the other fields can be newer
+// than Version.
+func (q Queue) Record(key []byte) (Record, error) {
+	return loadKeyRecord(q.shard.Store, q.namespace, key)
+}
+
+func loadKeyRecord(r stateReader, namespace uint32, key []byte) (Record, error) {
+	v, _, stored, err := statWithManifest(r, namespace, key)
+	if err != nil || !stored {
+		return Record{}, err
+	}
+	ends, err := loadKeyChanges(r, key)
+	if err != nil {
+		return Record{}, err
+	}
+	record := Record{Version: v.Version, Dirty: ends.First != 0}
+	if record.Dirty || IsTombstone(v) {
+		return record, nil
+	}
+	state, err := loadOriginState(r, key)
+	record.OriginVersion = string(state.GetVersion())
+	return record, err
+}
+
 // ErrValueLost means that the data of a change is missing. Either the change has just left the
 // queue, or a recovery from quorum loss could not read the data.
 var ErrValueLost = errors.New("the value was lost")

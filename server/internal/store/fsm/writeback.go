@@ -49,8 +49,8 @@ import (
 //  5. A clean value stays in the cluster for reads until its space is needed. evictClean then
 //     replaces it by a stub with the same version, attributes and ETag, so clients notice no
 //     change.
-//  6. forget removes a key's record when the uploader finds that it is no longer needed, for
-//     example a tombstone whose object is not in the current listing.
+//  6. correct replaces a clean record if another program has changed the origin's object.
+//  7. forget removes a clean record to bound their number.
 //
 // # Invariants
 //
@@ -143,7 +143,7 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	c.Version = c.Index
 	c.Directory = op.GetDirectory()
 	c.Generation = op.GetGeneration()
-	c.Condition = conditionOf(op.GetPrecondition(), c.Log)
+	c.Condition = conditionOf(op.GetPrecondition(), c)
 	// Queued writes with a Raft log index up to c.After must reach the origin before this write
 	// does. Only writes that were committed when this one reached the leader need to precede it,
 	// because the rest were concurrent with it. c.After is therefore the commit index that the
@@ -185,19 +185,22 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	)
 }
 
-// conditionOf returns which version of an object in the origin the upload of a write with
-// precondition p may replace. log means that the write appended to the value. A client that made a
-// conditional write relied on the previous version, so the upload must not replace an object that
-// another program has written since. An Implicit precondition is that of a step in a
-// read-modify-write, such as an edit or the delete that ends a rename. It tolerates an object that
-// is gone, and does not restrict the creation of a key other than a log.
-func conditionOf(p *kvdv1.Precondition, log bool) kvdv1.Change_Condition {
+// conditionOf returns which version of an object in the origin the upload of a change with
+// precondition p may replace. A client that made a conditional write, or one after an unconfirmed
+// read, relied on the previous version, so the upload must not replace an object that another
+// program has written since. An Implicit precondition is that of a step in a read-modify-write,
+// such as an edit or the delete that ends a rename. It tolerates an object that is gone, and does
+// not restrict the creation of a key other than a log.
+func conditionOf(p *kvdv1.Precondition, c *kvdv1.Change) kvdv1.Change_Condition {
+	conditional := p.GetIfAbsent() || p.GetIfVersion() != 0
 	switch {
-	case !p.GetIfAbsent() && p.GetIfVersion() == 0:
-		return kvdv1.Change_CONDITION_UNTIL_STALE
-	case !p.GetImplicit():
+	case conditional && !p.GetImplicit():
 		return kvdv1.Change_CONDITION_KNOWN
-	case log, p.GetIfVersion() != 0:
+	case conditional && c.Log, p.GetIfVersion() != 0:
+		return kvdv1.Change_CONDITION_KNOWN_OR_GONE
+	case p.GetUnconfirmed() && c.Delete: // it would otherwise be dropped like that of a rename
+		return kvdv1.Change_CONDITION_KNOWN
+	case p.GetUnconfirmed():
 		return kvdv1.Change_CONDITION_KNOWN_OR_GONE
 	}
 	return kvdv1.Change_CONDITION_UNTIL_STALE
@@ -330,6 +333,8 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		return s.evictClean(b, index, namespace, step.GetIndex())
 	case kvdv1.WriteBackOp_ACTION_FORGET:
 		return s.forget(b, index, namespace, step.GetKey(), step.GetIndex())
+	case kvdv1.WriteBackOp_ACTION_CORRECT:
+		return s.correct(b, index, namespace, step)
 	case kvdv1.WriteBackOp_ACTION_ROLLBACK:
 		return s.rollBack(b, index, op, step)
 	case kvdv1.WriteBackOp_ACTION_ACKNOWLEDGE_LOSS:
@@ -346,12 +351,7 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		return err
 	}
 	origin := step.GetOrigin()
-	state := &kvdv1.OriginState{
-		Version:              origin.GetVersion(),
-		Size:                 origin.GetSize(),
-		ModifiedUnixMs:       origin.GetModifiedUnixMs(),
-		UnsettledUntilUnixMs: known.GetUnsettledUntilUnixMs(),
-	}
+	state := nextOriginState(known, origin)
 	switch step.GetAction() {
 	case kvdv1.WriteBackOp_ACTION_LEARN:
 		return putRecord(b, auxOrigin, c.Key, cmp.Or(known, state))
@@ -469,8 +469,8 @@ func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
 
 // discard removes the write c from the upload queue without uploading it. If c is its key's latest
 // write, the key is set to point to the origin's object, which state describes, or to a tombstone
-// if there is no object. Simply deleting the key would make reads fall back to the cluster's stored
-// listing of the origin, which may name an older version of the object.
+// if there is no object. Simply deleting the key would make reads fall back to earlier answers
+// of the origin, which may name an older version of the object.
 func (s *Shard) discard(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -483,10 +483,17 @@ func (s *Shard) discard(
 	if c.Next != 0 {
 		return nil
 	}
-	v := s.placeholder(namespace, c.Key, state)
+	return s.storePlaceholder(b, index, namespace, c.Key, state)
+}
+
+// storePlaceholder gives a key a new version that stands for what the origin has.
+func (s *Shard) storePlaceholder(
+	b *engine.Batch, index uint64, namespace uint32, key []byte, state *kvdv1.OriginState,
+) error {
+	v := s.placeholder(namespace, key, state)
 	v.Version = index
 	v.ModTime = state.ModifiedUnixMs
-	return s.replace(b, index, namespace, c.Key, v)
+	return s.replace(b, index, namespace, key, v)
 }
 
 // discardUnknown removes the write c from the upload queue without uploading it, for a key whose
@@ -541,18 +548,52 @@ func (s *Shard) evictClean(b *engine.Batch, index uint64, namespace uint32, vers
 // forget removes the cluster's record of a key, so that reads of the key go to the origin again. It
 // does nothing if the key no longer has the given version or has changes.
 func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []byte, version uint64) error {
-	v, _, stored, err := b.Stat(namespace, key)
-	if !stored || v.Version != version || !layout.IsWriteBackKey(key) {
-		return err
-	}
-	// The namespace's record of losses would be forgotten with its watermark.
-	if bytes.Equal(key, layout.WatermarkKey(namespace)) {
-		return nil
-	}
-	if changes, err := changesOf(b, namespace, key); len(changes) > 0 || err != nil {
+	if clean, err := isCleanAt(b, namespace, key, version); !clean {
 		return err
 	}
 	return s.remove(b, index, namespace, key, 0, layout.StateDeleted)
+}
+
+// correct replaces a key's record by one that stands for the step's origin state. It does nothing
+// if the key no longer has the step's version or has changes.
+func (s *Shard) correct(b *engine.Batch, index uint64, namespace uint32, step *kvdv1.WriteBackOp_Step) error {
+	key := step.GetKey()
+	if clean, err := isCleanAt(b, namespace, key, step.GetIndex()); !clean {
+		return err
+	}
+	known, err := loadOriginState(b, key)
+	if err != nil {
+		return err
+	}
+	state := nextOriginState(known, step.GetOrigin())
+	state.Index = index
+	return errors.Join(
+		s.dropClean(b, namespace, step.GetIndex()),
+		putRecord(b, auxOrigin, key, state),
+		s.storePlaceholder(b, index, namespace, key, state),
+		s.advanceWatermark(b, index, namespace),
+	)
+}
+
+// isCleanAt reports whether a key has a clean record with the given version.
+func isCleanAt(r stateReader, namespace uint32, key []byte, version uint64) (bool, error) {
+	// The watermark's key is no record, and the namespace's losses would be forgotten with it.
+	if !layout.IsWriteBackKey(key) || bytes.Equal(key, layout.WatermarkKey(namespace)) {
+		return false, nil
+	}
+	record, err := loadKeyRecord(r, namespace, key)
+	return err == nil && version != 0 && record.Version == version && !record.Dirty, err
+}
+
+// nextOriginState returns a key's origin state after the leader has found an object there. That
+// does not settle earlier requests.
+func nextOriginState(known, found *kvdv1.OriginState) *kvdv1.OriginState {
+	return &kvdv1.OriginState{
+		Version:              found.GetVersion(),
+		Size:                 found.GetSize(),
+		ModifiedUnixMs:       found.GetModifiedUnixMs(),
+		UnsettledUntilUnixMs: known.GetUnsettledUntilUnixMs(),
+	}
 }
 
 // advanceWatermark moves the watermarks of a namespace and its directories to just before their

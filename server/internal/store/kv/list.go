@@ -110,7 +110,10 @@ func (s *Service) fillPage(page *kvdv1.ListResponse, req *kvdv1.ListRequest, cur
 		case s.expired(it.Value.Expiry):
 			expired++
 		case prefix == nil:
-			item := listItem(it)
+			item, err := pending[0].item()
+			if err != nil {
+				return err
+			}
 			page.Items = append(page.Items, item)
 			size += len(item.Key)
 		default:

@@ -359,8 +359,31 @@ func (c *cursor) prefixItem(prefix []byte) (item *kvdv1.ListResponse_Item, err e
 	item = &kvdv1.ListResponse_Item{Key: prefix, IsPrefix: true}
 	if fsm.IsTombstone(c.items[0].Value) {
 		item.Deleted, err = c.onlyTombstones(prefix)
+		return item, err
 	}
+	first, err := c.item()
+	item.Dirty = first.GetDirty()
 	return item, err
+}
+
+// item describes the cursor's next key.
+func (c *cursor) item() (*kvdv1.ListResponse_Item, error) {
+	next := c.items[0]
+	item := listItem(next)
+	if !layout.IsWriteBackKey(next.Key) {
+		return item, nil
+	}
+	record, err := c.replica.Queue(c.namespace).Record(next.Key)
+	if err != nil {
+		return nil, readError(c.replica, err)
+	}
+	item.Dirty = record.Dirty
+	if record.Version == item.Version {
+		item.OriginVersion = []byte(record.OriginVersion)
+	}
+	// The stub of a written value has at least its ETag as an attribute.
+	item.Foreign = fsm.IsPlaceholder(next.Value) && len(next.Value.Attributes) == 0
+	return item, nil
 }
 
 // onlyTombstones reports whether all keys with a prefix are deleted.

@@ -1,0 +1,140 @@
+package object
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/owner"
+)
+
+// Outages of the origin
+//
+// A job must be able to save and resume while its bucket is down. A call that has a record or an
+// earlier answer therefore uses that, with a warning, if the origin is unavailable or stays silent.
+// Any other call waits, because taking an unknown name for absent would make a job miss the
+// checkpoint to resume from.
+//
+// Such a result is an assumption. The client's next change of that key says so, and its upload then
+// replaces only the assumed version.
+
+const (
+	// maxSilence is how long the origin must be silent before a call uses an earlier answer. It is
+	// long, because one slow request must not make a job resume from an old checkpoint.
+	maxSilence = 10 * time.Second
+	// maxBriefSilence replaces it for a call that accepts a somewhat old result anyway, and may be part
+	// of a save.
+	maxBriefSilence = time.Second
+	// minWait leaves a node the time to answer by itself while the origin is silent.
+	minWait = 50 * time.Millisecond
+	// A request is overdue while it runs on without its caller, for at most overdueTimeout. No
+	// more are sent to a silent origin once there are maxOverdue.
+	overdueTimeout = time.Minute
+	maxOverdue     = 64
+)
+
+var errSilent = fmt.Errorf("%w: no response", conn.ErrOriginUnavailable)
+
+// patience returns for how much silence a call waits although it has an earlier answer.
+func (f freshness) patience(p purpose) time.Duration {
+	if f.writer && f.ages.listing > 0 && p != forRead {
+		return maxBriefSilence
+	}
+	return maxSilence
+}
+
+// A silenceTimer measures for how long the origin has answered nothing, so that the many calls of a
+// save do not each wait in full. It is safe for concurrent use.
+type silenceTimer struct {
+	mu         sync.Mutex
+	overdue    int
+	lastAnswer time.Time
+	since      time.Time // zero unless a request is overdue, and nothing was answered after it was sent
+}
+
+// timeout returns how long to wait for a new request, or zero if none should be sent.
+func (t *silenceTimer) timeout(patience time.Duration) time.Duration {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.since.IsZero() {
+		return patience
+	}
+	left := patience - time.Since(t.since)
+	if left <= 0 && t.overdue >= maxOverdue {
+		return 0
+	}
+	return max(left, minWait)
+}
+
+// abandon counts a request as overdue until done is closed.
+func (t *silenceTimer) abandon(sent time.Time, done <-chan struct{}) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.overdue++
+	if t.since.IsZero() && !t.lastAnswer.After(sent) {
+		t.since = sent
+	}
+	go func() {
+		<-done
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.overdue--
+		if t.overdue == 0 {
+			t.since = time.Time{}
+		}
+	}()
+}
+
+// observe takes the age of an answer. Only a new one shows that the origin is not silent.
+func (t *silenceTimer) observe(age time.Duration) {
+	if age > 0 {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.lastAnswer = time.Now()
+	t.since = time.Time{}
+}
+
+// askUnlessDown calls ask for a caller that has an earlier answer. It returns conn.ErrOriginUnavailable
+// instead of waiting through an outage. ask then runs on to update that answer, and so must not use
+// the caller's memory.
+func askUnlessDown[T any](
+	ctx context.Context, o *liveOrigin, patience time.Duration, ask func(context.Context) (T, error),
+) (T, error) {
+	var none T
+	timeout := o.silence.timeout(patience)
+	if timeout == 0 {
+		return none, errSilent
+	}
+	var result T
+	var err error
+	sent := time.Now()
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), overdueTimeout)
+		defer cancel()
+		result, err = ask(owner.FailFast(detached))
+	}()
+	select {
+	case <-done:
+		return result, err
+	case <-time.After(timeout):
+		o.silence.abandon(sent, done)
+		return none, errSilent
+	case <-ctx.Done():
+		o.silence.abandon(sent, done)
+		return none, o.cluster.AbortError(ctx, "ask the bucket", "no response", nil)
+	}
+}
+
+// assume records that a key was taken to have a version, which is zero if it was taken for absent.
+func (o *liveOrigin) assume(name string, version uint64, cause error) {
+	o.cluster.WarnStale(name, cause)
+	if o.cluster.Namespace().WritesBack {
+		o.assumed.Put(name, version)
+	}
+}

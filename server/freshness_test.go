@@ -1,0 +1,320 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// liveRanks is the number of clients that must share their requests to the origin.
+const liveRanks = 64
+
+// delayReads makes each lookup and read of the fixture's origin take some time after its effect.
+func (c *cacheFixture) delayReads(latency time.Duration) {
+	c.onOrigin(func(op string) error {
+		if op != "list" {
+			time.Sleep(latency)
+		}
+		return nil
+	})
+}
+
+// requestsOf returns the number of requests that the origin gets during f, none of which may read data.
+func (c *cacheFixture) requestsOf(f func()) int64 {
+	c.driver.requests.Store(0)
+	c.driver.bytesRead.Store(0)
+	f()
+	require.Zero(c.t, c.driver.bytesRead.Load())
+	return c.driver.requests.Load()
+}
+
+func TestLiveReadsFollowTheOrigin(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(20)
+		require.Equal(t, client.ChunkStats{Origin: 20}, c.epoch(c.sdk, keys...))
+		require.EqualValues(t, 20, c.driver.requests.Load(), "a first read takes one request")
+		require.Zero(t, c.requestsOf(func() { c.epoch(c.sdk, keys...) }))
+
+		require.ErrorIs(t, c.getErr("late"), client.ErrNotFound)
+		c.epoch(c.sdk, c.write("late", 1))
+
+		c.epoch(c.dial("data"), c.write("late", 2))
+		c.write("late", 3)
+		frontend.Reopen(c.sdk)
+		c.epoch(c.sdk, []byte("late"))
+
+		c.write("late", 4)
+		time.Sleep(time.Minute + time.Millisecond)
+		c.epoch(c.sdk, []byte("late"))
+		require.EqualValues(t, 20, c.requestsOf(func() { c.epoch(c.sdk, keys...) }))
+	})
+}
+
+func TestNewClientPassesOverSlowLookup(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		key := c.write("model", 1)
+		c.delayReads(2 * time.Second)
+		var early sync.WaitGroup
+		early.Go(func() { _ = c.getErr("model") })
+		time.Sleep(time.Second)
+		c.write("model", 2)
+		c.epoch(c.dial("data"), key)
+		early.Wait()
+	})
+}
+
+func TestLiveBatchIsConcurrent(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(700)
+		c.delayReads(50 * time.Millisecond)
+		start := time.Now() // on the virtual clock
+		c.epoch(c.sdk, keys...)
+		require.Less(t, time.Since(start), 2*time.Second)
+		require.Positive(t, c.sdk.Stats().LookupTime)
+	})
+}
+
+func TestLiveRanksShareRequests(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		c.write("model/weights", 1000)
+		c.warm(client.WarmOptions{})
+		c.delayReads(20 * time.Millisecond)
+		var ranks []*client.Client
+		opening := c.requestsOf(func() {
+			for range liveRanks {
+				ranks = append(ranks, c.dial("s3://files/model"))
+				time.Sleep(10 * time.Millisecond)
+			}
+		})
+		require.LessOrEqual(t, opening, int64(1))
+
+		reading := c.requestsOf(func() {
+			for _, rank := range ranks {
+				_, err := rank.Get(c.ctx, []byte("weights"))
+				require.NoError(t, err)
+			}
+		})
+		require.EqualValues(t, 1, reading)
+
+		c.onOrigin(func(string) error {
+			time.Sleep(time.Second)
+			return nil
+		})
+		listing := c.requestsOf(func() {
+			var all sync.WaitGroup
+			for _, rank := range ranks {
+				all.Go(func() {
+					for _, err := range rank.List(c.ctx, nil, client.KeysOnly()) {
+						assert.NoError(t, err)
+					}
+				})
+			}
+			all.Wait()
+		})
+		require.LessOrEqual(t, listing, int64(2))
+	})
+}
+
+func TestListingConfirmsVersions(t *testing.T) {
+	testutil.Slow(t)
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys := make([][]byte, 10_000)
+		for i := range keys {
+			keys[i] = c.write(fmt.Sprintf("train/%05d", i), 10)
+		}
+		c.warm(client.WarmOptions{})
+		c.sdk = c.dial("data")
+		items := c.list("train/")
+		require.Len(t, items, len(keys))
+		for i, it := range items {
+			require.Equal(t, keys[i], it.Key)
+		}
+		require.Zero(t, c.requestsOf(func() { c.epoch(c.sdk, keys...) }))
+	})
+}
+
+// An outageDriver delays or fails the requests that read an origin.
+type outageDriver struct {
+	origin.Driver
+	down  *atomic.Bool
+	delay *atomic.Int64 // in nanoseconds
+}
+
+func (d outageDriver) await(ctx context.Context) error {
+	syncutil.Sleep(ctx, time.Duration(d.delay.Load()))
+	if d.down.Load() {
+		return origin.ErrUnavailable
+	}
+	return ctx.Err()
+}
+
+func (d outageDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
+	if err := d.await(ctx); err != nil {
+		return origin.Object{}, err
+	}
+	return d.Driver.Stat(ctx, key)
+}
+
+func (d outageDriver) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	if err := d.await(ctx); err != nil {
+		return origin.Object{}, nil, err
+	}
+	return d.Driver.Read(ctx, r)
+}
+
+func (d outageDriver) List(ctx context.Context, q origin.Query) (origin.Page, error) {
+	if err := d.await(ctx); err != nil {
+		return origin.Page{}, err
+	}
+	return d.Driver.List(ctx, q)
+}
+
+// A recordsFixture has the clean record "run/latest", with the value "100".
+type recordsFixture struct {
+	*writableFixture
+	down  atomic.Bool
+	delay atomic.Int64
+}
+
+func withCleanRecord(t *testing.T, f func(*testing.T, *recordsFixture)) {
+	virtual(t, func(t *testing.T) {
+		w := &recordsFixture{}
+		w.writableFixture = newWritableFixture(t, 3, 0, func(s *origin.Store) {
+			open := s.Open
+			s.Open = func(path string) (origin.Driver, error) {
+				d, err := open(path)
+				return outageDriver{d, &w.down, &w.delay}, err
+			}
+		})
+		w.sdk = w.runs
+		w.store("run/latest", []byte("100"))
+		w.flush()
+		f(t, w)
+	})
+}
+
+func TestCleanRecordsNeverHideTheOrigin(t *testing.T) {
+	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
+		// A deferred log holds the directory's watermark back.
+		_, err := w.runs.Append(w.ctx, []byte("run/log"), []byte("line"))
+		require.NoError(t, err)
+		versions := map[string]uint64{}
+		for _, name := range []string{"appended", "conditional", "deleted", "gone", "listed", "renamed", "step/a"} {
+			versions[name] = w.store("run/"+name, []byte("old"))
+		}
+		eventually(t, "the last file is uploaded", func() bool { return !w.list("run/step/")[0].Dirty })
+		for _, name := range []string{"appended", "conditional", "latest", "listed", "renamed"} {
+			w.write("run/"+name, 9)
+		}
+		require.NoError(t, os.RemoveAll(filepath.Join(w.dir, "run/step")))
+		require.NoError(t, os.Remove(filepath.Join(w.dir, "run/gone")))
+
+		w.requireValue("run/latest", randomValue(9))
+		_, err = w.runs.Append(w.ctx, []byte("run/appended"), []byte("+"))
+		require.NoError(t, err)
+		w.requireValue("run/appended", append(randomValue(9), '+'))
+		_, err = w.runs.Put(w.ctx, []byte("run/conditional"), nil, client.IfVersion(versions["conditional"]))
+		require.ErrorIs(t, err, client.ErrConflict)
+		w.store("run/gone", nil, client.IfAbsent())
+		_, err = w.runs.Rename(w.ctx, []byte("run/renamed"), []byte("run/target"))
+		require.NoError(t, err)
+		w.requireValue("run/target", randomValue(9))
+		w.remove("run/deleted")
+		w.flush()
+
+		w.write("run/deleted", 9)
+		require.Equal(t, "run/appended run/conditional run/deleted run/gone run/latest run/listed run/log run/target",
+			w.cacheFixture.names("run/", client.Delimiter([]byte("/"))))
+		require.EqualValues(t, 9, w.list("run/listed")[0].Size)
+	})
+}
+
+func TestSlowOriginIsNoOutage(t *testing.T) {
+	withCleanRecord(t, func(_ *testing.T, w *recordsFixture) {
+		w.write("run/latest", 9)
+		w.delay.Store(int64(3 * time.Second))
+		w.runs = frontend.CacheListings(w.dial("runs"), time.Second)
+		w.requireValue("run/latest", randomValue(9))
+	})
+}
+
+func TestChangeAfterAssumptionConflicts(t *testing.T) {
+	for name, fail := range map[string]func(*recordsFixture){
+		"down": func(w *recordsFixture) { w.down.Store(true) },
+		"hung": func(w *recordsFixture) { w.delay.Store(int64(time.Hour)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
+				require.Equal(t, "run/latest", w.cacheFixture.names("run/"))
+				w.write("run/latest", 9)
+				fail(w)
+				require.Equal(t, "run/latest", w.cacheFixture.names("run/"), "a running client has its last listing")
+				w.runs = w.dial("runs")
+				w.requireValue("run/latest", []byte("100"))
+				w.store("run/latest", []byte("101"))
+
+				w.down.Store(false)
+				w.delay.Store(0)
+				require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+			})
+		})
+	}
+}
+
+func TestOldAnswerCannotContradictRecord(t *testing.T) {
+	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
+		reader := frontend.CacheListings(w.dial("runs"), time.Minute)
+		time.Sleep(time.Second)
+		key := []byte("run/model")
+		_, err := reader.Stat(w.ctx, key)
+		require.ErrorIs(t, err, client.ErrNotFound, "the key's owner remembers this")
+		version := w.store(string(key), []byte("new"))
+		w.flush()
+
+		// The next leader does not know when the upload ended.
+		w.rotateLeaders(cacheShards, 0)
+		w.rotateLeaders(cacheShards, 1)
+		info, err := reader.Stat(w.ctx, key)
+		require.NoError(t, err)
+		require.Equal(t, version, info.Version)
+	})
+}
+
+func TestOldAnswerEndsWithRecord(t *testing.T) {
+	testutil.Slow(t)
+	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
+		keys := make([][]byte, 1000) // enough tombstones to be pruned
+		for i := range keys {
+			keys[i] = w.write(fmt.Sprint("run/old-", i), 1)
+		}
+		w.cfg.TTL = time.Hour
+		reader := frontend.CacheListings(w.dial("runs"), time.Hour)
+		time.Sleep(time.Second)
+		_, err := reader.Stat(w.ctx, keys[0])
+		require.NoError(t, err)
+		for _, r := range w.runs.DeleteMany(w.ctx, keys) {
+			require.NoError(t, r.Err)
+		}
+		w.flush()
+		time.Sleep(2 * time.Minute)
+		_, hasRecord := w.record(string(keys[0]))
+		require.False(t, hasRecord)
+		_, err = reader.Stat(w.ctx, keys[0])
+		require.ErrorIs(t, err, client.ErrNotFound)
+	})
+}
