@@ -1,6 +1,8 @@
 package server
 
 import (
+	"errors"
+	"fmt"
 	"log/slog"
 
 	"github.com/kvd-io/kvd/server/internal/access/auth"
@@ -42,4 +44,13 @@ func loadCredentials(cfg Config) (auth.Credentials, error) {
 		cfg.Logger.Warn("token authentication is enabled without a root token; a new cluster needs --auth-root-token-file")
 	}
 	return creds, nil
+}
+
+// recordRootToken fails if the node's root token is one that has been replaced.
+func (n *Node) recordRootToken() error {
+	err := auth.RecordRootToken(n.cfg.FS, n.cfg.DataDir, n.creds.RootToken, n.log)
+	if errors.Is(err, auth.ErrRootTokenReplaced) {
+		return configError(fmt.Errorf("load %s: %w", n.cfg.Auth.RootTokenFile, err))
+	}
+	return err
 }

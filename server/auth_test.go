@@ -621,3 +621,19 @@ func callMethod(
 	}
 	return err
 }
+
+func TestReplacedRootTokenStaysInvalid(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		g := startAuthCluster(t, 1, 1)
+		restart := func(secret string) error {
+			g.stop()
+			g.cfgs[0].Auth.RootTokenFile = secretFile(t, tokenOf(meta.RootTokenID, secret))
+			return g.start(0)
+		}
+		require.NoError(t, restart("second"))
+		require.NoError(t, restart("third"))
+		require.ErrorIs(t, restart("root"), auth.ErrRootTokenReplaced)
+		require.ErrorIs(t, restart("second"), ErrConfig)
+		require.NoError(t, restart("third"))
+	})
+}

@@ -135,7 +135,10 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if err := replica.CheckFormat(n.cfg.FS, n.cfg.DataDir); err != nil {
 		return err
 	}
-	return engine.CheckFormat(n.cfg.FS, n.cfg.DataDir)
+	if err := engine.CheckFormat(n.cfg.FS, n.cfg.DataDir); err != nil {
+		return err
+	}
+	return n.recordRootToken()
 }
 
 // enterCluster establishes the node's identity. It first checks that all listen addresses and

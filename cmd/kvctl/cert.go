@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/x509"
 	"encoding/pem"
@@ -174,10 +175,36 @@ func (c *certSettings) loadRootToken(files map[string][]byte) ([]byte, error) {
 	path := filepath.Join(c.dir, pki.RootTokenFile)
 	token, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
-		files[path] = []byte(admin.NewRootToken() + "\n")
-		return files[path], nil
+		token = []byte(admin.NewRootToken() + "\n")
+		files[path] = token
+	} else if err != nil {
+		return nil, err
 	}
-	return token, err
+	return token, c.checkRootTokenCopies(token)
+}
+
+// checkRootTokenCopies fails if a node's subdirectory has another root token. One of the two has then
+// been replaced, and nothing says which.
+func (c *certSettings) checkRootTokenCopies(token []byte) error {
+	certs, err := fs.Glob(os.DirFS(filepath.Clean(c.dir)), "*/"+pki.CertFile)
+	if err != nil {
+		return err
+	}
+	for _, cert := range certs {
+		path := filepath.Join(c.dir, filepath.Dir(cert), pki.RootTokenFile)
+		other, err := os.ReadFile(path)
+		if errors.Is(err, fs.ErrNotExist) {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		if !bytes.Equal(bytes.TrimSpace(other), bytes.TrimSpace(token)) {
+			return usagef("%s and %s do not hold the same root token; copy the current one to both, "+
+				"or delete both to get a new one", filepath.Join(c.dir, pki.RootTokenFile), path)
+		}
+	}
+	return nil
 }
 
 // writeCredential replaces a file atomically, because a running node may reload it at any time.

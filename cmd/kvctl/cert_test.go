@@ -76,3 +76,37 @@ func TestCertCreatesTheFilesThatTheEnvironmentNames(t *testing.T) {
 	require.NoError(t, err)
 	require.FileExists(t, "certs/ca.crt")
 }
+
+func TestCertDoesNotSpreadAReplacedRootToken(t *testing.T) {
+	copies := []string{"certs/root.token", "certs/node/root.token", "certs/b/root.token"}
+	run := func(args string) error {
+		_, _, err := (&fakeNode{addr: "unused:1"}).run(t, nil, strings.Fields(args)...)
+		return err
+	}
+	read := func(file string) string {
+		b, err := os.ReadFile(file)
+		require.NoError(t, err)
+		return string(b)
+	}
+	for _, replaced := range copies {
+		t.Chdir(t.TempDir())
+		require.NoError(t, run("cert node a"))
+		require.NoError(t, run("cert node b --name b"))
+		old := read(replaced)
+		require.NoError(t, os.Remove(replaced))
+		require.NoError(t, run("token generate --file "+replaced))
+		require.ErrorContains(t, run("cert node --renew"), "the same root token", replaced)
+		require.ErrorContains(t, run("cert node c --name c"), "the same root token", replaced)
+		require.NotEqual(t, old, read(replaced))
+
+		for _, file := range copies {
+			require.NoError(t, os.Remove(file))
+		}
+		require.NoError(t, run("cert node --renew"))
+		require.NoError(t, run("cert node --renew --name b"))
+		for _, file := range copies {
+			require.NotEqual(t, old, read(file))
+			require.Equal(t, read(copies[0]), read(file))
+		}
+	}
+}

@@ -1,0 +1,46 @@
+package auth
+
+import (
+	"encoding/hex"
+	"errors"
+	"log/slog"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+)
+
+// rootTokensFile lists the hashes of the root tokens that a node has had, oldest first. It is not
+// among datadir.NodeFiles, so it outlasts the node's identity.
+const rootTokensFile = "root-tokens.json"
+
+// ErrRootTokenReplaced means that a node was given a root token that another has since replaced.
+var ErrRootTokenReplaced = errors.New("this root token has been replaced, and must not become valid again; " +
+	"put the current one in the file, or a new one from kvctl token generate")
+
+// RecordRootToken records in a data directory that token, unless it is nil, replaces the node's
+// earlier root tokens. It returns [ErrRootTokenReplaced] if token is one of those, as it is after
+// someone has deployed an old copy of the credentials.
+func RecordRootToken(fs vfs.FS, dir string, token *meta.Token, log *slog.Logger) error {
+	if token == nil {
+		return nil
+	}
+	path := fs.PathJoin(dir, rootTokensFile)
+	var hashes []string
+	err := datadir.ReadRecord(fs, path, &hashes)
+	if errors.Is(err, datadir.ErrDamaged) {
+		log.Warn("lost the list of replaced root tokens; check that this node has the current one", "err", err)
+	} else if err != nil {
+		return err
+	}
+	hash := hex.EncodeToString(token.Record.GetSecretSha256())
+	switch slices.Index(hashes, hash) {
+	case -1:
+		return datadir.WriteRecord(fs, path, append(hashes, hash))
+	case len(hashes) - 1:
+		return nil
+	}
+	return ErrRootTokenReplaced
+}
