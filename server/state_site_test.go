@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -186,7 +185,10 @@ func (s *site) objects(dir string) []string {
 func (s *site) contents() map[string]string {
 	files := map[string]string{}
 	require.NoError(s.t, filepath.WalkDir(s.states, func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() || strings.Contains(path, origin.UploadDir) {
+		if filepath.Base(path) == origin.UploadDir {
+			return fs.SkipDir
+		}
+		if err != nil || d.IsDir() {
 			return err
 		}
 		data, err := os.ReadFile(path)

@@ -27,7 +27,9 @@ type urlFixture struct {
 	root string
 }
 
-func withURLs(t *testing.T, f func(*testing.T, urlFixture)) {
+func withURLs(t *testing.T, f func(*testing.T, urlFixture)) { withURLsIn(t, origin.DirStore, f) }
+
+func withURLsIn(t *testing.T, newStore func(dir string) origin.Store, f func(*testing.T, urlFixture)) {
 	virtual(t, func(t *testing.T) {
 		root := t.TempDir()
 		for _, name := range []string{"data/train/cats/0", "data2/0", "out/a/0", "out/b/0"} {
@@ -35,7 +37,7 @@ func withURLs(t *testing.T, f func(*testing.T, urlFixture)) {
 			require.NoError(t, os.WriteFile(filepath.Join(root, name), []byte(name), 0o600))
 		}
 		f(t, urlFixture{root: root, writableFixture: startWritable(t, 3, 0, func(cfg *Config) {
-			cfg.Stores = append(cfg.Stores, origin.DirStore(root), origin.DirStore(root+"/out"))
+			cfg.Stores = append(cfg.Stores, newStore(root), newStore(root+"/out"))
 		})})
 	})
 }
@@ -159,7 +161,9 @@ func TestURLFollowsSymbolicLinks(t *testing.T) {
 }
 
 func TestWritableNamespacesDoNotOverlapThroughLinks(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
+	// In other stores, no namespace can begin behind a link.
+	unconfined := func(dir string) origin.Store { return origin.DirStore(dir).Unconfined() }
+	withURLsIn(t, unconfined, func(t *testing.T, u urlFixture) {
 		require.NoError(t, os.Symlink("out/a", u.root+"/to-a"))
 		require.NoError(t, os.Symlink("out", u.root+"/to-out"))
 		require.NoError(t, os.Symlink("data/train", u.root+"/to-train"))
@@ -303,6 +307,27 @@ func TestGrantOnURL(t *testing.T) {
 			_, err = u.job(path, writable, data)
 			require.ErrorIs(t, err, client.ErrDenied, path)
 		}
+	})
+}
+
+func TestGrantedDirectoryReplacedByLink(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		grant := func(path string) admin.Grant { return admin.Grant{Namespace: u.url(path), Read: true, Write: true} }
+		running, err := u.job("out/a", true, grant("out/a"))
+		require.NoError(t, err)
+		require.NoError(t, os.RemoveAll(u.root+"/out/a"))
+		require.NoError(t, os.Symlink("b", u.root+"/out/a"))
+		_, err = running.Get(u.ctx, []byte("0"))
+		require.ErrorContains(t, err, "symbolic link")
+
+		require.NoError(t, os.Symlink("b", u.root+"/out/unused"))
+		for _, writable := range []bool{false, true} {
+			_, err = u.job("out/unused", writable, grant("out/unused"))
+			require.ErrorContains(t, err, "symbolic link")
+		}
+		entries, err := os.ReadDir(u.root + "/out/b")
+		require.NoError(t, err)
+		require.Len(t, entries, 1)
 	})
 }
 

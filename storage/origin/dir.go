@@ -24,7 +24,8 @@ import (
 const maxFileCalls = 128
 
 // DirStore returns a store of the regular files under a directory, which need not exist yet. An
-// origin in it follows only symbolic links that stay inside the origin; see [Store.Unconfined].
+// origin in it cannot be behind a symbolic link, and follows only links that stay inside the origin;
+// see [Store.Unconfined].
 //
 // A file's version is derived from its size and mtime, which are the same in every mount of a network
 // file system. Change detection is only as good as those timestamps and the mount's attribute cache.
@@ -52,11 +53,13 @@ type dirDriver struct {
 	path   string // of the origin in the store; may be empty
 	strict bool
 	calls  chan struct{} // a semaphore
-	// unconfined lets reads follow symbolic links that leave the origin.
+	// unconfined lets the origin be behind symbolic links, and reads follow those that leave it.
 	unconfined bool
 	// direct is set for a [Direct], which leaves nothing of its own in the directory. The directory may
 	// therefore be empty, and has no UploadDir.
 	direct bool
+	// umask has the permissions that new files and directories lack, besides the process's umask.
+	umask fs.FileMode
 
 	classifier Classifier
 }
@@ -112,29 +115,6 @@ func rootError(dir string, err error) error {
 	return err
 }
 
-func (d *dirDriver) openStore() (*os.Root, error) {
-	root, err := os.OpenRoot(d.store + "/.") // the suffix keeps it from opening a FIFO
-	err = classifyFileError(err)
-	if errors.Is(err, ErrInvalidKey) {
-		return nil, notMounted(d.store, ErrNoDir)
-	}
-	return root, rootError(d.store, err)
-}
-
-func (d *dirDriver) openRoot() (*os.Root, error) {
-	root, err := d.openStore()
-	if err != nil || d.path == "" {
-		return root, err
-	}
-	defer root.Close()
-	sub, err := follow(root, d.path, func(name string) (*os.Root, error) { return root.OpenRoot(name + "/.") })
-	if errors.Is(err, ErrInvalidKey) {
-		return nil, fmt.Errorf("%w: %s leads outside the store; define a store that contains its target",
-			ErrMisconfigured, d.dir())
-	}
-	return sub, rootError(d.dir(), err)
-}
-
 // checkMounted fails if the origin's directory is empty, as a mount point is without its file
 // system. Call it before reporting that something does not exist in root. Opening the directory
 // again would not do, because the mount may have returned in the meantime.
@@ -157,11 +137,7 @@ func (d *dirDriver) checkMounted(root *os.Root) error {
 // if that fails, so that errors are the same on all systems. It avoids os.File where it can, because
 // registering a FUSE file with the runtime's poller is a call that can hang the whole process.
 func (d *dirDriver) open(key string) (fd int, err error) {
-	if d.unconfined {
-		fd, err = unix.Open(d.dir()+"/"+key, openFlags|unix.O_CLOEXEC, 0)
-	} else {
-		fd, err = openBeneath(d.store, d.path, key)
-	}
+	fd, err = d.openInKernel(key)
 	if err == nil {
 		return fd, nil
 	}
@@ -182,6 +158,19 @@ func (d *dirDriver) open(key string) (fd int, err error) {
 	defer f.Close()
 	fd, err = unix.FcntlInt(f.Fd(), unix.F_DUPFD_CLOEXEC, 0)
 	return fd, classifyFileError(err)
+}
+
+// openInKernel opens the file at key, and leaves its confinement to the kernel.
+func (d *dirDriver) openInKernel(key string) (fd int, err error) {
+	if d.unconfined {
+		return unix.Open(d.dir()+"/"+key, openFlags|unix.O_CLOEXEC, 0)
+	}
+	dir, err := openDir(d.store, d.path)
+	if err != nil {
+		return -1, err
+	}
+	defer unix.Close(dir)
+	return openBeneath(dir, key)
 }
 
 func (d *dirDriver) Stat(ctx context.Context, key string) (Object, error) {

@@ -41,7 +41,7 @@ var (
 )
 
 // Unconfined returns a store whose directories also follow links that leave the origin, for reading only.
-// It is for a node that only the user who runs it can reach.
+// An origin in it may itself be behind links. It is for a node that only its own user can reach.
 func (s Store) Unconfined() Store {
 	s.unconfined = strings.HasPrefix(s.URL, "file://")
 	open := s.Open

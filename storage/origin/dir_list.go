@@ -13,6 +13,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const dirPageSize = 1000
@@ -29,6 +31,13 @@ type fileID struct{ device, inode uint64 }
 func idOf(info fs.FileInfo) fileID {
 	st := info.Sys().(*syscall.Stat_t)
 	return fileID{uint64(st.Dev), st.Ino}
+}
+
+// statOf returns the fields of info that a listing uses.
+func statOf(info fs.FileInfo) unix.Stat_t {
+	st := info.Sys().(*syscall.Stat_t)
+	mtime, ctime := timesOf(st)
+	return unix.Stat_t{Dev: st.Dev, Ino: st.Ino, Mode: st.Mode, Size: st.Size, Mtim: mtime, Ctim: ctime}
 }
 
 var errSpecialFile = fmt.Errorf("%w: it is a named pipe, a socket or a device; remove it", ErrInvalidKey)
@@ -175,6 +184,10 @@ func (w *walker) appendChildren(children []Object, f *os.File, dir string, names
 		if !strings.HasPrefix(key, w.query.Prefix) || key+"0" <= w.query.After || key == "lost+found" {
 			continue
 		}
+		// Uploads are not objects, and those of another user cannot be entered.
+		if strings.HasPrefix(name, layout.TempPrefix) || path.Base(dir) == UploadDir {
+			continue
+		}
 		if child, err := w.stat(f, name, key); err == nil {
 			children = append(children, child)
 		} else if errors.Is(err, ErrInvalidKey) {
@@ -216,13 +229,10 @@ func (w *walker) stat(dir *os.File, name, key string) (Object, error) {
 
 // statLink sets st to describe the target of a symbolic link in a directory.
 func (w *walker) statLink(dirfd int, name, key string, st *unix.Stat_t) error {
-	// The first call confines the link to the origin. Should it change before the second, the
-	// listing shows a wrong size and time, but reads are confined again.
-	_, err := w.driver.statToRead(w.root, key)
-	if err == nil {
-		err = classifyFileError(unix.Fstatat(dirfd, name, st, 0))
-	}
+	target, err := w.driver.statToRead(w.root, key)
 	switch {
+	case err == nil:
+		*st = statOf(target)
 	case errors.Is(err, ErrDenied):
 		return errDeniedLink
 	case errors.Is(err, ErrNotFound):

@@ -67,7 +67,7 @@ func isMarked(root *os.Root, name string) bool {
 
 func (d *dirDriver) putMarker(ctx context.Context, key, source string) (version string, err error) {
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		if err := makeDir(root, path.Dir(key), path.Dir(source)); err != nil {
+		if err := d.makeDir(root, path.Dir(key), path.Dir(source)); err != nil {
 			return "", err
 		}
 		dir, err := openFile(root, key+".")

@@ -24,6 +24,17 @@ const (
 	executeBits fs.FileMode = 0o111
 )
 
+// KeepPrivate denies other users access to the files and directories that the origin creates, whatever
+// the umask. It has no effect in a bucket. Call it before any other method.
+func (o *Origin) KeepPrivate() {
+	if d, isDir := o.driver.(*dirDriver); isDir {
+		d.umask = groupBits | otherBits
+	}
+}
+
+// dirMode returns the mode with which the driver creates a directory.
+func (d *dirDriver) dirMode() fs.FileMode { return fs.ModePerm &^ d.umask }
+
 // permissions say who may use a file.
 type permissions struct {
 	mode     fs.FileMode // a file's lacks the set-user-ID and set-group-ID bits, which new contents must not get
@@ -91,13 +102,13 @@ func (d *dirDriver) permissionsFor(root *os.Root, w Write) (*permissions, error)
 // makeDir creates dir and its missing ancestors for a copy of a file in the directory source, which is "." if
 // there is none. Each gets the permissions of its counterpart in source, because the files of a private
 // directory usually have public modes, and its rename would otherwise expose them.
-func makeDir(root *os.Root, dir, source string) error {
+func (d *dirDriver) makeDir(root *os.Root, dir, source string) error {
 	if _, err := root.Stat(dir); source == "." || !errors.Is(err, fs.ErrNotExist) {
-		return root.MkdirAll(dir, 0o777)
+		return root.MkdirAll(dir, d.dirMode())
 	}
 	original, err := openFile(root, source+"/.")
 	if errors.Is(err, ErrNotFound) || errors.Is(err, ErrInvalidKey) {
-		return root.MkdirAll(dir, 0o777)
+		return root.MkdirAll(dir, d.dirMode())
 	}
 	if err != nil {
 		return err
@@ -108,7 +119,7 @@ func makeDir(root *os.Root, dir, source string) error {
 		return err
 	}
 	p.mode |= 0o700 // the node has yet to fill it
-	if err := makeDir(root, path.Dir(dir), path.Dir(source)); err != nil {
+	if err := d.makeDir(root, path.Dir(dir), path.Dir(source)); err != nil {
 		return err
 	}
 	err = root.Mkdir(dir, p.mode.Perm())

@@ -41,7 +41,7 @@ func TestDirKeepsModes(t *testing.T) {
 			w := Write{Key: "key", ID: "1", Source: "source", Approve: func(Object, string) error { return nil }}
 			u, err := o.CreateUpload(t.Context(), w)
 			require.NoError(t, err)
-			require.Zero(t, modeOf(UploadDir+"/"+u.ID)&^(test.want|0o600), "the upload is not private")
+			require.Zero(t, modeOf(UploadDir+"/"+u.ID+"/data")&^(test.want|0o600), "the upload is not private")
 			part, err := o.PutPart(t.Context(), u, Part{Number: 1}, []byte("parts"))
 			require.NoError(t, err)
 			_, err = o.Complete(t.Context(), w, u, []Part{part})

@@ -74,17 +74,20 @@ func classifyWriteError(err error) error {
 
 func (d *dirDriver) Prepare(ctx context.Context) error {
 	_, err := call(ctx, d, func() (struct{}, error) {
-		store, err := d.openStore()
-		if err != nil {
-			return struct{}{}, err
+		parent := ""
+		for _, name := range pathElements(d.path) {
+			dir := path.Join(parent, name)
+			mode := fs.ModePerm // other origins share the directories above this one
+			if dir == d.path {
+				mode = d.dirMode()
+			}
+			if err := d.createDir(parent, name, mode); err != nil {
+				return struct{}{}, err
+			}
+			parent = dir
 		}
-		defer store.Close()
 		// The directory stays, so that an origin without objects differs from a missing mount.
-		uploadDir := path.Join(d.path, UploadDir)
-		if err := store.MkdirAll(uploadDir, 0o777); err != nil {
-			return struct{}{}, classifyWriteError(err)
-		}
-		return struct{}{}, classifyWriteError(syncAncestors(store, uploadDir))
+		return struct{}{}, d.createDir(d.path, UploadDir, d.dirMode())
 	})
 	return err
 }
@@ -205,27 +208,45 @@ func (d *dirDriver) checkVersion(root *os.Root, key, version string) error {
 	return nil
 }
 
-func (d *dirDriver) tempName(uploadID string) string {
+// tempDir returns the private directory that holds the file of an upload. The file's own mode would
+// not protect it, because it is that of the result, which may rely on a private directory too.
+func (d *dirDriver) tempDir(uploadID string) string {
 	if d.direct {
 		return layout.TempPrefix + path.Base(uploadID)
 	}
 	return path.Join(path.Dir(uploadID), UploadDir, path.Base(uploadID))
 }
 
-// createTemp creates the file of an upload, which is as private as the result of w will be.
+func (d *dirDriver) tempName(uploadID string) string { return d.tempDir(uploadID) + "/data" }
+
+// removeTemp removes the file of an upload, and its directory even if the file is gone.
+func (d *dirDriver) removeTemp(root *os.Root, uploadID string) error {
+	err := root.Remove(d.tempName(uploadID))
+	_ = root.Remove(d.tempDir(uploadID)) // one that remains is hidden
+	return err
+}
+
+// createTemp creates the file of an upload, with a mode no wider than the result of w will have.
 func (d *dirDriver) createTemp(root *os.Root, uploadID string, w Write) (*os.File, error) {
-	if err := root.MkdirAll(path.Dir(d.tempName(uploadID)), 0o777); err != nil {
+	if err := root.MkdirAll(path.Dir(d.tempDir(uploadID)), d.dirMode()); err != nil {
 		return nil, err
 	}
 	p, err := d.permissionsFor(root, w)
 	if err != nil {
 		return nil, err
 	}
-	mode := fs.FileMode(0o666)
+	mode := 0o666 &^ d.umask
 	if p != nil {
 		mode = p.mode | 0o600
 	}
-	return root.OpenFile(d.tempName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	if err := root.Mkdir(d.tempDir(uploadID), 0o700); err != nil {
+		return nil, err
+	}
+	f, err := root.OpenFile(d.tempName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+	if err != nil {
+		_ = d.removeTemp(root, uploadID)
+	}
+	return f, err
 }
 
 func (d *dirDriver) openTemp(root *os.Root, uploadID string, flag int) (*os.File, error) {
@@ -266,7 +287,7 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	if err := f.Sync(); err != nil {
 		return "", err
 	}
-	if err := makeDir(root, path.Dir(w.Key), path.Dir(w.Source)); err != nil {
+	if err := d.makeDir(root, path.Dir(w.Key), path.Dir(w.Source)); err != nil {
 		return "", err
 	}
 	move := func() error {
@@ -343,7 +364,7 @@ func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, er
 		if err != nil {
 			return "", err
 		}
-		defer root.Remove(d.tempName(id))
+		defer d.removeTemp(root, id)
 		defer f.Close()
 		if err := writeAt(f, data, 0); err != nil {
 			return "", err
@@ -456,6 +477,8 @@ func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Par
 		end = next
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
+		// This fails while the file is there for another attempt.
+		defer root.Remove(d.tempDir(u.ID))
 		f, err := d.openTemp(root, u.ID, os.O_RDONLY) // an earlier attempt may have made it read-only
 		if err != nil {
 			return "", err
@@ -474,7 +497,7 @@ func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Par
 
 func (d *dirDriver) Abort(ctx context.Context, u Upload) error {
 	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
-		return struct{}{}, root.Remove(d.tempName(u.ID))
+		return struct{}{}, d.removeTemp(root, u.ID)
 	})
 	if errors.Is(err, ErrNotFound) {
 		return ErrNoUpload

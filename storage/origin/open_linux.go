@@ -4,29 +4,24 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"syscall"
 
 	"golang.org/x/sys/unix"
 )
 
-// openBeneath opens a file with the confinement of os.Root, which the kernel enforces (Linux 5.6):
-// path, which may be empty, stays inside store, and name inside path. It makes a few system calls,
-// whereas os.Root makes several for each path element.
-func openBeneath(store, path, name string) (fd int, err error) {
-	const dirFlags = unix.O_PATH | unix.O_DIRECTORY | unix.O_CLOEXEC
+// searchFlags open a directory to look up names in it, which needs no permission to read it.
+const searchFlags = unix.O_PATH | unix.O_DIRECTORY | unix.O_CLOEXEC
+
+// openWithoutLinks opens a directory in one call (Linux 5.6), unless its path has a symbolic link.
+func openWithoutLinks(dir string) (fd int, err error) {
+	return unix.Openat2(unix.AT_FDCWD, dir, &unix.OpenHow{Flags: searchFlags, Resolve: unix.RESOLVE_NO_SYMLINKS})
+}
+
+// openBeneath opens a file below a directory with the confinement of os.Root, which the kernel
+// enforces (Linux 5.6). It makes one system call, whereas os.Root makes several for each path element.
+func openBeneath(dir int, name string) (fd int, err error) {
 	const confined = unix.RESOLVE_BENEATH | unix.RESOLVE_NO_MAGICLINKS
-	root, err := unix.Open(store, dirFlags, 0)
-	if err != nil {
-		return -1, err
-	}
-	defer unix.Close(root)
-	if path != "" {
-		root, err = unix.Openat2(root, path, &unix.OpenHow{Flags: dirFlags, Resolve: confined})
-		if err != nil {
-			return -1, err
-		}
-		defer unix.Close(root)
-	}
-	return unix.Openat2(root, name, &unix.OpenHow{Flags: openFlags | unix.O_CLOEXEC, Resolve: confined})
+	return unix.Openat2(dir, name, &unix.OpenHow{Flags: openFlags | unix.O_CLOEXEC, Resolve: confined})
 }
 
 // isKvdDir reports whether a name in a directory leads to a directory in a kvd mount, other than the one with
@@ -47,4 +42,8 @@ func isKvdDir(dirfd int, name string, except uint64) bool {
 		}
 	}
 	return false
+}
+
+func timesOf(st *syscall.Stat_t) (mtime, ctime unix.Timespec) {
+	return unix.Timespec(st.Mtim), unix.Timespec(st.Ctim)
 }

@@ -233,7 +233,7 @@ func TestDirStore(t *testing.T) {
 	require.NoError(t, os.Mkdir(filepath.Join(dir, "empty"), 0o700))
 	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "fifo"), 0o600))
 	store := DirStore(dir)
-	for _, name := range []string{"a/b", "a/b/", "in"} {
+	for _, name := range []string{"a/b", "a/b/"} {
 		o := open(t, store, name)
 		require.NoError(t, o.Check(t.Context()))
 		require.Equal(t,
@@ -242,7 +242,7 @@ func TestDirStore(t *testing.T) {
 		require.ErrorIs(t, err, ErrInvalidKey)
 	}
 	require.NoError(t, open(t, store, "empty").Check(t.Context()))
-	for _, name := range []string{"typo", "out", "a/other", "fifo"} {
+	for _, name := range []string{"typo", "in", "out", "a/other", "fifo"} {
 		o := open(t, store, name)
 		require.ErrorIs(t, o.Check(t.Context()), ErrMisconfigured, name)
 		_, err := o.Stat(t.Context(), "key")

@@ -1,0 +1,117 @@
+package origin
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+// modesUnder returns the permissions of everything below dir, by relative path.
+func modesUnder(t *testing.T, dir string) map[string]fs.FileMode {
+	modes := map[string]fs.FileMode{}
+	require.NoError(t, filepath.Walk(dir, func(name string, info fs.FileInfo, err error) error {
+		if err == nil && name != dir {
+			modes[name[len(dir)+1:]] = info.Mode().Perm()
+		}
+		return err
+	}))
+	return modes
+}
+
+func TestOriginReplacedByLink(t *testing.T) {
+	for name, test := range map[string]struct{ store, path, link, target string }{
+		"origin":          {path: "alice/data", link: "alice/data", target: "../bob/data"},
+		"origin's parent": {path: "alice/data", link: "alice", target: "bob"},
+		"store":           {store: "alice/data", link: "alice/data", target: "../bob/data"},
+		"store's parent":  {store: "alice/data", link: "alice", target: "bob"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			ctx := t.Context()
+			_, dir := tree(t, "alice/data/key", "bob/data/key")
+			store := DirStore(filepath.Join(dir, test.store))
+			running := open(t, store, test.path)
+			require.Equal(t, []string{"key"}, listKeys(t, running, "", ""))
+			before := modesUnder(t, dir+"/bob")
+
+			link := filepath.Join(dir, test.link)
+			if test.store != "" {
+				require.NoError(t, os.Chmod(filepath.Dir(link), 0o770))
+			}
+			require.NoError(t, os.RemoveAll(link))
+			require.NoError(t, os.Symlink(test.target, link))
+
+			restarted := open(t, store, test.path)
+			for _, d := range []Driver{running.driver, restarted.driver} {
+				_, _, err := d.Read(ctx, Range{Key: "key", Length: 1})
+				require.ErrorIs(t, err, errLinkInPath)
+				_, err = d.List(ctx, Query{})
+				require.ErrorIs(t, err, errLinkInPath)
+				_, err = d.CreateUpload(ctx, Write{Key: "key"})
+				require.ErrorIs(t, err, errLinkInPath)
+				require.ErrorIs(t, d.Delete(ctx, "key", ""), errLinkInPath)
+				require.ErrorIs(t, d.Prepare(ctx), errLinkInPath)
+			}
+			require.Equal(t, before, modesUnder(t, dir+"/bob"))
+			require.Equal(t, []string{"key"}, listKeys(t, open(t, store.Unconfined(), test.path), "", ""))
+		})
+	}
+}
+
+func TestOriginReplacedWhileItIsOpened(t *testing.T) {
+	_, dir := tree(t, "alice/key", "bob/key")
+	fd, err := openDir(dir, "alice")
+	require.NoError(t, err)
+	defer unix.Close(fd)
+	require.NoError(t, os.Rename(dir+"/alice", dir+"/old"))
+	require.NoError(t, os.Symlink("bob", dir+"/alice"))
+	_, err = reopenAsRoot(fd, dir+"/alice")
+	require.ErrorIs(t, err, errReplaced)
+}
+
+func TestStoreBehindTrustedLinks(t *testing.T) {
+	_, dir := tree(t, "disk/data/key", "links/file")
+	require.NoError(t, os.Symlink(dir+"/links/relative", dir+"/absolute"))
+	require.NoError(t, os.Symlink("../disk", dir+"/links/relative"))
+	require.NoError(t, os.Symlink("loop", dir+"/loop"))
+	require.ErrorIs(t, open(t, DirStore(dir+"/loop"), "").Check(t.Context()), ErrMisconfigured)
+
+	o := open(t, DirStore(dir+"/absolute"), "data")
+	require.NoError(t, o.CheckWritable(t.Context()))
+	require.Equal(t, []string{"key"}, listKeys(t, o, "", ""))
+
+	if os.Geteuid() == 0 {
+		require.NoError(t, os.Chown(dir+"/links", 1234, -1))
+	} else {
+		require.NoError(t, os.Chmod(dir+"/links", 0o707))
+	}
+	_, err := o.Stat(t.Context(), "key")
+	require.ErrorIs(t, err, errLinkInPath, "a trusted link leads to another that is not")
+}
+
+func TestUploadIsPrivateUntilItIsComplete(t *testing.T) {
+	defer syscall.Umask(syscall.Umask(0))
+	for _, direct := range []bool{false, true} {
+		o, dir := tree(t, "private/old")
+		d := o.driver.(*dirDriver)
+		d.direct = direct
+		w := Write{Key: "private/new", ID: "1"}
+		u, err := o.CreateUpload(t.Context(), w)
+		require.NoError(t, err)
+		part, err := o.PutPart(t.Context(), u, Part{Number: 1}, []byte("secret"))
+		require.NoError(t, err)
+		parent := filepath.Dir(d.tempName(u.ID))
+		require.EqualValues(t, 0o700, modesUnder(t, dir)[parent])
+		require.Equal(t, []string{"private/old"}, listKeys(t, o, "", ""))
+
+		_, err = o.Complete(t.Context(), w, u, []Part{part})
+		require.NoError(t, err)
+		modes := modesUnder(t, dir)
+		require.EqualValues(t, 0o666, modes[w.Key], "a user's file follows the umask")
+		require.NotContains(t, modes, parent)
+	}
+}
