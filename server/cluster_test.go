@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
@@ -20,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -63,7 +63,7 @@ func testConfig(t testing.TB, i int, shards uint32) Config {
 		Logger:           testLogger(t).With("node", i+1),
 	}
 	if _, benchmark := t.(*testing.B); !benchmark {
-		cfg.FS = noSyncFS{vfs.Default}
+		cfg.FS = noSyncFS{fsutil.Private}
 	}
 	if virtualNet != nil {
 		cfg.Listen, cfg.Dial = virtualNet.Listen, virtualNet.Dial

@@ -17,6 +17,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/rdma"
@@ -282,7 +283,7 @@ func (c Config) withDefaults() Config {
 	c.QuiesceTicks = cmp.Or(c.QuiesceTicks, c.ElectionTicks)
 	c.LogRetainBytes = cmp.Or(c.LogRetainBytes, max(4<<20, (512<<20)/uint64(c.Shards)))
 	c.SnapshotRate = cmp.Or(c.SnapshotRate, c.Memory.Machine.SnapshotRate())
-	c.FS = cmp.Or(c.FS, vfs.Default)
+	c.FS = cmp.Or(c.FS, fsutil.Private)
 	c.Clock = cmp.Or(c.Clock, clock.System)
 	c.Logger = cmp.Or(c.Logger, slog.Default())
 	if c.Listen == nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -73,7 +74,7 @@ func (c *Config) volumes(dirs []string, ifUnknown int64) (volumes []volumeInfo) 
 	if len(dirs) == 0 {
 		dirs = []string{c.DataDir}
 	}
-	fsys := cmp.Or(c.FS, vfs.Default)
+	fsys := cmp.Or(c.FS, fsutil.Private)
 	answers := make(chan volumeInfo, len(dirs))
 	for _, dir := range dirs {
 		go func() { answers <- volumeOf(fsys, dir, ifUnknown) }()

@@ -1,4 +1,4 @@
-// Package fsutil provides crash-safe file operations on a Pebble file system. Pass vfs.Default to
+// Package fsutil provides crash-safe file operations on a Pebble file system. Pass [Private] to
 // use the host's file system.
 package fsutil
 
@@ -12,7 +12,7 @@ import (
 
 // WriteFile atomically and durably replaces the file at path: after a crash it has either its old
 // or its new content. The data is first written to path+".tmp", so calls for the same path must not run
-// concurrently. Only the umask restricts the file's permissions.
+// concurrently.
 func WriteFile(fs vfs.FS, path string, data []byte) error {
 	tmp := path + ".tmp"
 	f, err := fs.Create(tmp, vfs.WriteCategoryUnspecified)

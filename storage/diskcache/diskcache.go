@@ -42,6 +42,7 @@ import (
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -156,7 +157,7 @@ type shared struct {
 }
 
 func newShared(cfg Config) *shared {
-	cfg.FS = cmp.Or(cfg.FS, vfs.Default)
+	cfg.FS = cmp.Or(cfg.FS, fsutil.Private)
 	cfg.MaxEntries = cmp.Or(cfg.MaxEntries, 4<<20)
 	cfg.MaxOpenFiles = cmp.Or(cfg.MaxOpenFiles, preferredSegments)
 	cfg.QueueBytes = cmp.Or(cfg.QueueBytes, 64<<20)

@@ -14,13 +14,14 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // onDisk returns a configuration for one drive on the real file system.
 func onDisk(t *testing.T, capacity int64) Config {
-	return Config{Dirs: []string{t.TempDir()}, FS: vfs.Default, Capacity: chunks(capacity)}
+	return Config{Dirs: []string{t.TempDir()}, FS: fsutil.Private, Capacity: chunks(capacity)}
 }
 
 func TestRestart(t *testing.T) {

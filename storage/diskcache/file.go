@@ -35,7 +35,7 @@ func (f *dataFile) adopt(file vfs.File) error {
 	}
 	f.file = file
 	// Another FS may wrap the file's methods, which reading from its descriptor would bypass.
-	f.async = fsutil.SetDirect(file, true) && f.fs == vfs.Default && canReadAtOnce()
+	f.async = fsutil.SetDirect(file, true) && f.fs == fsutil.Private && canReadAtOnce()
 	return nil
 }
 

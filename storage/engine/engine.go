@@ -12,6 +12,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/vlog"
 )
 
@@ -41,7 +42,7 @@ const (
 // Config configures an Engine.
 type Config struct {
 	Dir        string // directory for the Raft logs, applied state and value log
-	FS         vfs.FS // default vfs.Default
+	FS         vfs.FS // default fsutil.Private
 	CacheBytes int64  // block cache size of the state store; default 64 MiB
 	Logger     *slog.Logger
 	// OnSync is called with the duration of each synced log write. It must not block.
@@ -95,7 +96,7 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	if c.FS == nil {
-		c.FS = vfs.Default
+		c.FS = fsutil.Private
 	}
 	if c.CacheBytes == 0 {
 		c.CacheBytes = 64 << 20

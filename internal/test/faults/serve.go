@@ -14,9 +14,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
-
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/fsutil"
 )
 
 // Clock adds a configurable offset to the system clock. Unlike a real wall clock jump, the offset
@@ -60,7 +59,12 @@ func Listen(path string) (*Listener, error) {
 	if err != nil {
 		return nil, fmt.Errorf("faults: open control socket: %w", err)
 	}
-	s := &Listener{Disk: NewDisk(vfs.Default), Drive: NewDrive(vfs.Default), Clock: &Clock{Clock: clock.System}, l: l}
+	s := &Listener{
+		Disk:  NewDisk(fsutil.Private),
+		Drive: NewDrive(fsutil.Private),
+		Clock: &Clock{Clock: clock.System},
+		l:     l,
+	}
 	s.mu.conns = map[net.Conn]struct{}{}
 	s.wg.Go(s.accept)
 	return s, nil

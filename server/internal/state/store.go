@@ -70,6 +70,7 @@ func openStore(stores []origin.Store, name string) (*store, error) {
 	if err != nil {
 		return nil, fmt.Errorf("state %s %w: %w", name, ErrInvalid, err)
 	}
+	objects.KeepPrivate()
 	return &store{name: name, objects: objects}, nil
 }
 

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -106,7 +107,7 @@ func checkSpace(dir *local.Dir) error {
 }
 
 func reserve(path string) error {
-	file, err := vfs.Default.Create(path, vfs.WriteCategoryUnspecified)
+	file, err := fsutil.Private.Create(path, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return err
 	}

@@ -14,8 +14,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
-
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/fsutil"
@@ -127,7 +125,7 @@ func writeRecord(dir *local.Dir, r local.Record) error {
 	if err != nil {
 		return err
 	}
-	return fsutil.WriteFile(vfs.Default, dir.Entry(local.RecordName), data)
+	return fsutil.WriteFile(fsutil.Private, dir.Entry(local.RecordName), data)
 }
 
 // newLogger returns a logger for a node's warnings.

@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/internal/fsutil"
@@ -45,6 +44,7 @@ func Open(path string) (*Dir, error) {
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return nil, invalid(err)
 	}
+	denyWritesByOthers(path)
 	lock, err := os.OpenFile(filepath.Join(path, lockFile), os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return nil, fmt.Errorf("%w; check that this user can write to the directory", invalid(err))
@@ -65,6 +65,22 @@ func Open(path string) (*Dir, error) {
 		return nil, errors.Join(invalid(err), lock.Close())
 	}
 	return &Dir{path: path, lock: lock}, nil
+}
+
+// denyWritesByOthers keeps other users from replacing the files in a directory of this user. It
+// leaves alone a sticky directory, in which they cannot, and one with another owner, such as a
+// Kubernetes volume. It does not restrict reading, because the node's files are private themselves,
+// and operators keep others there.
+func denyWritesByOthers(dir string) {
+	const writableByOthers = unix.S_IWGRP | unix.S_IWOTH
+	var st unix.Stat_t
+	if unix.Stat(dir, &st) != nil || int(st.Uid) != os.Geteuid() {
+		return
+	}
+	if st.Mode&writableByOthers != 0 && st.Mode&unix.S_ISVTX == 0 {
+		mode := st.Mode &^ (unix.S_IFMT | writableByOthers)
+		_ = unix.Chmod(dir, uint32(mode)) // some file systems have one mode for all files
+	}
 }
 
 // Path returns the path that was passed to Open.
@@ -106,7 +122,7 @@ func (d *Dir) WriteJSON(name string, v any) error {
 	if err != nil {
 		return fmt.Errorf("encode %s: %w", path, err)
 	}
-	return invalid(fsutil.WriteFile(vfs.Default, path, append(b, '\n')))
+	return invalid(fsutil.WriteFile(fsutil.Private, path, append(b, '\n')))
 }
 
 // Remove durably removes the named file.
@@ -114,7 +130,7 @@ func (d *Dir) Remove(name string) error {
 	if err := os.Remove(filepath.Join(d.path, name)); err != nil {
 		return invalid(err)
 	}
-	return invalid(fsutil.SyncDir(vfs.Default, d.path))
+	return invalid(fsutil.SyncDir(fsutil.Private, d.path))
 }
 
 // CheckFormat returns ErrFormat if the JSON document b, read from path, declares a format version

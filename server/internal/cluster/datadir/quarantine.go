@@ -9,8 +9,6 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
-
 	"github.com/kvd-io/kvd/internal/fsutil"
 )
 
@@ -196,7 +194,7 @@ func (q Quarantine) Delete() error {
 
 func (d *Dir) sync(dirs ...string) error {
 	for _, dir := range dirs {
-		if err := fsutil.SyncDir(vfs.Default, filepath.Join(d.path, dir)); err != nil {
+		if err := fsutil.SyncDir(fsutil.Private, filepath.Join(d.path, dir)); err != nil {
 			return invalid(err)
 		}
 	}

@@ -7,10 +7,10 @@ import (
 	"path/filepath"
 	"slices"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/protobuf/encoding/protojson"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
@@ -240,12 +240,12 @@ func (m *Manager) saveView(v *view) error {
 		}
 		j.Nodes = append(j.Nodes, b)
 	}
-	return datadir.WriteRecord(vfs.Default, filepath.Join(m.dir.Path(), viewFile), j)
+	return datadir.WriteRecord(fsutil.Private, filepath.Join(m.dir.Path(), viewFile), j)
 }
 
 func (m *Manager) loadView() error {
 	var j *viewJSON
-	if err := datadir.ReadRecord(vfs.Default, filepath.Join(m.dir.Path(), viewFile), &j); err != nil || j == nil {
+	if err := datadir.ReadRecord(fsutil.Private, filepath.Join(m.dir.Path(), viewFile), &j); err != nil || j == nil {
 		return err
 	}
 	if j.Index == 0 || len(j.Nodes) == 0 {

@@ -67,13 +67,13 @@ func findCopies(ctx context.Context, dirs []string, clusterID string, report *Re
 // verifyCopies checks the sealed copies in dir, and returns the intact ones and the number of
 // damaged ones. It ignores unsealed copies, because no acknowledged write depends on them.
 func verifyCopies(ctx context.Context, dir string) (intact []piece.File, damaged int, err error) {
-	files, err := piece.List(vfs.Default, dir)
+	files, err := piece.List(fsutil.Private, dir)
 	if err != nil || len(files) == 0 {
 		return nil, 0, err
 	}
 	store := piece.Open(piece.Config{
 		Dirs:   []string{dir},
-		FS:     unsyncedFS{vfs.Default},
+		FS:     unsyncedFS{fsutil.Private},
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	defer store.Close()
@@ -260,9 +260,9 @@ func (p *pieceImport) install(ctx context.Context, dataDir, clusterID string) er
 		return err
 	}
 	for _, f := range p.files {
-		if err := errors.Join(ctx.Err(), vfs.LinkOrCopy(vfs.Default, f.path, filepath.Join(dir, f.Name()))); err != nil {
+		if err := errors.Join(ctx.Err(), vfs.LinkOrCopy(fsutil.Private, f.path, filepath.Join(dir, f.Name()))); err != nil {
 			return err
 		}
 	}
-	return errors.Join(fsutil.SyncDir(vfs.Default, dir), fsutil.SyncDir(vfs.Default, filepath.Dir(dir)))
+	return errors.Join(fsutil.SyncDir(fsutil.Private, dir), fsutil.SyncDir(fsutil.Private, filepath.Dir(dir)))
 }

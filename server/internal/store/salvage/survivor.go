@@ -136,7 +136,7 @@ func cloneDir(from, to string) error {
 			case root == "values" || filepath.Ext(name) == ".sst":
 				return os.Symlink(src, dst)
 			default:
-				return vfs.Copy(vfs.Default, src, dst)
+				return vfs.Copy(fsutil.Private, src, dst)
 			}
 		}))
 	}
