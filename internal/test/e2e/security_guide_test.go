@@ -50,6 +50,8 @@ func TestSecurityGuide(t *testing.T) {
 	require.Regexp(t, `action=CreateToken principal=root .*result=OK .*alice`, audit)
 	require.Regexp(t, `action=CreateNamespace principal=alice .*result=PermissionDenied`, audit)
 
+	run("cp certs/root.token old.token")
+	run(block("replace root token"))
 	run(block("renew"))
 	kill()
 	host.startNode(t, start+" --tls-client-ca certs/node/ca.crt")
@@ -57,6 +59,8 @@ func TestSecurityGuide(t *testing.T) {
 	run(issue)
 	awaitSuccess(list)
 	require.Contains(t, run(list), "note")
+	run(strings.Replace(list, "alice.token", "certs/root.token", 1))
+	run(strings.TrimSpace(strings.Replace(list, "alice.token", "old.token", 1)) + denied)
 }
 
 // If a port is in use, the error names the flag that changes the port.
