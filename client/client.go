@@ -27,9 +27,6 @@ type Client struct {
 	prefix   []byte               // see Prefix
 	revision *revision.Snapshot   // nil unless the Client is a view of one
 	files    []*revision.Snapshot // the revisions that AtFile has read for a view
-	// mayNameObject is set if checkNotObject timed out in Dial, which must work during an outage of the
-	// origin. Flush, whose success depends on that check, then repeats it.
-	mayNameObject bool
 }
 
 // Close releases all locks and closes all connections. In-flight calls fail with [ErrClosed],

@@ -279,6 +279,7 @@ func (c Config) sessionConfig() session.Config {
 		Namespace:           c.Namespace,
 		Writable:            c.Writable,
 		DerivedURL:          params.DerivedURL,
+		Targets:             params.Targets,
 		Timeline:            timeline,
 		ClientName:          c.ClientName,
 		Transport:           c.Transport,

@@ -67,9 +67,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	})
 	ctx, cancel := context.WithTimeout(ctx, objectCheckTimeout)
 	defer cancel()
-	err = c.checkNotObject(ctx)
-	c.mayNameObject = Retryable(err)
-	if err != nil && !c.mayNameObject {
+	if err := c.checkNotObject(ctx); err != nil {
 		_ = c.Close()
 		return nil, err
 	}

@@ -31,23 +31,27 @@ func (c *Client) Namespace() string { return c.objects.Info().Name }
 // with the prefix.
 func (c *Client) Prefix() string { return string(cmp.Or(c.connected(), c).prefix) }
 
-// checkNotObject fails if the Client's URL names an object, which would otherwise pass for an empty
-// directory with nothing to flush. If it cannot tell in time, its error is [Retryable].
+// objectKey returns the key of the object that the Client's URL could also name, and whether there is one.
+func (c *Client) objectKey() ([]byte, bool) {
+	if strings.HasSuffix(c.cfg.Namespace, "/") {
+		return nil, false
+	}
+	return bytes.CutSuffix(c.prefix, []byte("/"))
+}
+
+// checkNotObject fails if it finds that the Client's URL names an object, which would otherwise pass for an
+// empty directory.
 func (c *Client) checkNotObject(ctx context.Context) error {
-	url := c.cfg.Namespace
-	if len(c.prefix) == 0 || strings.HasSuffix(url, "/") {
+	key, ok := c.objectKey()
+	if !ok {
 		return nil
 	}
 	whole := *c
 	whole.prefix = nil
 	whole.objects = c.objects.ShareAbsences(objectCheckAge)
-	_, err := whole.Stat(ctx, bytes.TrimSuffix(c.prefix, []byte("/")))
-	if Retryable(err) {
-		return fmt.Errorf("check that %s names no object: %w; try again, or add a slash if you mean a prefix", url, err)
-	}
-	if err == nil {
+	if _, err := whole.Stat(ctx, key); err == nil {
 		return fmt.Errorf("%w: %s names an object; use the URL of its directory, or add a slash if you mean a prefix",
-			ErrInvalid, url)
+			ErrInvalid, c.cfg.Namespace)
 	}
 	return nil
 }

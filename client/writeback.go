@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // WritesBack reports whether the Client is writable and has an origin.
@@ -68,9 +69,14 @@ func (c *Client) Backlog(ctx context.Context) (Backlog, error) { return c.object
 // earlier loss that has not been acknowledged, it waits for the other changes and then returns
 // [ErrPossibleLoss]. With Config.Writable it ignores earlier rollbacks, so that a job can restart unattended.
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
-	err := c.objects.Flush(ctx, c.fullPrefix(prefix), progress)
-	if err == nil && c.mayNameObject {
-		return c.checkNotObject(ctx)
+	if err := c.objects.Flush(ctx, c.fullPrefix(prefix), progress); err != nil {
+		return err
 	}
-	return err
+	// Dial accepts the URL of an object that it does not find, as after a rollback or a dirty delete. Only a
+	// writer has declared that its URL is a directory.
+	key, mayBeObject := c.objectKey()
+	if !mayBeObject || len(prefix) > 0 || c.cfg.Writable {
+		return nil
+	}
+	return c.objects.Flush(ctx, []byte(layout.ExactPrefix(string(key))), progress)
 }

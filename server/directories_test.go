@@ -85,12 +85,12 @@ func TestDerivedURLDeclaresNoDirectory(t *testing.T) {
 	})
 }
 
-func TestRevisionFileDeclaresItsDirectory(t *testing.T) {
+func TestRevisionFileDeclaresOnlyItsKey(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		w.write("data/sample", 1)
 		listing, err := w.dial("s3://writable/data").Listing(w.ctx, nil)
 		require.NoError(t, err)
-		w.blockUploads(w.dialWriter("a/", true))
+		w.blockUploads(w.dialWriter("b/data.rev-job/", true))
 
 		files := revisionfile.Store{Config: w.cfg}
 		tuning.Of(&files.Config).DerivedURL = true

@@ -92,6 +92,9 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 		err := produce(j)
 		j.tasks.Wait()
 		j.progress.finish()
+		if err == nil && j.ctx.Err() == nil {
+			err = s.flushTargets(ctx, c)
+		}
 
 		n := j.counts
 		n.Seconds = time.Since(start).Seconds()

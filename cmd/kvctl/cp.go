@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -14,17 +15,21 @@ import (
 	"github.com/kvd-io/kvd/client/frontend"
 )
 
+const transferHelp = `
+
+A large value is not transferred, except between two URLs in a cluster, which may belong to different
+jobs. Within one job, avoid that by naming its directory with -n.`
+
 func newCp(s *settings) *cobra.Command {
 	return newCopyCommand(s, false, &cobra.Command{
 		Use:   "cp SOURCE DESTINATION",
 		Short: "Copy a key or all keys with a prefix",
-		Long: `Copy a value within a namespace and print the copy's version. A large value is not transferred:
-both keys share its stored bytes. The copy has the source's content type and metadata unless
-flags replace them, so copying a key onto itself changes its attributes.
+		Long: `Copy a value within a namespace and print the copy's version. The copy has the source's content
+type and metadata unless flags replace them, so copying a key onto itself changes its attributes.
 
 With --prefix, copy every key that starts with SOURCE, replacing that part with DESTINATION.
 Each key is copied atomically, but the set is not. Keys that already match are not written
-again, so a second run resumes the first.`,
+again, so a second run resumes the first.` + transferHelp + uploadHelp,
 		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best
   kvctl cp ckpt/200 ckpt/best --if-version 41
   kvctl cp --prefix run-7/ run-8/ --if-absent`,
@@ -35,14 +40,14 @@ func newMv(s *settings) *cobra.Command {
 	return newCopyCommand(s, true, &cobra.Command{
 		Use:   "mv SOURCE DESTINATION",
 		Short: "Rename a key or all keys with a prefix",
-		Long: `Rename a key and print its new version. A large value is not transferred. The value keeps its
-attributes, including its modification and expiry times.
+		Long: `Rename a key and print its new version. The value keeps its attributes, including its
+modification and expiry times.
 
 DESTINATION is written atomically, and SOURCE is deleted afterwards unless it has been written to
 in the meantime. If kvctl is interrupted, the value may be under both keys, but never under neither.
 
 With --prefix, rename every key that starts with SOURCE, replacing that part with DESTINATION.
-Readers can see some keys renamed and others not. A second run resumes the first.`,
+Readers can see some keys renamed and others not. A second run resumes the first.` + transferHelp + uploadHelp,
 		Example: `  kvctl mv ckpt/100.tmp ckpt/100 --if-absent
   kvctl mv --prefix s3://bucket/runs/staging s3://bucket/runs/final`,
 	})
@@ -68,13 +73,18 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 			return usagef("--if-source-version 0: version 0 means that the key is absent, so there is nothing to copy")
 		}
 		c := copier{
-			rename:   rename,
-			opts:     append(opts, client.IfSourceVersion(*sourceVersion)),
-			modifies: slices.ContainsFunc([]string{"ttl", "content-type", "metadata"}, flags.Changed),
+			rename:    rename,
+			opts:      append(opts, client.IfSourceVersion(*sourceVersion)),
+			modifies:  slices.ContainsFunc([]string{"ttl", "content-type", "metadata"}, flags.Changed),
+			unordered: len(s.targets) > 0 && !s.isLocal(),
+			flush:     s.flushTargets,
+		}
+		if !rename && len(s.targets) > 0 {
+			s.targets = []string{dst} // a copy does not change its source, and must not wait for its job
 		}
 		if !*prefix {
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, sdk *client.Client) error {
-				info, err := c.copy(ctx, sdk, []byte(src), []byte(dst))
+				info, err := c.copyAndFlush(ctx, sdk, []byte(src), []byte(dst))
 				if err != nil {
 					return fmt.Errorf("%s %q %q: %w", cmd.Name(), src, dst, err)
 				}
@@ -125,6 +135,9 @@ type copier struct {
 	rename   bool
 	opts     []client.WriteOption
 	modifies bool // opts give the destination other attributes than the source
+
+	unordered bool                                        // the source and the destination are separate targets
+	flush     func(context.Context, *client.Client) error // see flushTargets
 }
 
 func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (client.Info, error) {
@@ -132,6 +145,41 @@ func (c copier) copy(ctx context.Context, sdk *client.Client, src, dst []byte) (
 		return sdk.Rename(ctx, src, dst, c.opts...)
 	}
 	return sdk.Copy(ctx, src, dst, c.opts...)
+}
+
+// copyAndFlush copies or renames a single key.
+func (c copier) copyAndFlush(ctx context.Context, sdk *client.Client, src, dst []byte) (client.Info, error) {
+	write := c.copy
+	if c.rename && c.unordered && !bytes.Equal(src, dst) { // Rename refuses equal keys
+		write = c.renameUnordered
+	}
+	info, err := write(ctx, sdk, src, dst)
+	if err != nil {
+		return client.Info{}, err
+	}
+	return info, c.flush(ctx, sdk)
+}
+
+// renameUnordered is like Client.Rename, but deletes the source only once the bucket has the destination.
+func (c copier) renameUnordered(ctx context.Context, sdk *client.Client, src, dst []byte) (client.Info, error) {
+	source, err := sdk.Stat(ctx, src, client.WithConsistency(client.Linearizable))
+	if err != nil {
+		return client.Info{}, err
+	}
+	defaults := []client.WriteOption{client.ModTime(source.ModTime), client.IfSourceVersion(source.Version)}
+	info, err := sdk.Copy(ctx, src, dst, slices.Concat(defaults, c.opts)...)
+	if err != nil {
+		return client.Info{}, err
+	}
+	if err := c.flush(ctx, sdk); err != nil {
+		return client.Info{}, fmt.Errorf("%w; the source was not deleted", err)
+	}
+	_, err = sdk.Delete(ctx, src, client.IfUnchanged(source.Version))
+	if err != nil && !errors.Is(err, client.ErrConflict) {
+		// Do not wrap the cause, which may claim that the command had no effect.
+		return client.Info{}, fmt.Errorf("%w (%v); delete the source or rename it again", client.ErrSourceRemains, err)
+	}
+	return info, nil
 }
 
 // listSources lists the keys with a prefix in the order of their writes. A rename fails if that
@@ -172,10 +220,13 @@ func (c copier) inOrder(j *job, items []client.Item, src, dst string) error {
 			j.progress.add(uint64(it.Size))
 		}
 	}
-	if c.rename {
-		return deleteNewestFirst(j, items)
+	if !c.rename {
+		return nil
 	}
-	return nil
+	if err := c.flush(j.ctx, j.client); err != nil {
+		return err
+	}
+	return deleteNewestFirst(j, items)
 }
 
 // resume is like copy, but recognizes a destination that an interrupted run has written. With

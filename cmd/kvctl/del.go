@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,7 +25,7 @@ func newDel(s *settings) *cobra.Command {
 
 With --prefix or --all, delete the matching keys in parallel and print their number. This is not
 atomic, and keys written meanwhile may remain. In a writable cache namespace, they are deleted one
-at a time from the newest, so that a marker leaves the bucket before its shards.`,
+at a time from the newest, so that a marker leaves the bucket before its shards.` + uploadHelp,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41
   kvctl del --prefix s3://bucket/runs/step-100`,
@@ -50,8 +51,11 @@ at a time from the newest, so that a marker leaves the bucket before its shards.
 				}
 				opts = append(opts, client.IfVersion(ifVersion))
 			}
-			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				v, err := c.Delete(ctx, []byte(args[0]), opts...)
+				if err == nil || errors.Is(err, client.ErrNotFound) { // an earlier deletion may still be dirty
+					err = cmp.Or(s.flushTargets(ctx, c), err)
+				}
 				if err != nil {
 					return fmt.Errorf("del %q: %w", args[0], err)
 				}

@@ -68,12 +68,8 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 		}
 		err = fmt.Errorf("%w: timed out: %v", client.ErrUnavailable, err) // whatever the bucket's last error was
 	}
-	lost := errors.Is(err, client.ErrValueLost) || errors.Is(err, client.ErrFenced)
-	if err != nil && p.left.Changes > 0 && !lost {
-		return fmt.Errorf("%w; the cluster keeps the %s that the bucket lacks", err, backlogText(p.left))
-	}
 	if err != nil {
-		return err
+		return withBacklog(err, p.left)
 	}
 	noteReplaced(cmd.ErrOrStderr(), p.left, c.Origin(), c.Prefix()+string(prefix))
 	result := map[string]any{"origin": url, "changes": p.first.Changes, "bytes": p.first.Bytes}
@@ -82,6 +78,39 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 	}
 	return s.printResult(cmd, result, "flushed %s to %s in %v",
 		backlogText(p.first), url, time.Since(start).Round(time.Millisecond))
+}
+
+// uploadHelp ends the help of the commands that call flushTargets.
+const uploadHelp = `
+
+Given a URL, the command returns when the bucket has the change. If that fails or times out, a cluster
+keeps trying to upload it. With -n, the command returns when the cluster has the change.`
+
+// flushTargets waits until the bucket has the changes of the keys and directories that the command's URL
+// arguments name, whoever made them. Nothing else orders those changes with a script's next command.
+func (s *settings) flushTargets(ctx context.Context, c *client.Client) error {
+	timeout := frontend.DefaultFlushTimeout
+	if s.command.Flags().Changed("timeout") {
+		timeout = s.timeout
+	}
+	for _, target := range s.targets {
+		p := &flushProgress{bar: newProgress(s.command.ErrOrStderr(), "upload")}
+		err := frontend.FlushTarget(ctx, c, target, timeout, p.update)
+		p.bar.finish()
+		if err != nil {
+			return withBacklog(err, p.left)
+		}
+	}
+	return nil
+}
+
+// withBacklog adds to the error of a flush that the remaining changes are kept, if they are.
+func withBacklog(err error, left client.Backlog) error {
+	lost := errors.Is(err, client.ErrValueLost) || errors.Is(err, client.ErrFenced)
+	if lost || left.Changes == 0 {
+		return err
+	}
+	return fmt.Errorf("%w; the cluster keeps the %s that the bucket lacks", err, backlogText(left))
 }
 
 // noteReplaced mentions the last object of another program that was replaced, if it has the flushed prefix.

@@ -29,7 +29,7 @@ func newLoad(s *settings) *cobra.Command {
 input. Values that already match are not written again, so a second run resumes the first.
 
 Symbolic links are followed in a directory and skipped in an archive. A file that cannot be
-loaded is reported and leaves its key unchanged. Requires read and write permission.`,
+loaded is reported and leaves its key unchanged. Requires read and write permission.` + uploadHelp,
 		Example: `  kvctl load ./imagenet/train --prefix train/
   kvctl load shard-000.tar --prefix s3://bucket/extracted
   zcat shard-*.tar.gz | kvctl load -`,

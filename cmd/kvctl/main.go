@@ -136,7 +136,7 @@ type settings struct {
 	endpoints      []string
 	namespace      string
 	writable       bool
-	derivedURL     bool // the namespace comes from an argument instead of -n
+	targets        []string // the keys and directories that URL arguments name; see flushTargets
 	clusterID      string
 	transport      string
 	rdma           bool
@@ -227,7 +227,8 @@ Exit codes:
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second,
 		"timeout for the whole command; when transferring data, listing keys or given --wait, for each request. "+
-			"The default does not limit the wait for a key, lock, flush, job, drain or verification")
+			"The default does not limit the wait for a key, lock, flush, job, drain or verification. "+
+			"For the upload of a write to a URL, it limits the time without progress, by default to 2m")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
@@ -348,7 +349,7 @@ func (s *settings) config() client.Config {
 		Dialer:         s.dialer,
 		Logger:         s.warnings,
 	}
-	tuning.Of(&cfg).DerivedURL = s.derivedURL
+	tuning.Of(&cfg).Targets = s.targets
 	s.credentials.Apply(&cfg)
 	if s.verbose {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))

@@ -22,7 +22,7 @@ func newPut(s *settings) *cobra.Command {
 		Use:   "put (URL | KEY) [VALUE | - | --file F]",
 		Short: "Store a value",
 		Long: `Store a value of any size from an argument, standard input (-) or a file, and print its version.
-The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.`,
+The value becomes visible atomically. A put is applied at most once, even if kvctl retries it.` + uploadHelp,
 		Example: `  kvctl put greeting hello
   gzip -c data | kvctl put data.gz -
   kvctl put s3://bucket/runs/model.bin --file ./model.bin
@@ -60,6 +60,9 @@ The value becomes visible atomically. A put is applied at most once, even if kvc
 					_, _ = w.ReadFrom(io.TeeReader(&contextReader{ctx: ctx, r: in}, p)) // Close returns any error
 					err = w.Close()
 					p.finish()
+				}
+				if err == nil {
+					err = s.flushTargets(ctx, c)
 				}
 				if err != nil {
 					return fmt.Errorf("put %q: %w", args[0], err)

@@ -37,7 +37,6 @@ func (s *settings) withURLs(translate translation, cmd *cobra.Command) *cobra.Co
 		if err != nil {
 			return err
 		}
-		s.derivedURL = true
 		err = run(cmd, keys)
 		mayLackScheme := s.namespace == defaultNamespace && len(args) > 0 && strings.Contains(args[0], "/")
 		noCluster := !s.connected && errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrNoRDMA)
@@ -104,6 +103,7 @@ func (s *settings) prefixFlag(cmd *cobra.Command, args []string) ([]string, erro
 	if err := s.selectDataset(cmd, []string{prefix.String()}); err != nil {
 		return nil, err
 	}
+	s.targets = []string{""}
 	return args, prefix.Set("")
 }
 
@@ -118,6 +118,7 @@ func (s *settings) oneKey(cmd *cobra.Command, args []string) ([]string, error) {
 	}
 	dir, name := u.Split()
 	s.namespace = dir.String()
+	s.targets = []string{name}
 	return append([]string{name}, args[1:]...), nil
 }
 
@@ -176,6 +177,7 @@ func (s *settings) twoKeys(cmd *cobra.Command, args []string) ([]string, error) 
 		}
 		keys = append(keys, key)
 	}
+	s.targets = keys
 	return keys, nil
 }
 

@@ -41,6 +41,11 @@ type Params struct {
 	// also write outside it. The client then declares no directory, and its changes are ordered with
 	// all others of the namespace.
 	DerivedURL bool
+	// Targets are the keys and directories that a single command changes, relative to the client's URL. A
+	// directory is empty or ends in a slash. A change of a target declares only that, and so ties no jobs
+	// together. Nor is it ordered with those of other targets, so the command must call frontend.FlushTarget
+	// before it makes a change that depends on it, and before it reports success.
+	Targets []string
 	// Direct, if set, replaces the cluster.
 	Direct *Direct
 	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or node

@@ -124,10 +124,12 @@ def test_front_ends_declare_directories(cluster, runs, write, origin, key):
         assert (origin / key / job / "step/model").exists()
     assert re.search(f"{key}/stuck/ .* blocked .*taken", cluster.kvctl("status"))
 
-    # The directory of a file's URL is not that of the job, so this write waits for all others.
-    cluster.kvctl("put", "--writable", f"{root}/derived/step/model", "x")
-    with pytest.raises(kvd.OriginConflictError, match="taken"):
-        runs.flush("derived/")
+    # These declare only their keys, although their directory contains the job that is stuck.
+    cluster.kvctl("put", f"{root}/config", "x")
+    assert (origin / key / "config").exists()
+    with kvd.Client(f"{root}/client") as dataset:
+        dataset.at().save_revision(f"{root}/data.rev")
+    assert (origin / key / "data.rev").exists()
     cluster.kvctl("-n", runs.namespace, "resolve", "stuck/taken", "--discard")
     runs.flush()
 

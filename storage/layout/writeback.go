@@ -3,6 +3,7 @@ package layout
 import (
 	"bytes"
 	"encoding/binary"
+	"strings"
 )
 
 // WriteBackPrefix starts the stored key of everything that is written to a namespace with an origin. The
@@ -28,6 +29,25 @@ func IsWriteBackKey(key []byte) bool {
 
 // WriteBackName returns the name in a write-back key. The result aliases key.
 func WriteBackName(key []byte) []byte { return key[writtenHeaderSize:] }
+
+// nameTerminator is a character that no name has (see CheckPath), and with which every name is taken to end.
+const nameTerminator = "\x00"
+
+// ExactPrefix returns the prefix that selects one name, but no longer ones. A writer can declare it in place
+// of a directory, and can flush it. It overlaps only the prefixes of the name, so code that compares two
+// prefixes needs no special case. Code that compares a name with a prefix must use [NameHasPrefix].
+func ExactPrefix(name string) string { return name + nameTerminator }
+
+// CutExactPrefix returns the name of an [ExactPrefix] and true, or any other prefix and false.
+func CutExactPrefix(prefix string) (string, bool) { return strings.CutSuffix(prefix, nameTerminator) }
+
+// NameHasPrefix reports whether a name has a prefix, which may be an [ExactPrefix].
+func NameHasPrefix[S string | []byte](name, prefix S) bool {
+	if len(prefix) <= len(name) {
+		return string(name[:len(prefix)]) == string(prefix)
+	}
+	return string(prefix[:len(name)]) == string(name) && string(prefix[len(name):]) == nameTerminator
+}
 
 // WatermarkKey returns the key of a namespace's watermark: a log index such that no write or delete at or
 // below it is still dirty. The key precedes all other write-back keys.

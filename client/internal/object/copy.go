@@ -51,6 +51,10 @@ func (ns *Namespace) Rename(ctx context.Context, src, dst []byte, opts CopyOptio
 			conn.ErrInvalid)
 	}
 	c := copyCall{ns: ns, src: src, dst: dst, opts: opts, renames: true}
+	if c.crossesDirectories() {
+		return Info{}, fmt.Errorf("rename: %w: the deletion could reach the origin first; copy, flush and delete instead",
+			conn.ErrInvalid)
+	}
 	if err := c.run(ctx); err != nil {
 		return Info{}, fmt.Errorf("rename: %w", err)
 	}
@@ -83,6 +87,13 @@ func (c *copyCall) guarded() bool {
 // touches reports whether the copy changes only a modification time, which an origin need not hear of.
 func (c *copyCall) touches() bool {
 	return c.ontoItself() && c.ns.WritesBack() && !c.opts.setsAttributes()
+}
+
+// crossesDirectories reports whether the source lies outside the directory that the copy declares. Such a
+// copy is an ordinary write of the source's bytes. If it depended on the source's object or chunks, the
+// source's job and the destination's would wait for each other, and be rolled back together.
+func (c *copyCall) crossesDirectories() bool {
+	return !layout.NameHasPrefix(c.src, c.ns.Info().DirectoryOf(c.dst))
 }
 
 func (c *copyCall) run(ctx context.Context) error {
@@ -158,11 +169,16 @@ func (c *copyCall) write(ctx context.Context, r *Reader) error {
 	if withoutBytes {
 		return c.writeWithoutBytes(ctx, &p, r)
 	}
+	copyRange := (*Writer).CopyRange
+	if c.crossesDirectories() {
+		p.sourceKey = nil
+		copyRange = (*Writer).moveRange
+	}
 	w, err := c.ns.create(ctx, p)
 	if err != nil {
 		return err
 	}
-	_ = w.CopyRange(r, 0, r.Size()) // Close returns any error
+	_ = copyRange(w, r, 0, r.Size()) // Close returns any error
 	err = w.Close()
 	c.to = w.info
 	return err
@@ -188,7 +204,7 @@ func (c *copyCall) describeSource(ctx context.Context, r *Reader) (info Info, wi
 	isMarker := bytes.HasSuffix(c.dst, []byte("/"))
 	archived := slices.Contains(archives, info.Headers[layout.StorageClass])
 	// A copy onto itself would replace the object that its readers need.
-	return info, current && !c.ontoItself() && !isMarker && !archived, err
+	return info, current && !c.ontoItself() && !c.crossesDirectories() && !isMarker && !archived, err
 }
 
 func (c *copyCall) writeWithoutBytes(ctx context.Context, p *put, r *Reader) (err error) {

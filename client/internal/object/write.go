@@ -229,7 +229,7 @@ func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRe
 		ModifiedUnixMs: unixMillis(o.ModTime),
 		ExpiresUnixMs:  unixMillis(o.expires),
 		Log:            o.Log != nil && *o.Log,
-		Directory:      ns.Info().Directory,
+		Directory:      ns.Info().DirectoryOf(key),
 		Timeline:       ns.Info().Timeline,
 	}
 }
@@ -265,7 +265,7 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 	req := &kvdv1.DeleteRequest{
 		NamespaceId: ns.Info().ID,
 		Key:         ns.Info().StoredKey(key),
-		Directory:   ns.Info().Directory,
+		Directory:   ns.Info().DirectoryOf(key),
 		Timeline:    ns.Info().Timeline,
 	}
 	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, &opts)

@@ -53,7 +53,6 @@ func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(con
 		Flush:       true,
 		Writer:      ns.layers.Cluster.Config().Writable,
 		Timeline:    namespace.Timeline,
-		Directory:   namespace.Directory,
 	}
 	return ns.flush(ctx, req, progress)
 }

@@ -25,6 +25,7 @@ type Config struct {
 	Namespace  string
 	Writable   bool
 	DerivedURL bool
+	Targets    []string
 	Timeline   *kvdv1.Timeline
 	ClientName string
 

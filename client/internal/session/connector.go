@@ -200,7 +200,10 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		shardState: make([]Shard, o.GetShards()+1),
 	}
 	if !c.cfg.DerivedURL {
-		k.Directory = []byte(k.Prefix)
+		k.directory = []byte(k.Prefix)
+	}
+	for _, target := range c.cfg.Targets {
+		k.targets = append(k.targets, k.TargetPrefix(target))
 	}
 	for i := range k.shardState {
 		k.shardState[i].ID = uint32(i)

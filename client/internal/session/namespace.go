@@ -8,6 +8,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -17,7 +18,8 @@ type Namespace struct {
 	ID         uint32
 	Name       string
 	Prefix     string          // of the keys under the URL that the client has asked for, if any
-	Directory  []byte          // what the client declares as a writer: Prefix, or nothing if its URL is derived
+	directory  []byte          // Prefix, or nothing if the client's URL is derived
+	targets    [][]byte        // the TargetPrefix of each of Config.Targets
 	Origin     string          // empty for a replicated namespace
 	WritesBack bool            // has an origin, to which this client writes
 	Unconfined bool            // reads follow symbolic links that leave the origin
@@ -61,6 +63,24 @@ func (ns *Namespace) StoredKey(key []byte) []byte {
 		return layout.WriteBackKey(ns.ID, key)
 	}
 	return key
+}
+
+// TargetPrefix returns the prefix of the keys that one of Config.Targets stands for.
+func (ns *Namespace) TargetPrefix(target string) []byte {
+	if target == dirset.Dir(target) {
+		return []byte(ns.Prefix + target)
+	}
+	return []byte(layout.ExactPrefix(ns.Prefix + target))
+}
+
+// DirectoryOf returns the directory that the client declares when it changes a key.
+func (ns *Namespace) DirectoryOf(key []byte) []byte {
+	for _, prefix := range ns.targets {
+		if layout.NameHasPrefix(key, prefix) {
+			return prefix
+		}
+	}
+	return ns.directory
 }
 
 // CheckKey returns conn.ErrInvalid if applications cannot use the key.

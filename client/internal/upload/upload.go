@@ -59,10 +59,10 @@ type RPC = func(context.Context, *conn.Remote) error
 
 // An Uploader starts uploads in one namespace. It is safe for concurrent use.
 type Uploader struct {
-	Namespace uint32
-	Directory []byte // see session.Namespace
-	Timeline  *kvdv1.Timeline
-	MaxInline int // the cluster's limit in bytes on an inline value, and so on a chunk
+	Namespace   uint32
+	DirectoryOf func(key []byte) []byte // see session.Namespace
+	Timeline    *kvdv1.Timeline
+	MaxInline   int // the cluster's limit in bytes on an inline value, and so on a chunk
 	// Window limits the bytes of chunks in flight. Beyond those, each upload holds only the one
 	// buffer that it is filling.
 	Window  *write.Window
@@ -94,7 +94,7 @@ type sink interface {
 func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
 	return &Uploader{
 		Namespace:   cluster.Namespace().ID,
-		Directory:   cluster.Namespace().Directory,
+		DirectoryOf: cluster.Namespace().DirectoryOf,
 		Timeline:    cluster.Namespace().Timeline,
 		MaxInline:   cluster.Namespace().MaxValue,
 		CallTimeout: cluster.Config().CallTimeout,
@@ -179,7 +179,9 @@ func (up *Uploader) open(ctx context.Context, req *kvdv1.BeginUploadRequest) (*U
 }
 
 func (up *Uploader) begin(ctx context.Context, req *kvdv1.BeginUploadRequest) (*kvdv1.UploadResponse, error) {
-	req.Directory = up.Directory
+	if layout.IsWriteBackKey(req.GetKey()) {
+		req.Directory = up.DirectoryOf(layout.WriteBackName(req.GetKey()))
+	}
 	req.Timeline = up.Timeline
 	resp, err := call(ctx, up, up.ShardOf(req.GetKey()), kvdv1.UploadsClient.Begin, req)
 	switch {

@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/tuning"
@@ -105,9 +106,6 @@ func (s Store) write(ctx context.Context, name string, fill func(io.Writer) erro
 		return writeFile(name, fill)
 	}
 	s.Config.Writable = true
-	// The file depends on no other, so its writer declares its directory. A writer that declares none
-	// would make the uploads and rollbacks of unrelated jobs depend on each other.
-	tuning.Of(&s.Config).DerivedURL = false
 	return s.withClient(ctx, name, func(c *client.Client, key []byte) error {
 		w, err := c.Create(ctx, key)
 		if err != nil {
@@ -120,7 +118,7 @@ func (s Store) write(ctx context.Context, name string, fill func(io.Writer) erro
 		if err := w.Close(); err != nil {
 			return err
 		}
-		return c.Flush(ctx, key, nil)
+		return frontend.FlushTarget(ctx, c, string(key), frontend.DefaultFlushTimeout, nil)
 	})
 }
 
@@ -158,6 +156,7 @@ func (s Store) withClient(ctx context.Context, url string, f func(c *client.Clie
 	cfg := s.Config
 	cfg.Namespace = dir.String()
 	cfg.Timeline = ""
+	tuning.Of(&cfg).Targets = []string{key}
 	dial := client.Dial
 	if s.Local {
 		cfg.Endpoints = nil

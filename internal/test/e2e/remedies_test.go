@@ -128,7 +128,7 @@ func (s *site) awaitReason(code health.Code) string {
 // save writes a small file of the job, and returns a function that checks that the bucket has it.
 func (u user) save(name string) (requireUploaded func()) {
 	u.t.Helper()
-	u.run(fmt.Sprintf("kvctl put %s/%s weights --writable", jobURL, name))
+	u.run(fmt.Sprintf("kvctl -n %s put %s weights", jobURL, name))
 	return func() {
 		u.t.Helper()
 		_, ok := u.bucket.Get("runs/run-42/" + name)
@@ -196,7 +196,7 @@ func TestRemediesForTheBucket(t *testing.T) {
 	operator, team := s.operator(), s.newTeam("team", grantURL)
 	guide := s.guide("reference/uploads.md")
 	team.run("echo weights >model.pt")
-	team.follow(s.guide("using/checkpoints.md"), `kvctl put \$BUCKET.*`)
+	team.follow(s.guide("using/checkpoints.md"), `kvctl -n \$BUCKET\S+ put .*`)
 	team.follow(s.guide("using/checkpoints.md"), `kvctl flush \$BUCKET\S+`)
 	operator.follow(guide, `kvctl namespace set \S+ --rollback-after \w+`)
 
@@ -214,7 +214,7 @@ func TestRemediesForTheBucket(t *testing.T) {
 	s.bucket.Put("runs/run-42/old", []byte("weights"))
 	team.follow(guide, `kvctl refresh URL`)
 	s.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	team.run("kvctl del " + jobURL + "/old")
+	team.run("kvctl -n " + jobURL + " del old")
 
 	// Commands that would leave dirty files behind say how to upload them.
 	drop := "kvctl namespace drop --yes " + grantURL
@@ -239,7 +239,7 @@ func TestRemedyForAMissingMark(t *testing.T) {
 	s := newSite(t, devcluster.Config{Nodes: 1, Args: []string{"--store=file://" + dir}})
 	url := "file://" + dir + "/runs"
 	team := s.newTeam("team", url)
-	save := fmt.Sprintf("kvctl put %s/run-42/model.pt weights --writable; kvctl flush %[1]s", url)
+	save := fmt.Sprintf("kvctl put %s/run-42/model.pt weights", url)
 	team.run(save)
 	team.run("find " + dir + " -path '*/.kvd-namespaces/*' -delete")
 

@@ -263,7 +263,7 @@ func newDirectoryBacklog(
 	oldest, _ := queue.Change(d.Oldest) // as in LedBacklog
 	age := ageMs(oldest, now)
 	return &kvdv1.DirectoryBacklog{
-		Url:      originURL + d.Name,
+		Url:      prefixURL(originURL, d.Name),
 		Changes:  d.Changes,
 		Bytes:    d.Bytes,
 		AgeMs:    age,

@@ -1,7 +1,6 @@
 package writeback
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"maps"
@@ -13,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/internal/shellword"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -240,7 +240,7 @@ func (u *uploader) lostOrOutdated(lost []uint64, prefix []byte) (indexes []uint6
 	}
 	err = u.queue.Scan(0, func(c *kvdv1.Change) bool {
 		_, isLost := slices.BinarySearch(lost, c.Index)
-		if (isLost || isOutdated(c, minGeneration)) && bytes.HasPrefix(layout.WriteBackName(c.Key), prefix) {
+		if (isLost || isOutdated(c, minGeneration)) && layout.NameHasPrefix(layout.WriteBackName(c.Key), prefix) {
 			indexes = append(indexes, c.Index)
 		}
 		return true
@@ -343,7 +343,7 @@ func (u *uploader) expediteEarlier(earlier []uint64) error {
 func (u *uploader) whyBlocked(c *kvdv1.Change) string {
 	b := &kvdv1.Backlog{Through: c.Index}
 	u.describe(b, string(c.Directory))
-	return cmp.Or(b.GetError().GetMessage(), "see kvctl flush "+shellword.Quote(u.url+string(c.Directory)))
+	return cmp.Or(b.GetError().GetMessage(), "see kvctl flush "+shellword.Quote(u.url+dirset.Dir(string(c.Directory))))
 }
 
 // watchLosses rolls back a directory's lost changes once the oldest has counted as lost for the time
@@ -415,7 +415,8 @@ func (u *uploader) rollBackUnattended(ctx context.Context, lost []*kvdv1.Change)
 	switch {
 	case done:
 		for _, changes := range byDirectory(lost) {
-			u.log.Warn("rolled back because of --rollback-after; restart the job", "url", u.url+string(changes[0].Directory))
+			url := prefixURL(u.url, string(changes[0].Directory))
+			u.log.Warn("rolled back because of --rollback-after; restart the job", "url", url)
 		}
 	case err != nil && ctx.Err() == nil:
 		u.log.Warn("failed to roll back; will retry", "err", err)

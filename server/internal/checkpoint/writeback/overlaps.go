@@ -39,7 +39,7 @@ func (s *Service) otherOwners(ctx context.Context, ns *kvdv1.NamespaceInfo, pref
 	// A job's flush of its own directory does not depend on the meta group's quorum.
 	if !confirmed && (!meta.OwnsAll(ns, prefix) || meta.IsReleasing(ns, prefix)) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"find all writers of %s%s: the servers have no quorum; see kvctl cluster health", ns.GetOrigin(), prefix)
+			"find all writers of %s: the servers have no quorum; see kvctl cluster health", prefixURL(ns.GetOrigin(), prefix))
 	}
 	var ids []uint32
 	for _, owner := range meta.OtherOwners(all, ns, prefix) {
@@ -56,8 +56,8 @@ func (s *Service) overlapBacklog(
 	if err != nil {
 		return nil, err
 	}
-	url := ns.GetOrigin() + string(req.GetPrefix())
-	prefix, overlaps := objecturl.Intersect(url, other.GetOrigin())
+	url := prefixURL(ns.GetOrigin(), string(req.GetPrefix()))
+	prefix, overlaps := objecturl.Intersect(ns.GetOrigin()+string(req.GetPrefix()), other.GetOrigin())
 	if !overlaps || other.GetOrigin() == "" {
 		return nil, rpcerr.Invalid("the namespace with ID %d does not overlap %s", other.GetId(), url)
 	}

@@ -1,7 +1,6 @@
 package writeback
 
 import (
-	"bytes"
 	"cmp"
 	"math"
 	"slices"
@@ -91,7 +90,7 @@ func (u *uploader) reportLoss(b *kvdv1.Backlog, lost []*kvdv1.Change) {
 // lostUnder returns the lost changes of the keys with a prefix, in order.
 func (u *uploader) lostUnder(prefix []byte) []*kvdv1.Change {
 	return slices.DeleteFunc(u.lostChanges(), func(c *kvdv1.Change) bool {
-		return !bytes.HasPrefix(layout.WriteBackName(c.Key), prefix)
+		return !layout.NameHasPrefix(layout.WriteBackName(c.Key), prefix)
 	})
 }
 
@@ -151,11 +150,17 @@ func (u *uploader) describeDirectories(originURL string) map[string]*kvdv1.Direc
 		blockers := u.addProgress(progress, []fsm.Directory{d}, lost)
 		b := newDirectoryBacklog(u.queue, originURL, d, progress.Error, u.clock.Now())
 		if len(blockers) > 0 {
-			b.WaitsFor = originURL + string(blockers[0].Directory)
+			b.WaitsFor = prefixURL(originURL, string(blockers[0].Directory))
 		}
 		backlogs[d.Name] = b
 	}
 	return backlogs
+}
+
+// prefixURL returns the URL of a prefix, which may be a layout.ExactPrefix, for a message.
+func prefixURL(originURL, prefix string) string {
+	name, _ := layout.CutExactPrefix(prefix)
+	return originURL + name
 }
 
 // checkEarlier returns a status error while a change before a log index lacks its data, unless that

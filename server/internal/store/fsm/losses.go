@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // The record of losses
@@ -36,7 +37,8 @@ func (l Losses) UnresolvedUnder(prefix []byte) []*kvdv1.Loss {
 
 // UnresolvedAround returns the unresolved losses of the writers whose directories contain a key.
 func (l Losses) UnresolvedAround(key []byte) []*kvdv1.Loss {
-	return selectLosses(l.GetUnresolved(), func(loss *kvdv1.Loss) bool { return bytes.HasPrefix(key, loss.Directory) })
+	isAround := func(loss *kvdv1.Loss) bool { return layout.NameHasPrefix(key, loss.Directory) }
+	return selectLosses(l.GetUnresolved(), isAround)
 }
 
 // Since returns the losses, resolved or not, that are later than the given rollback and may have a
@@ -58,7 +60,9 @@ func selectLosses(losses []*kvdv1.Loss, matches func(*kvdv1.Loss) bool) (selecte
 func isSummary(loss *kvdv1.Loss) bool { return loss.OtherKeys > 0 }
 
 // isUnder reports whether all keys of a loss have a prefix.
-func isUnder(loss *kvdv1.Loss, prefix []byte) bool { return bytes.HasPrefix(prefixOf(loss), prefix) }
+func isUnder(loss *kvdv1.Loss, prefix []byte) bool {
+	return layout.NameHasPrefix(prefixOf(loss), prefix)
+}
 
 // mayBeUnder reports whether any key of a loss may have a prefix.
 func mayBeUnder(loss *kvdv1.Loss, prefix []byte) bool {

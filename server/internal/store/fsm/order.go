@@ -14,6 +14,7 @@ import (
 //
 // A writer can declare a directory, and then changes only keys under it. The directory of a writer
 // that declares none is the whole namespace. Two directories overlap if one contains the other.
+// The narrowest directory is a layout.ExactPrefix, which contains a single key.
 //
 // A change waits for these earlier changes, its predecessors:
 //

@@ -230,7 +230,7 @@ func (q Queue) LastUnder(prefix string) (last uint64) {
 	for d := range q.overlapping(prefix) {
 		for _, list := range d.lists() {
 			for _, e := range slices.Backward(list.after(last)) {
-				if strings.HasPrefix(e.name, prefix) {
+				if layout.NameHasPrefix(e.name, prefix) {
 					last = e.index
 					break
 				}

@@ -147,7 +147,9 @@ func (s *Shard) recordRollback(b *engine.Batch, namespace uint32, discarded []*k
 		}
 		loss := &kvdv1.Loss{Key: layout.WriteBackName(c.Key), Directory: c.Directory}
 		for _, earlier := range changes {
-			loss.Directory = closestDirectory(loss.Directory, earlier.Directory)
+			if len(earlier.Directory) < len(loss.Directory) { // both contain the key
+				loss.Directory = earlier.Directory
+			}
 		}
 		reverted, _, _, err := statWithManifest(b, namespace, c.Key)
 		switch {

@@ -109,7 +109,8 @@ func checkWriteBackKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 func checkDirectory(directory, key []byte) error {
 	name := layout.WriteBackName(key)
 	isDirectory := len(directory) == 0 || bytes.HasSuffix(directory, []byte("/"))
-	if !isDirectory || !bytes.HasPrefix(name, directory) {
+	_, isExact := layout.CutExactPrefix(string(directory))
+	if (!isDirectory && !isExact) || !layout.NameHasPrefix(name, directory) {
 		return rpcerr.Invalid("the writer has declared %.256q, which is not a directory above %.256q", directory, name)
 	}
 	return nil

@@ -1,0 +1,75 @@
+package server
+
+import (
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/diagnostics/health"
+	"github.com/kvd-io/kvd/internal/tuning"
+)
+
+// openCommand returns a client like that of a kvctl that is given the URLs of some targets.
+func (w placedFixture) openCommand(i int, targets ...string) directoryClient {
+	tuning.Of(&w.cfg).Targets = targets
+	defer func() { tuning.Of(&w.cfg).Targets = nil }()
+	return w.openDirectory(i, "", true)
+}
+
+func (c directoryClient) flushTarget(target string) error {
+	return frontend.FlushTarget(c.t.Context(), c.Client, target, time.Minute, nil)
+}
+
+func TestCommandTiesNoJobsTogether(t *testing.T) {
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		value := randomValue(smallPiece)
+		a := w.openDirectory(1, "run-a/", true)
+		b := w.openDirectory(0, "run-b/", true)
+		// The first key is a prefix of both jobs' keys, and the second joins two jobs.
+		command := w.openCommand(0, "run", "run-b/copy")
+		lost := w.openCommand(1, "lost")
+		require.NoError(t, a.put("model", value))
+		require.NoError(t, lost.put("lost", value))
+		require.NoError(t, command.put("run", nil))
+		_, err := command.Copy(w.ctx, []byte("run-a/model"), []byte("run-b/copy"))
+		require.NoError(t, err)
+		require.NoError(t, b.put("model", value))
+		w.loseHolders()
+		w.awaitReason(health.ValueLost)
+		require.NoError(t, command.flushTarget("run"))
+		require.ErrorIs(t, lost.flushTarget("lost"), client.ErrValueLost)
+
+		plan, err := frontend.PlanRollback(w.ctx, w.runs)
+		require.NoError(t, err)
+		require.EqualValues(t, 2, plan.Changes)
+		require.NoError(t, frontend.RollBack(w.ctx, w.runs, plan))
+		require.ErrorIs(t, lost.flushTarget("lost"), client.ErrFenced)
+		require.NoError(t, command.flushTarget("run"))
+		require.NoError(t, w.openGateway().put("run-b/done", nil))
+		require.NoError(t, b.flush())
+		w.requireOrigin(map[string][]byte{"run": nil, "run-b/copy": value, "run-b/model": value, "run-b/done": nil})
+
+		require.ErrorIs(t, w.openDirectory(0, "run-a/model", false).flush(), client.ErrPossibleLoss)
+		require.NoError(t, w.openDirectory(0, "run-a/mod", false).flush())
+	})
+}
+
+func TestFlushOfAFileThatAwaitsDeletion(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		w.write("job/old", 1)
+		job := w.dialWriter("job/", true)
+		w.blockUploads(job)
+		_, err := job.Delete(w.ctx, []byte("old"))
+		require.NoError(t, err)
+
+		file := w.dial("s3://writable/job/old")
+		require.ErrorIs(t, file.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+		require.NoError(t, frontend.Resolve(w.ctx, job, []byte("taken"), frontend.Discard))
+		require.NoError(t, file.Flush(w.ctx, nil, nil))
+		require.NoFileExists(t, filepath.Join(w.dir, "job/old"))
+	})
+}
