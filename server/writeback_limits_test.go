@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -274,5 +275,26 @@ func TestRestoreReportsAPossibleLoss(t *testing.T) {
 		}
 		require.ErrorIs(t, w.dial("restored").Flush(w.ctx, nil, nil), client.ErrPossibleLoss)
 		w.flush()
+	})
+}
+
+func TestRestoreReportsAPossibleLossUnderURLsThatTheBackupLacks(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		imports := func(n *Node) bool { // only the leader does
+			_, err := n.cluster.Meta.Import(u.ctx, &kvdv1.ImportClusterRequest{})
+			return err == nil
+		}
+		require.True(t, slices.ContainsFunc(u.nodes, imports))
+
+		job, err := u.job("out/a", false, admin.Grant{Namespace: u.url("out/a"), Read: true, Write: true})
+		require.NoError(t, err)
+		for _, c := range []*client.Client{job, u.mustOpen("out")} {
+			require.ErrorIs(t, c.Flush(u.ctx, nil, nil), client.ErrPossibleLoss)
+			require.NoError(t, frontend.AcknowledgeLoss(u.ctx, c))
+			require.NoError(t, c.Flush(u.ctx, nil, nil))
+		}
+
+		require.NoError(t, u.define("later", "out/b", true))
+		require.NoError(t, u.mustOpen("out/b").Flush(u.ctx, nil, nil), "the loss was acknowledged for all of out")
 	})
 }

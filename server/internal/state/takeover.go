@@ -357,6 +357,7 @@ func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 		ns.Ownership = nil
 		ns.PossibleLoss = ""
 		ns.RolledBack = false
+		ns.Restored = false
 	}
 	return nil
 }

@@ -126,7 +126,7 @@ func (s *Service) queuesUnder(
 	}
 	if ns.HasQueue() {
 		allowed = append(allowed, queuePrefix{ns: ns, prefix: prefix})
-	} else if len(owners) == 0 {
+	} else if len(owners) == 0 && ns.GetPossibleLoss() == "" {
 		return nil, nil, rpcerr.Invalid("nothing has been written to %s through this cluster", ns.GetOrigin())
 	}
 	caller := auth.FromContext(ctx)

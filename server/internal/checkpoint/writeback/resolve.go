@@ -100,6 +100,14 @@ func (s *Service) AcknowledgeLoss(
 	if err != nil {
 		return nil, err
 	}
+	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	// After a restore, even a namespace without a queue has a possible loss.
+	if !ns.HasQueue() && ns.GetPossibleLoss() != "" {
+		allowed = append(allowed, queuePrefix{ns: ns, prefix: req.GetPrefix()})
+	}
 	var firstErr error
 	for _, q := range allowed {
 		part := &kvdv1.AcknowledgeLossRequest{NamespaceId: q.ns.GetId(), Prefix: q.prefix}
@@ -118,16 +126,7 @@ func (s *Service) acknowledgeLoss(
 	if err := s.cfg.Permits.CheckChange(); err != nil {
 		return nil, err
 	}
-	var wider []*kvdv1.Loss
-	err := s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
-		step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ACKNOWLEDGE_LOSS, Key: req.GetPrefix()}
-		if err := l.Commit(ctx, step); err != nil {
-			return err
-		}
-		losses, err := l.uploader.queue.Losses()
-		wider = losses.UnresolvedUnder(req.GetPrefix())
-		return err
-	})
+	wider, err := s.acknowledgeDiscarded(ctx, ns, req.GetPrefix())
 	if err != nil {
 		return nil, err
 	}
@@ -141,6 +140,26 @@ func (s *Service) acknowledgeLoss(
 		return nil, err
 	}
 	return &kvdv1.AcknowledgeLossResponse{}, unacknowledgedError(s.cfg.Meta.Latest(ctx, ns), wider)
+}
+
+// acknowledgeDiscarded resolves the losses under a prefix, and returns those that also concern other keys.
+func (s *Service) acknowledgeDiscarded(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, prefix []byte,
+) ([]*kvdv1.Loss, error) {
+	if !ns.HasQueue() {
+		return nil, nil
+	}
+	var wider []*kvdv1.Loss
+	err := s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ACKNOWLEDGE_LOSS, Key: prefix}
+		if err := l.Commit(ctx, step); err != nil {
+			return err
+		}
+		losses, err := l.uploader.queue.Losses()
+		wider = losses.UnresolvedUnder(prefix)
+		return err
+	})
+	return wider, err
 }
 
 // unacknowledgedError returns a status error if a namespace has a possible loss or any of the given

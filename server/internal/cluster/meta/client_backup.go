@@ -3,6 +3,8 @@ package meta
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -65,6 +67,10 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 	if err != nil {
 		return nil, err
 	}
+	restored := &kvdv1.UpdateNamespaceRequest{NamespaceId: defaultNamespaceID, Restored: true}
+	if _, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Update: restored}); err != nil {
+		return nil, err
+	}
 	for _, ns := range namespaces {
 		if err := c.importNamespace(ctx, ns); err != nil {
 			return nil, err
@@ -80,6 +86,26 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 	return &kvdv1.ImportClusterResponse{Namespaces: c.Namespaces.List()}, nil
 }
 
+// restoreCause is the NamespaceInfo.PossibleLoss after a restore.
+const restoreCause = "a restore from a backup"
+
+// inheritRestore gives the new namespace ns a possible loss if the cluster was restored from a backup. The old
+// cluster went on after the backup, and may have accepted writes under any URL. An acknowledgment in a namespace
+// that contains ns covers ns too.
+func inheritRestore(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) {
+	ns.Restored = slices.ContainsFunc(all, (*kvdv1.NamespaceInfo).GetRestored)
+	if !ns.Restored || ns.GetOrigin() == "" {
+		return
+	}
+	for _, other := range all {
+		contains := other.GetOrigin() != "" && strings.HasPrefix(ns.GetOrigin(), other.GetOrigin())
+		if contains && other.GetPossibleLoss() == "" {
+			return
+		}
+	}
+	ns.PossibleLoss = restoreCause
+}
+
 // withoutLimits returns a copy of ns without the settings that UpdateNamespace can change.
 func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns = proto.CloneOf(ns)
@@ -90,6 +116,7 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns.RollbackAfterMs = 0
 	ns.PossibleLoss = ""
 	ns.RolledBack = false
+	ns.Restored = false
 	return ns
 }
 
@@ -150,7 +177,7 @@ func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) e
 	if ns.HasQueue() {
 		// A backup omits the writes that were still waiting to be uploaded to the origin, so mark the
 		// namespace as having possibly lost some.
-		ns = withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new("a restore from a backup")})
+		ns = withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new(restoreCause)})
 		ns.RolledBack = false // a backup has no record of losses
 		// This cluster has a mark of its own, which the first acquisition writes.
 		ns.Ownership = &kvdv1.WriteOwnership{}

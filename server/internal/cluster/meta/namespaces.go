@@ -212,6 +212,7 @@ func (n *Namespaces) create(b *engine.Batch, op *kvdv1.NamespaceOp) (NamespaceRe
 	}
 	info := proto.CloneOf(want)
 	info.Id = n.known.Load().lastID + 1
+	inheritRestore(n.List(), info)
 	if info.GetWritable() && info.Ownership == nil {
 		info.Ownership = initialOwnership(n.List(), info)
 	}
@@ -237,6 +238,7 @@ func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvd
 	ns.StorageQuotaBytes = *cmp.Or(req.StorageQuotaBytes, &ns.StorageQuotaBytes)
 	ns.PossibleLoss = *cmp.Or(req.PossibleLoss, &ns.PossibleLoss)
 	ns.RolledBack = ns.RolledBack || req.GetRolledBack()
+	ns.Restored = ns.Restored || req.GetRestored()
 	return ns
 }
 
