@@ -494,3 +494,16 @@ func TestURLTakesThePlaceOfAName(t *testing.T) {
 		require.ErrorIs(t, u.define(u.url("data"), "data2", false), client.ErrInvalid, "a URL can only name itself")
 	})
 }
+
+func TestNestedURLs(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		_, err := u.job("out/b", true, admin.Grant{Namespace: u.url("out/b"), Read: true, Write: true})
+		require.NoError(t, err)
+		reader, err := u.job("out", false,
+			admin.Grant{Namespace: u.url("out"), Read: true},
+			admin.Grant{Namespace: u.url("out/a"), Read: true, Write: true})
+		require.NoError(t, err)
+		require.Equal(t, []string{u.url("out/a")}, frontend.NestedURLs(reader))
+		require.Equal(t, []string{u.url("out/a"), u.url("out/b")}, frontend.NestedURLs(u.mustOpen("out")))
+	})
+}

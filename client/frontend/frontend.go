@@ -73,3 +73,8 @@ func ClusterID(c *client.Client) string {
 	}
 	return layers.Cluster.ID()
 }
+
+// NestedURLs returns the directories inside the origin of a Client that was opened by URL, at which another
+// namespace may begin to serve its token's URLs. Only a Client of such a directory sees the dirty changes there.
+// The caller must not modify the result.
+func NestedURLs(c *client.Client) []string { return stack.Of(c).Objects.Info().NestedURLs }

@@ -134,6 +134,21 @@ def test_front_ends_declare_directories(cluster, runs, write, origin, key):
     runs.flush()
 
 
+@pytest.mark.parametrize("first", ["data", "latest"])
+def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, origin, key, first):
+    (origin / f"{key}-data").write_bytes(b"sample")
+    write({"latest": b"100", "taken/file": b"theirs"})
+    runs.put("taken", b"blocks the uploads")
+    runs.put("latest", b"200")
+    urls = {"data": f"file://{origin}/{key}-data", "latest": f"file://{origin}/{key}/latest"}
+    fs = fsspec.filesystem("kvd", skip_instance_cache=True)
+    fs.cat_file(urls[first])
+    assert fs.cat_file(urls["latest"]) == b"200"
+    assert fs.cat_file(urls["data"]) == b"sample"
+    cluster.kvctl("-n", runs.namespace, "resolve", "taken", "--discard")
+    runs.flush()
+
+
 def test_conflict(cluster, runs, write, origin, key):
     version = runs.put("latest", b"1")
     runs.flush()

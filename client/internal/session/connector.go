@@ -190,6 +190,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		Seed:       o.GetHashSeed(),
 		Shards:     o.GetShards(),
 		Origin:     o.GetOrigin(),
+		NestedURLs: o.GetNestedUrls(),
 		WritesBack: o.GetWritable(),
 		Unconfined: o.GetUnconfined(),
 		Timeline:   o.GetTimeline(),

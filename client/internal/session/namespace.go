@@ -21,6 +21,7 @@ type Namespace struct {
 	directory  []byte          // Prefix, or nothing if the client's URL is derived
 	targets    [][]byte        // the TargetPrefix of each of Config.Targets
 	Origin     string          // empty for a replicated namespace
+	NestedURLs []string        // see frontend.NestedURLs
 	WritesBack bool            // has an origin, to which this client writes
 	Unconfined bool            // reads follow symbolic links that leave the origin
 	Timeline   *kvdv1.Timeline // of the client's first session; sent with every change and flush

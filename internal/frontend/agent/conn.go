@@ -210,6 +210,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.resp.Result = map[string]any{
 		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"url":         c.client.Origin() + c.client.Prefix(),
+		"nested_urls": frontend.NestedURLs(c.client),
 		"writes_back": c.client.WritesBack(), "timeline": frontend.Timeline(c.client),
 	}
 	return nil

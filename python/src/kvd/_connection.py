@@ -298,6 +298,7 @@ class Pool:
         self.cluster = ""  # the cluster's ID
         self.origin = ""  # the URL that the namespace caches, if any
         self.url = ""  # the canonical URL that keys are relative to, if there is an origin
+        self.nested_urls: list[str] = []
         self.writes_back = False
         self._closed = False
         self._idle: list[Connection] = []
@@ -415,6 +416,7 @@ class Pool:
         self.cluster = trailer["result"]["cluster"]
         self.origin = trailer["result"]["origin"]
         self.url = trailer["result"]["url"]
+        self.nested_urls = trailer["result"]["nested_urls"] or []
         self.writes_back = trailer["result"]["writes_back"]
         # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
         self._settings["timeline"] = trailer["result"]["timeline"]

@@ -39,22 +39,34 @@ class Roots:
 
     That is the writable directory, or else the widest one that shares the path's cache, so that few
     clients are needed. Without `widen` it is the path's own, as a tag is unknown above its URL.
-    It is safe for concurrent use.
+
+    A root does not serve the directories *nested* in it, which may belong to other namespaces. Its
+    client would miss the files there that await upload. It is safe for concurrent use.
     """
 
     def __init__(self, connect: Callable[[str], Client], writable: str | None, widen: bool) -> None:
         self._connect = connect
         self._widen = widen
         self._lock = threading.Lock()
-        self._roots = [writable] if writable else []
+        self._writable = writable
+        self._roots: set[str] = set()
+        self._nested: set[str] = set()
 
     def find(self, path: str) -> str:
+        if self._writable and _contains(self._writable, path):
+            return self._writable
         with self._lock:
-            for root in self._roots:
-                if _contains(root, path):
-                    return root
-            self._roots.append(self._discover(path))
-            return self._roots[-1]
+            root = self._closest(path)
+            if root not in self._roots:
+                root = self._discover(path)
+                self._roots.add(root)
+            return root
+
+    def _closest(self, path: str) -> str:
+        """Return the narrowest root or nested directory that contains a path, if any."""
+        while path and path not in self._roots and path not in self._nested:
+            path = path.rpartition("/")[0]
+        return path
 
     def _discover(self, path: str) -> str:
         if not path.startswith("file:") and "?" in path:  # it would start the URL's parameters
@@ -79,7 +91,8 @@ class Roots:
             assert client.origin is not None  # it was opened by URL
             root = to_path(client.origin)
             if self._widen and _contains(root, directory):  # not so behind a symbolic link
-                return root
+                self._nested.update(to_path(url) for url in client._pool.nested_urls)
+                return max(root, self._closest(directory), key=len)
             if not any(client.list(delimiter="/", limit=1)):
                 raise NotFoundError(f"{to_url(directory)} is not a directory with files")
             return directory

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -31,6 +32,9 @@ const (
 type Location struct {
 	Namespace string
 	Prefix    string // empty or ends in a slash
+	// Nested has the URLs inside the namespace's origin at which Find may begin to give the caller another
+	// namespace. A client that reads many URLs can share a session among those that none of these separates.
+	Nested []string
 }
 
 // Namespaces lists the cluster's namespaces. meta.Client implements it.
@@ -96,9 +100,52 @@ func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Locati
 	// A reader is better served by a wider namespace than by waiting for a quorum to create its own.
 	ns := r.choose(url, root)
 	if ns.GetOrigin() == root || (ns != nil && !confirmed && !writable) {
-		return Location{Namespace: ns.GetName(), Prefix: url[len(ns.GetOrigin()):]}, nil
+		return f.location(r, ns.GetName(), ns.GetOrigin(), url), nil
 	}
 	return f.create(ctx, r, root, url)
+}
+
+// location returns the location of url in the namespace whose origin is root.
+func (f *Finder) location(r request, namespace, root, url string) Location {
+	var nested []string
+	for _, dir := range f.decisiveURLs(r) {
+		if dir != root && strings.HasPrefix(dir, root) {
+			nested = append(nested, dir)
+		}
+	}
+	slices.Sort(nested)
+	return Location{Namespace: namespace, Prefix: url[len(root):], Nested: slices.Compact(nested)}
+}
+
+// decisiveURLs returns the URLs of the grants, namespaces and owned directories that can decide the root of one
+// of the caller's URLs.
+func (f *Finder) decisiveURLs(r request) (urls []string) {
+	for _, granted := range f.Grants.GrantedURLs(meta.RightRead | meta.RightWrite) {
+		if r.caller.IsOperator() || r.grantedURL(granted) == granted {
+			urls = append(urls, granted)
+		}
+	}
+	var candidates []*kvdv1.NamespaceInfo
+	for _, ns := range r.all {
+		if ns.GetOrigin() != "" && r.considers(ns, r.grantedURL(ns.GetOrigin())) {
+			candidates = append(candidates, ns)
+			urls = append(urls, ns.GetOrigin())
+		}
+	}
+	// An owner takes precedence only over the narrower roots inside its origin.
+	isRoot := map[string]bool{}
+	for _, url := range urls {
+		isRoot[url] = true
+	}
+	for _, ns := range candidates {
+		isNarrowerRoot := func(dir string) bool { return dir != "" && isRoot[ns.GetOrigin()+dir] }
+		for dir := range ns.GetOwnership().GetPrefixes() {
+			if slices.ContainsFunc(dirset.Ancestors(dir), isNarrowerRoot) {
+				urls = append(urls, ns.GetOrigin()+dir)
+			}
+		}
+	}
+	return urls
 }
 
 // A request says who looks for a namespace, what for, and among which.
@@ -180,12 +227,10 @@ func narrower(a, b string) string { return max(a, b) }
 // choose returns the existing namespace that suits url best, or nil. own is the root that the caller's rights
 // give to url, if any.
 func (r request) choose(url, own string) *kvdv1.NamespaceInfo {
-	isTenant := own != "" && !r.caller.IsOperator()
 	var best *kvdv1.NamespaceInfo
 	for _, ns := range r.all {
 		switch {
-		case !contains(ns, url) || !r.mayUse(ns):
-		case isTenant && ns.GetOrigin() != own && !isConfigured(ns): // it serves another grant
+		case !contains(ns, url) || !r.considers(ns, own):
 		case owns(ns, url):
 			return ns
 		case len(ns.GetOrigin()) > len(best.GetOrigin()):
@@ -193,6 +238,13 @@ func (r request) choose(url, own string) *kvdv1.NamespaceInfo {
 		}
 	}
 	return best
+}
+
+// considers reports whether ns can serve the caller. own is as for choose.
+func (r request) considers(ns *kvdv1.NamespaceInfo, own string) bool {
+	isTenant := own != "" && !r.caller.IsOperator()
+	servesOtherGrant := isTenant && ns.GetOrigin() != own && !isConfigured(ns)
+	return r.mayUse(ns) && !servesOtherGrant
 }
 
 // isConfigured reports whether ns has a name or a setting that only an operator's creation gives.
@@ -259,12 +311,12 @@ func (f *Finder) create(ctx context.Context, r request, root, url string) (Locat
 		return Location{}, ctx.Err()
 	}
 	if err == nil {
-		return Location{Namespace: root, Prefix: url[len(root):]}, nil
+		return f.location(r, root, root, url), nil
 	}
 	all, _ := f.Namespaces.ConfirmedList(ctx)
 	for _, ns := range all {
 		if ns.GetOrigin() == root {
-			return Location{Namespace: ns.GetName(), Prefix: url[len(root):]}, nil
+			return f.location(r, ns.GetName(), root, url), nil
 		}
 	}
 	return Location{}, err

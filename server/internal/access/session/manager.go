@@ -250,6 +250,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		MembersVersion: version,
 	}
 	opened.Timeline = timeline
+	opened.NestedUrls = location.Nested
 	opened.Unconfined = origin.IsUnconfined(m.cfg.Stores, ns.GetOrigin())
 	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()
