@@ -57,6 +57,7 @@ type WriteOption struct {
 
 	ifSourceVersion uint64
 	reservation     *lock.Reservation
+	orderedByCommit bool
 }
 
 // copyOptions merges opts. A later option overrides an earlier one.
@@ -68,6 +69,7 @@ func copyOptions(opts []WriteOption) object.CopyOptions {
 		o.InOrigin = o.InOrigin || p.explicit
 		o.IfSourceVersion = cmp.Or(p.ifSourceVersion, o.IfSourceVersion)
 		o.Reservation = cmp.Or(p.reservation, o.Reservation)
+		o.OrderedByCommit = o.OrderedByCommit || p.orderedByCommit
 		o.Log = cmp.Or(p.log, o.Log)
 		o.TTL = cmp.Or(p.ttl, o.TTL)
 		o.Attributes.ContentType = cmp.Or(p.contentType, o.Attributes.ContentType)

@@ -14,6 +14,7 @@ func init() {
 		return &view
 	}
 	stack.Items = func(c any, items []object.Item) any { return c.(*Client).itemsOf(items) }
+	stack.OrderedByCommit = func() any { return WriteOption{orderedByCommit: true} }
 	stack.Reserved = func(r *lock.Reservation) any {
 		option := IfAbsent()
 		option.reservation = r

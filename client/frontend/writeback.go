@@ -43,6 +43,11 @@ func ListInWriteOrder(
 	return stack.Items(c, items).([]client.Item), client.Skipped(skipped), err
 }
 
+// OrderedByCommit makes a large new value reach the origin after all changes that precede its commit, and not
+// only those that precede its [client.Writer]. A front end that defers commits needs it, because its program
+// may open a completion marker when the data is closed, but not yet committed.
+func OrderedByCommit() client.WriteOption { return stack.OrderedByCommit().(client.WriteOption) }
+
 // A Resolution decides a conflict between a dirty change and the origin.
 type Resolution int
 

@@ -6,6 +6,7 @@ import fsspec
 import pytest
 
 import kvd
+from cluster import eventually
 
 
 @pytest.fixture
@@ -147,6 +148,25 @@ def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, ori
     assert fs.cat_file(urls["data"]) == b"sample"
     cluster.kvctl("-n", runs.namespace, "resolve", "taken", "--discard")
     runs.flush()
+
+
+def test_fsspec_transaction_uploads_in_order(cluster, runs, write, origin, key):
+    write({"data/file": b"blocks the upload of data"})
+    fs = fsspec.filesystem("kvd", skip_instance_cache=True)
+    large = bytes(9 << 20)
+    # This file may overtake the data, and its upload shows that the marker has had the time to.
+    with runs.open("unrelated", "wb") as unrelated:
+        unrelated.write(large)
+        with fs.transaction:
+            fs.pipe_file(f"{runs.namespace}/data", b"weights")
+            fs.pipe_file(f"{runs.namespace}/marker", large)
+    eventually((origin / key / "unrelated").exists)
+    with pytest.raises(kvd.OriginConflictError):
+        runs.flush()
+    assert not (origin / key / "marker").exists()
+    cluster.kvctl("-n", runs.namespace, "resolve", "data", "--discard")
+    runs.flush()
+    assert (origin / key / "marker").exists()
 
 
 def test_conflict(cluster, runs, write, origin, key):

@@ -302,13 +302,16 @@ type SessionOpened struct {
 	Members        []*Member              `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
 	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members.
 	Namespace      string                 `protobuf:"bytes,18,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"`                                    // Of the keys under the request's URL, if it has one.
-	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                    // See NamespaceInfo.origin.
-	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                               // The request or NamespaceInfo has writable set, and there is an origin.
-	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
-	Unconfined     bool                   `protobuf:"varint,31,opt,name=unconfined,proto3" json:"unconfined,omitempty"`                           // The origin is a directory, and reads follow symbolic links that leave it.
-	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"` // How long a replaced value stays readable without a hold.
-	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`          // See FetchResponse.table.
+	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"` // Of the keys under the request's URL, if it has one.
+	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"` // See NamespaceInfo.origin.
+	// If the request has a URL, the directories inside the origin at which another namespace may begin to serve
+	// the caller's URLs.
+	NestedUrls   []string    `protobuf:"bytes,32,rep,name=nested_urls,json=nestedUrls,proto3" json:"nested_urls,omitempty"`
+	Writable     bool        `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                               // The request or NamespaceInfo has writable set, and there is an origin.
+	MaxNameBytes uint32      `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
+	Unconfined   bool        `protobuf:"varint,31,opt,name=unconfined,proto3" json:"unconfined,omitempty"`                           // The origin is a directory, and reads follow symbolic links that leave it.
+	ChunkGraceMs uint64      `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"` // How long a replaced value stays readable without a hold.
+	ChunkTable   *IndexTable `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`          // See FetchResponse.table.
 	// Clusters with the same hash_seed descend from one another, in the order of these two fields of
 	// their ClusterSpec.
 	Generation           uint64    `protobuf:"varint,51,opt,name=generation,proto3" json:"generation,omitempty"`
@@ -479,6 +482,13 @@ func (x *SessionOpened) GetOrigin() string {
 		return x.Origin
 	}
 	return ""
+}
+
+func (x *SessionOpened) GetNestedUrls() []string {
+	if x != nil {
+		return x.NestedUrls
+	}
+	return nil
 }
 
 func (x *SessionOpened) GetWritable() bool {
@@ -1697,6 +1707,8 @@ type NamespaceInfo struct {
 	// another node may have cached before.
 	CreatedUnixMs int64 `protobuf:"varint,40,opt,name=created_unix_ms,json=createdUnixMs,proto3" json:"created_unix_ms,omitempty"`
 	RolledBack    bool  `protobuf:"varint,80,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"` // Set before the first rollback. Until then, the namespace's Losses are empty.
+	// The cluster was restored from a backup. Every later namespace inherits this, so that a state saves it.
+	Restored bool `protobuf:"varint,81,opt,name=restored,proto3" json:"restored,omitempty"`
 	// How long a write may count as lost before the namespace rolls back by itself; zero means never.
 	RollbackAfterMs uint64          `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
 	Ownership       *WriteOwnership `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"` // Unset until the namespace first acquires a prefix.
@@ -1853,6 +1865,13 @@ func (x *NamespaceInfo) GetRolledBack() bool {
 	return false
 }
 
+func (x *NamespaceInfo) GetRestored() bool {
+	if x != nil {
+		return x.Restored
+	}
+	return false
+}
+
 func (x *NamespaceInfo) GetRollbackAfterMs() uint64 {
 	if x != nil {
 		return x.RollbackAfterMs
@@ -1889,7 +1908,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xa3\a\n" +
+	"\x05event\"\xc4\a\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1914,7 +1933,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0fmembers_version\x18\x10 \x01(\x04R\x0emembersVersion\x12\x1c\n" +
 	"\tnamespace\x18\x12 \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06prefix\x18\x13 \x01(\tR\x06prefix\x12\x16\n" +
-	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
+	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1f\n" +
+	"\vnested_urls\x18  \x03(\tR\n" +
+	"nestedUrls\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
 	"\x0emax_name_bytes\x18\x1e \x01(\rR\fmaxNameBytes\x12\x1e\n" +
 	"\n" +
@@ -2018,7 +2039,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\x98\x05\n" +
+	"intervalMs\"\xb4\x05\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2039,7 +2060,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss\x12&\n" +
 	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs\x12\x1f\n" +
 	"\vrolled_back\x18P \x01(\bR\n" +
-	"rolledBack\x12*\n" +
+	"rolledBack\x12\x1a\n" +
+	"\brestored\x18Q \x01(\bR\brestored\x12*\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x124\n" +
 	"\townership\x18Z \x01(\v2\x16.kvd.v1.WriteOwnershipR\townership*'\n" +
 	"\x04Role\x12\x0f\n" +

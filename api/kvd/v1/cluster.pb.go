@@ -1837,6 +1837,7 @@ type UpdateNamespaceRequest struct {
 	DirtyLimitBytes   *uint64                `protobuf:"varint,22,opt,name=dirty_limit_bytes,json=dirtyLimitBytes,proto3,oneof" json:"dirty_limit_bytes,omitempty"`
 	PossibleLoss      *string                `protobuf:"bytes,30,opt,name=possible_loss,json=possibleLoss,proto3,oneof" json:"possible_loss,omitempty"` // Empty to acknowledge the loss.
 	RolledBack        bool                   `protobuf:"varint,80,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`            // Ignored unless it is set.
+	Restored          bool                   `protobuf:"varint,81,opt,name=restored,proto3" json:"restored,omitempty"`                                  // Likewise.
 	RollbackAfterMs   *uint64                `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3,oneof" json:"rollback_after_ms,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -1917,6 +1918,13 @@ func (x *UpdateNamespaceRequest) GetPossibleLoss() string {
 func (x *UpdateNamespaceRequest) GetRolledBack() bool {
 	if x != nil {
 		return x.RolledBack
+	}
+	return false
+}
+
+func (x *UpdateNamespaceRequest) GetRestored() bool {
+	if x != nil {
+		return x.Restored
 	}
 	return false
 }
@@ -3296,7 +3304,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x12%\n" +
 	"\x0eorigin_checked\x18Z \x01(\bR\roriginChecked\"N\n" +
 	"\x17CreateNamespaceResponse\x123\n" +
-	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\xfb\x03\n" +
+	"\tnamespace\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\tnamespace\"\x97\x04\n" +
 	"\x16UpdateNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12)\n" +
 	"\x0edefault_ttl_ms\x18\x02 \x01(\x04H\x00R\fdefaultTtlMs\x88\x01\x01\x121\n" +
@@ -3305,7 +3313,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04H\x03R\x0fdirtyLimitBytes\x88\x01\x01\x12(\n" +
 	"\rpossible_loss\x18\x1e \x01(\tH\x04R\fpossibleLoss\x88\x01\x01\x12\x1f\n" +
 	"\vrolled_back\x18P \x01(\bR\n" +
-	"rolledBack\x12/\n" +
+	"rolledBack\x12\x1a\n" +
+	"\brestored\x18Q \x01(\bR\brestored\x12/\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04H\x05R\x0frollbackAfterMs\x88\x01\x01B\x11\n" +
 	"\x0f_default_ttl_msB\x15\n" +
 	"\x13_memory_quota_bytesB\x16\n" +

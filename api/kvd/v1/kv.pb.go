@@ -926,10 +926,12 @@ type PutRequest struct {
 	Source   *CopySource `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
 	Timeline *Timeline   `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a layout.WriteBackKey. Unset means this cluster, before any rollback.
 	// For a layout.WriteBackKey: the directory that the writer has declared, which must contain the key. It
-	// is relative to the namespace and ends in a slash. Empty means the whole namespace.
-	Directory     []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// is relative to the namespace and ends in a slash. Empty means the whole namespace. It can also be the
+	// key's layout.ExactPrefix.
+	Directory       []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`
+	OrderedByCommit bool   `protobuf:"varint,71,opt,name=ordered_by_commit,json=orderedByCommit,proto3" json:"ordered_by_commit,omitempty"` // The upload waits even for the changes since it began. See Change.opened.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PutRequest) Reset() {
@@ -1086,6 +1088,13 @@ func (x *PutRequest) GetDirectory() []byte {
 		return x.Directory
 	}
 	return nil
+}
+
+func (x *PutRequest) GetOrderedByCommit() bool {
+	if x != nil {
+		return x.OrderedByCommit
+	}
+	return false
 }
 
 // Increment adds to a value that is a signed 64-bit integer in decimal. An absent key counts as zero.
@@ -2201,7 +2210,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12#\n" +
 	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\x12\x18\n" +
-	"\agateway\x18P \x01(\bR\agateway\"\xfb\x04\n" +
+	"\agateway\x18P \x01(\bR\agateway\"\xa7\x05\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -2225,7 +2234,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"reservedBy\x12*\n" +
 	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1c\n" +
-	"\tdirectory\x18F \x01(\fR\tdirectory\"!\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\x12*\n" +
+	"\x11ordered_by_commit\x18G \x01(\bR\x0forderedByCommit\"!\n" +
 	"\tIncrement\x12\x14\n" +
 	"\x05delta\x18\x01 \x01(\x12R\x05delta\"a\n" +
 	"\n" +

@@ -227,8 +227,7 @@ type BacklogRequest struct {
 	Flush    bool      `protobuf:"varint,5,opt,name=flush,proto3" json:"flush,omitempty"`
 	Timeline *Timeline `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // For a flush, which fails if its client is fenced.
 	// The caller was opened for writing, so Backlog.loss omits the keys that were discarded before that.
-	Writer    bool   `protobuf:"varint,80,opt,name=writer,proto3" json:"writer,omitempty"`
-	Directory []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"` // See PutRequest.directory.
+	Writer bool `protobuf:"varint,80,opt,name=writer,proto3" json:"writer,omitempty"`
 	// One of Backlog.overlaps, to ask about that namespace's changes of the same objects instead.
 	Overlap       uint32 `protobuf:"varint,90,opt,name=overlap,proto3" json:"overlap,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -312,13 +311,6 @@ func (x *BacklogRequest) GetWriter() bool {
 		return x.Writer
 	}
 	return false
-}
-
-func (x *BacklogRequest) GetDirectory() []byte {
-	if x != nil {
-		return x.Directory
-	}
-	return nil
 }
 
 func (x *BacklogRequest) GetOverlap() uint32 {
@@ -3100,7 +3092,7 @@ var File_kvd_v1_writeback_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x8d\x02\n" +
+	"\x16kvd/v1/writeback.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xef\x01\n" +
 	"\x0eBacklogRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
@@ -3108,8 +3100,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x04wait\x18\x04 \x01(\bR\x04wait\x12\x14\n" +
 	"\x05flush\x18\x05 \x01(\bR\x05flush\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
-	"\x06writer\x18P \x01(\bR\x06writer\x12\x1c\n" +
-	"\tdirectory\x18F \x01(\fR\tdirectory\x12\x18\n" +
+	"\x06writer\x18P \x01(\bR\x06writer\x12\x18\n" +
 	"\aoverlap\x18Z \x01(\rR\aoverlap\"\x9d\x06\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +

@@ -29,6 +29,8 @@ type WriteOptions struct {
 	Attributes layout.Attributes
 	// Reservation, if set, is that of the key. It requires IfAbsent.
 	Reservation *lock.Reservation
+	// OrderedByCommit is documented in package frontend.
+	OrderedByCommit bool
 
 	expires time.Time // inherited from an existing value; replaces TTL
 }
@@ -220,17 +222,18 @@ func (ns *Namespace) Reserve(ctx context.Context, key []byte) (*lock.Reservation
 
 func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRequest {
 	return &kvdv1.PutRequest{
-		NamespaceId:    ns.Info().ID,
-		Key:            ns.Info().StoredKey(key),
-		Value:          value,
-		Precondition:   o.precondition(),
-		TtlMs:          uint64((o.TTL + time.Millisecond - 1) / time.Millisecond),
-		Attributes:     o.Attributes.Encode(),
-		ModifiedUnixMs: unixMillis(o.ModTime),
-		ExpiresUnixMs:  unixMillis(o.expires),
-		Log:            o.Log != nil && *o.Log,
-		Directory:      ns.Info().DirectoryOf(key),
-		Timeline:       ns.Info().Timeline,
+		NamespaceId:     ns.Info().ID,
+		Key:             ns.Info().StoredKey(key),
+		Value:           value,
+		Precondition:    o.precondition(),
+		TtlMs:           uint64((o.TTL + time.Millisecond - 1) / time.Millisecond),
+		Attributes:      o.Attributes.Encode(),
+		ModifiedUnixMs:  unixMillis(o.ModTime),
+		ExpiresUnixMs:   unixMillis(o.expires),
+		Log:             o.Log != nil && *o.Log,
+		OrderedByCommit: o.OrderedByCommit,
+		Directory:       ns.Info().DirectoryOf(key),
+		Timeline:        ns.Info().Timeline,
 	}
 }
 

@@ -22,6 +22,8 @@ var (
 	View func(client any, objects *object.Namespace) any
 	// Items converts listed items to a []client.Item.
 	Items func(client any, items []object.Item) any
+	// OrderedByCommit returns the client.WriteOption of that name in package frontend.
+	OrderedByCommit func() any
 	// Reserved returns the client.WriteOption for the put of a reserved key.
 	Reserved func(*lock.Reservation) any
 )

@@ -52,6 +52,7 @@ func (c *pieceCluster) uploader() *Uploader {
 		MaxInline:   testChunkSize,
 		CallTimeout: 10 * time.Second,
 		Window:      write.NewWindow(machine.Size{}),
+		DirectoryOf: func([]byte) []byte { return nil },
 		ShardOf:     func([]byte) uint32 { return 1 },
 		CallLeader: func(ctx context.Context, _ uint32, rpc RPC) error {
 			return rpc(ctx, &conn.Remote{Uploads: c, Pieces: c})

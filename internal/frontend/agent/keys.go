@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/shellword"
 )
 
@@ -108,8 +109,9 @@ func (r *response) appendReads(results []client.Result) {
 
 func (q *request) writeOptions() ([]client.WriteOption, error) {
 	var args struct {
-		TTL       time.Duration
-		IfVersion *uint64 `json:"if_version"`
+		TTL             time.Duration
+		IfVersion       *uint64 `json:"if_version"`
+		OrderedByCommit bool    `json:"ordered_by_commit"`
 		attributes
 	}
 	err := q.decodeArgs(&args)
@@ -118,6 +120,9 @@ func (q *request) writeOptions() ([]client.WriteOption, error) {
 	}
 	if args.IfVersion != nil {
 		opts = append(opts, client.IfVersion(*args.IfVersion))
+	}
+	if args.OrderedByCommit {
+		opts = append(opts, frontend.OrderedByCommit())
 	}
 	return opts, err
 }

@@ -87,6 +87,8 @@ class WriteFile(Writer):
         options: dict[str, Any],
         append: bool,
     ) -> None:
+        # A transaction has yet to commit the files that were closed before this one is opened.
+        options = {**options, "ordered_by_commit": not autocommit}
         super().__init__(client._pool, encode_key(key), options, append)
         self.fs = fs
         self.path = fs._strip_protocol(f"{client.namespace}/{key}")

@@ -38,7 +38,8 @@ import (
 // that rule 512 ranks would queue behind each other for minutes. A file above the inline size
 // therefore waits only for the changes from before its writer opened it (Change.Opened), if the
 // origin has no object under its key (task.awaitTurn). Such a file destroys nothing, and can declare
-// others complete only if it was opened after them.
+// others complete only if it was opened after them. That does not hold for a writer that commits
+// files long after its program has closed them, which therefore sets PutRequest.OrderedByCommit.
 //
 // # Logs
 //

@@ -143,7 +143,9 @@ func (s *Service) checkPut(
 		op.Directory = req.GetDirectory()
 		op.SourceKey = req.GetSourceKey()
 		op.Log = req.GetLog()
-		op.Opened = s.opened(op)
+		if !req.GetOrderedByCommit() {
+			op.Opened = s.opened(op)
+		}
 		return ns, op, s.checkWriteBackPut(ns, op)
 	}
 	return ns, op, nil
