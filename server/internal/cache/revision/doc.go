@@ -1,19 +1,17 @@
 // Package revision runs the jobs of cache namespaces, and serves the requests that read or change a
 // catalog. Package catalog defines catalogs, revisions, listings and indexes.
 //
-// A job works on one prefix of a namespace's origin. There are six kinds:
+// A job works on one prefix of a namespace's origin. There are five kinds:
 //
-//   - A first listing lists a prefix that no listing covers, and publishes a revision (list.go).
-//   - A refresh lists a prefix again, and replaces the earlier listings of it.
-//   - A warm-up has the owners of the prefix's chunks load them from the origin (warm.go).
-//   - A measurement counts how much of the prefix is cached.
-//   - An eviction drops the prefix's chunks, and removes its listings.
-//     Otherwise a prefix that was listed by mistake would stay listed forever.
-//   - A job of the kind find adds the revision with a given ID, but does not make it current (find.go).
+//   - A listing lists the prefix, and adds the result as a revision (list.go).
+//   - A warm-up has the owners of a revision's chunks load them from the origin (warm.go).
+//   - A measurement counts how much of a revision is cached.
+//   - An eviction drops the prefix's chunks.
+//   - A job of the kind find adds the revision with a given ID (find.go).
 //
 // A job can take hours, and a thousand ranks may request the same one at once. It must therefore
-// run only once for all of them, and outlive both its client and its node. The catalog is the only
-// place where jobs are coordinated.
+// run only once for all of them, and outlive both its client and its node. Jobs are coordinated in
+// the catalog. Only the requests for a listing are combined before they get there (share.go).
 //
 // # The life of a job
 //
@@ -24,19 +22,17 @@
 //  3. Every second, the node writes a heartbeat and the run's progress to the catalog
 //     (Service.sendHeartbeats). It stops the run if the job was canceled or has another attempt ID.
 //  4. A listing job enumerates large subdirectories in parallel (walk.go), and sorts the entries in
-//     a scratch file. publication.apply then compares them with the current revision, refuses to
-//     remove more than half of the objects unless forced, and stores the index.
+//     a scratch file. Service.publish then stores the index, unless nothing has changed.
 //  5. Service.finish applies the job's effect and records its outcome, in a single update.
 //  6. The nodes on which clients wait poll the catalog, and report the progress and the outcome
 //     (Service.await).
 //
 // The leader of the catalog's shard supervises the jobs (supervisor.go). If it sees no new
 // heartbeat of a job for ten seconds, it assigns the job to itself under a new attempt ID, and
-// starts again from the beginning. It also starts periodic refreshes and the first listing of a
-// commit, and collects old revisions.
+// starts again from the beginning. It also collects old revisions.
 //
-// Suppose that node A is paused for a minute in the middle of a refresh. The leader takes the job
-// over and finishes it. A then wakes up and tries to publish its own listing, but step 5 finds that
+// Suppose that node A is paused for a minute in the middle of a listing. The leader takes the job
+// over and finishes it. A then wakes up and tries to publish its own result, but step 5 finds that
 // the job no longer runs under A's attempt ID, and changes nothing. If A has stored an index, a
 // sweep deletes it. Mistaking a slow node for a dead one thus only wastes work.
 //
@@ -52,14 +48,12 @@
 //
 // # Invariants
 //
-//  1. Apart from a restore of saved state, only a job changes the current revision, and it does so
-//     in the update that ends the job. Reads never change it. A job thus takes effect exactly once,
-//     and a failing origin cannot shrink a dataset while it is being read.
-//  2. That update first checks that the job is still running under the node's attempt ID, so a node
-//     that has been replaced publishes nothing.
-//  3. A listing never restarts because of another, nor waits for an overlapping one, so frequent
-//     refreshes cannot starve each other. catalog.Catalog.Overlay decides by their order which one
-//     wins.
-//  4. An origin with snapshots, such as a repository with commits, is listed only as a whole.
-//     Otherwise a revision could mix the files of two snapshots.
+//  1. A client gets a listing that began after it asked, so what others have listed never decides
+//     what it sees. The exception is an origin that cannot change, such as a commit, which is listed
+//     once and as a whole.
+//  2. A job takes effect in the update that ends it. That update first checks that the job is still
+//     running under the node's attempt ID, so a node that has been replaced publishes nothing.
+//  3. A listing is shared only by requests for the same prefix, and never restarts because of another.
+//  4. All pages of a listing come from one snapshot if the origin has any, as a repository has
+//     commits. Otherwise a revision could mix the files of two.
 package revision
