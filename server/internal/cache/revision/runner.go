@@ -23,9 +23,9 @@ import (
 const (
 	heartbeatInterval = time.Second
 	// maxRunningJobs limits the jobs that clients can have running in one namespace, and
-	// maxPrefixJobs those of one prefix, so that one dataset cannot block the others. Jobs that need
-	// write permission are counted separately, so that readers cannot block them.
-	maxRunningJobs = 512
+	// maxPrefixJobs those of one prefix, so that one dataset cannot block the others. Each kind is
+	// counted separately, so that warm-ups cannot block listings or evictions.
+	maxRunningJobs = 256
 	maxPrefixJobs  = 64
 	// maxFinishedJobs is the number of finished jobs whose outcome a catalog keeps.
 	maxFinishedJobs = 64
@@ -111,11 +111,11 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 }
 
 func hasRoomFor(c catalog.Catalog, want *kvdv1.Job) bool {
-	sameRight := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return rightFor(j) != rightFor(want) })
-	if len(sameRight) >= maxRunningJobs {
+	sameKind := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return j.Kind != want.Kind })
+	if len(sameKind) >= maxRunningJobs {
 		return false
 	}
-	samePrefix := slices.DeleteFunc(sameRight, func(j *kvdv1.Job) bool { return !bytes.Equal(j.Prefix, want.Prefix) })
+	samePrefix := slices.DeleteFunc(sameKind, func(j *kvdv1.Job) bool { return !bytes.Equal(j.Prefix, want.Prefix) })
 	return len(samePrefix) < maxPrefixJobs
 }
 
