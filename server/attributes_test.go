@@ -109,17 +109,14 @@ func TestOriginAttributes(t *testing.T) {
 			require.NoError(t, os.Chtimes(filepath.Join(c.dir, string(key)), modTime, modTime))
 		}
 		browsed := c.list("listed", client.Limit(1))[0]
-		require.Len(t, c.list("listed"), 1)
-		require.Equal(t, browsed.ETag, requireListed(t, c.sdk, listed).ETag)
+		require.Equal(t, browsed.ETag, requireListed(t, c.snapshot(""), listed).ETag)
 		require.Equal(t, modTime, browsed.ModTime)
 		for _, key := range [][]byte{resolved, listed} {
 			require.Equal(t, modTime, requireListed(t, c.sdk, key).ModTime)
 		}
 
 		c.write("listed", 11)
-		_, err := c.sdk.Refresh(c.ctx, listed, client.RefreshOptions{})
-		require.NoError(t, err)
-		changed := requireListed(t, c.sdk, listed)
+		changed := requireListed(t, c.snapshot(""), listed)
 		require.NotEqual(t, browsed.ETag, changed.ETag)
 		require.NotEqual(t, modTime, changed.ModTime)
 	})

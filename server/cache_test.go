@@ -266,10 +266,10 @@ func TestCacheConcurrentMisses(t *testing.T) {
 		require.EqualValues(t, len(keys), c.driver.requests.Load(), "one request per object")
 		c.onOrigin(func(string) error { time.Sleep(time.Millisecond); return nil })
 		for range 8 {
-			wg.Go(func() { assert.Len(t, c.list("train/"), len(keys)) })
+			wg.Go(func() { assert.EqualValues(t, len(keys), c.listing("train/").Len()) })
 		}
 		wg.Wait()
-		require.EqualValues(t, len(keys)+1, c.driver.requests.Load(), "one listing")
+		require.LessOrEqual(t, int(c.driver.requests.Load()), len(keys)+2, "the listings are shared")
 	})
 }
 
@@ -285,7 +285,7 @@ func TestCacheConfinesRequestsToOrigin(t *testing.T) {
 		}
 		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound)
 		require.Equal(t, "a/b", c.names("", client.Limit(10)))
-		require.Contains(t, c.refresh("").SkippedExample, `"link": invalid key: a symbolic link`)
+		require.Contains(t, c.warm(client.WarmOptions{}).SkippedExample, `"link": invalid key: a symbolic link`)
 		require.Equal(t, "a/b", c.names("a/"))
 	})
 }
@@ -293,7 +293,7 @@ func TestCacheConfinesRequestsToOrigin(t *testing.T) {
 func TestCacheCannotBePoisoned(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys := [][]byte{c.write("a", 10), c.write("b", 20)}
-		items := c.list("")
+		items := c.pinned("")
 		for _, forge := range []func(*layout.Manifest){
 			func(m *layout.Manifest) { m.OriginVersion += "x" },
 			func(m *layout.Manifest) { m.Size-- },
@@ -362,11 +362,9 @@ func TestCachePinnedReads(t *testing.T) {
 		c.epoch(c.sdk, c.write("cached", 1))
 		c.write("replaced", 2)
 		c.write("unchanged", 3)
-		items := c.list("")
+		items := c.pinned("")
 		keys := [][]byte{c.write("cached", 4), c.write("replaced", 5)}
-		_, err := c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		c.epoch(c.sdk, keys...)
+		c.epoch(c.snapshot(""), keys...)
 
 		worker := c.dial("data")
 		results := worker.GetMany(c.ctx, items, nil)
@@ -377,39 +375,32 @@ func TestCachePinnedReads(t *testing.T) {
 	})
 }
 
-func TestCacheListRefreshEvict(t *testing.T) {
+func TestCacheEvict(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
-		c.write("v/x", 3)
-		require.Empty(t, c.list("t/"))
-		keys := [][]byte{c.write("t/changed", 1), c.write("t/same", 2), c.write("v/x", 3)}
-		c.write("t/removed", 4)
-		require.Equal(t, "t/ v/", c.names("", client.Delimiter([]byte("/"))))
-		require.Equal(t, "t/changed t/removed t/same", c.names("t/"))
-		c.epoch(c.sdk, keys...)
+		kept := c.write("v/kept", 1)
+		var old []client.Item
+		for size := range 2 {
+			c.write("t/replaced", size+1)
+			old = append(old, c.pinned("")[0])
+			require.NoError(t, c.sdk.GetMany(c.ctx, old, nil)[size].Err)
+		}
+		live := [][]byte{c.write("t/replaced", 3), c.write("t/never-listed", 4)}
+		c.epoch(c.sdk, append(live, kept)...)
+		revisions := c.revisionIDs()
 
-		c.write("t/changed", 5)
-		c.write("t/added", 6)
-		require.NoError(t, os.Remove(filepath.Join(c.dir, "t/removed")))
-		require.Equal(t, "t/changed t/removed t/same v/x", c.names(""), "a recorded listing is stable")
-		require.ErrorIs(t, c.getErr("t/added"), client.ErrNotFound)
-		c.refresh("t/")
-		require.Equal(t, client.ChunkStats{Memory: 2, Origin: 1}, c.epoch(c.sdk, keys...))
+		evicted, err := c.sdk.Evict(c.ctx, []byte("t/"))
+		require.NoError(t, err)
+		require.EqualValues(t, len(live), evicted.Objects)
+		require.Equal(t, revisions, c.revisionIDs())
+		for _, r := range c.sdk.GetMany(c.ctx, old, nil) {
+			require.ErrorIs(t, r.Err, client.ErrChanged)
+		}
+		require.Equal(t, client.ChunkStats{Origin: 2}, c.epoch(c.sdk, live...))
+		require.Equal(t, client.ChunkStats{Memory: 1}, c.epoch(c.sdk, kept))
 
-		pinned := c.list("v/")
 		c.failOrigin(origin.ErrDenied)
-		evicted, err := c.sdk.Evict(c.ctx, []byte("v/"))
-		require.NoError(t, err)
-		require.EqualValues(t, 1, evicted.Objects)
-		require.ErrorIs(t, c.sdk.GetMany(c.ctx, pinned, nil)[0].Err, client.ErrOriginDenied)
-		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.ErrorIs(t, err, client.ErrOriginDenied)
-		require.Equal(t, "t/added t/changed t/same", c.names("t/"))
-		c.failOrigin(nil)
-		require.Equal(t, "t/added t/changed t/same v/x", c.names(""))
-
 		_, err = c.sdk.Evict(c.ctx, nil)
-		require.NoError(t, err)
-		c.epoch(c.sdk, c.write("t/unlisted", 7))
+		require.ErrorIs(t, err, client.ErrOriginDenied, "what was read live may still be cached")
 	})
 }
 
@@ -418,7 +409,7 @@ func TestCacheOriginErrors(t *testing.T) {
 		key := c.write("key", 10)
 		for _, listed := range []bool{false, true} {
 			if listed {
-				c.refresh("")
+				c.sdk = c.snapshot("")
 			}
 			for cause, want := range map[error]error{
 				origin.ErrDenied: client.ErrOriginDenied, origin.ErrUnavailable: client.ErrOriginUnavailable,
@@ -455,6 +446,7 @@ func TestCacheWarm(t *testing.T) {
 		require.Equal(t, []int64{100, total, total, 0},
 			[]int64{again.Objects, again.Bytes, again.CachedBytes, again.FetchedBytes})
 
+		c.sdk = c.at(again.Revision)
 		c.failOrigin(origin.ErrUnavailable)
 		c.stopNode(0)
 		require.NoError(t, c.start(0))
@@ -488,7 +480,7 @@ func TestCacheFullTiers(t *testing.T) {
 func TestCacheMembershipChanges(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(100)
-		c.warm(client.WarmOptions{})
+		c.sdk = c.at(c.warm(client.WarmOptions{}).Revision)
 		share := c.dataOnDisk
 		require.Equal(t, 100, share(0)+share(1)+share(2), "one copy")
 

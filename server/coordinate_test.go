@@ -119,27 +119,15 @@ func TestWaitersOfAnOriginSendFewRPCs(t *testing.T) {
 			return rpcs.take()
 		}
 		sdk := c.create("data2")
-		refresh := func(prefix string) {
-			_, err := sdk.Refresh(c.ctx, []byte(prefix), client.RefreshOptions{})
-			require.NoError(t, err)
-		}
-		c.write("listed/old", 1)
-		refresh("listed/")
-		listed := startWait(t, sdk, "listed/new", 0)
+		c.write("old", 1)
+		created := startWait(t, sdk, "new", 0)
 		whileOthersWrite() // opens sessions and streams
-		require.Empty(t, whileOthersWrite())
-
-		unlisted := startWait(t, sdk, "unlisted", 0)
-		time.Sleep(time.Second)
 		requests := whileOthersWrite()
 		require.NotEmpty(t, requests)
 		require.LessOrEqual(t, len(requests), seconds+1, requests)
 
-		c.write("unlisted", 1)
-		require.NotZero(t, <-unlisted)
-		c.write("listed/new", 1)
-		refresh("listed/")
-		require.NotZero(t, <-listed)
+		c.write("new", 1)
+		require.NotZero(t, <-created)
 	}, func(cfg *Config) { cfg.ObserveRPCs(&rpcs) })
 }
 
@@ -184,7 +172,6 @@ func TestWait(t *testing.T) {
 		inOrigin := startWait(t, c.sdk, "new", 0)
 		time.Sleep(time.Second)
 		c.write("new", 1)
-		c.refresh("")
 		require.NotZero(t, <-inOrigin)
 
 		created := startWait(t, sdk, "k", 0)

@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 	"github.com/kvd-io/kvd/internal/tuning"
@@ -59,11 +58,6 @@ func TestConflictHoldsUpOnlyOverlappingDirectories(t *testing.T) {
 		require.Equal(t, []string{"b/after", "b/before"}, w.names("b/"), "neither is dirty")
 		require.False(t, w.info("b/after").Dirty)
 		require.True(t, w.info("a/eval/filler").Dirty)
-		_, err = other.Refresh(w.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		unlisted, err := frontend.HasUnlistedWrites(w.ctx, other)
-		require.NoError(t, err)
-		require.False(t, unlisted)
 
 		report, err := w.admin.Report(w.ctx)
 		require.NoError(t, err)

@@ -94,8 +94,6 @@ func TestTagExposesOnlyItsOwnVersions(t *testing.T) {
 		require.NoError(t, err)
 		sdk := c.dial("v")
 		tag := func(name string) string {
-			_, err := sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
-			require.NoError(t, err)
 			revision, err := sdk.Tag(c.ctx, name, "")
 			require.NoError(t, err)
 			return revision
@@ -156,8 +154,6 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://versioned", Writable: true})
 		require.NoError(t, err)
 		sdk := c.dial("v")
-		_, err = sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
 		view, err := sdk.At(c.ctx, "")
 		require.NoError(t, err)
 		for _, key := range []string{"replaced", "deleted", "expired", "shared"} {
@@ -178,9 +174,9 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		}
 
 		require.ErrorIs(t, get(view, "deleted"), client.ErrChanged, "the revision has no tag")
-		_, err = sdk.Tag(c.ctx, "v1", "")
+		_, err = sdk.Tag(c.ctx, "v1", view.Revision())
 		require.NoError(t, err)
-		require.ErrorIs(t, get(sdk, "deleted"), client.ErrChanged, "the client has not opened a revision")
+		require.ErrorIs(t, get(sdk, "deleted"), client.ErrNotFound, "the client has not opened a revision")
 		require.Zero(t, d.searches.Load())
 
 		r, err := view.Open(c.ctx, []byte("replaced"))
@@ -201,8 +197,12 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		require.Equal(t, "text/old", info.ContentType)
 		require.NoError(t, get(view, "deleted"))
 
+		listing, err := view.Listing(c.ctx, []byte("shared"))
+		require.NoError(t, err)
+		shared, err := listing.Items(c.ctx, []int64{0})
+		require.NoError(t, err)
 		var follower sync.WaitGroup
-		follower.Go(func() { _ = get(sdk, "shared") })
+		follower.Go(func() { sdk.GetMany(c.ctx, shared, nil) })
 		time.Sleep(10 * time.Millisecond)
 		require.NoError(t, get(view, "shared"), "another reader's failure is not this one's")
 		follower.Wait()
@@ -228,11 +228,6 @@ func TestTagKeepsItsBytes(t *testing.T) {
 	})
 }
 
-// repository is a store whose objects change together.
-type repository struct{ *versionedDir }
-
-func (repository) HasSnapshots() bool { return true }
-
 // dialDriver returns a client of a new namespace whose origin is d.
 func dialDriver(t *testing.T, d origin.Driver, nodes int) *client.Client {
 	store := origin.Store{URL: "s3://custom/", Open: func(string) (origin.Driver, error) { return d, nil }}
@@ -240,37 +235,6 @@ func dialDriver(t *testing.T, d origin.Driver, nodes int) *client.Client {
 	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://custom", Writable: true})
 	require.NoError(t, err)
 	return c.dial("v")
-}
-
-func TestRevisionIsOfOneSnapshot(t *testing.T) {
-	virtual(t, func(t *testing.T) {
-		ctx := t.Context()
-		d := newVersionedDir(t)
-		commit := func(size int) {
-			d.write(t, "a", size)
-			d.write(t, "b", size)
-		}
-		commit(1)
-		sdk := dialDriver(t, repository{d}, 1)
-		requireCommit := func(size int64) {
-			t.Helper()
-			listing, err := sdk.Listing(ctx, nil)
-			require.NoError(t, err)
-			require.Equal(t, 2*size, listing.Size())
-		}
-
-		_, err := sdk.Listing(ctx, []byte("a"))
-		require.NoError(t, err)
-		commit(10)
-		requireCommit(1)
-		_, err = sdk.Refresh(ctx, []byte("b"), client.RefreshOptions{})
-		require.NoError(t, err)
-		requireCommit(10)
-		_, err = sdk.Evict(ctx, []byte("a"))
-		require.NoError(t, err)
-		commit(100)
-		requireCommit(10)
-	})
 }
 
 func TestWarmTaggedRevision(t *testing.T) {
@@ -282,11 +246,6 @@ func TestWarmTaggedRevision(t *testing.T) {
 			d.write(t, key, 10)
 		}
 		sdk := dialDriver(t, d, 3)
-		refresh := func() {
-			_, err := sdk.Refresh(ctx, []byte("k"), client.RefreshOptions{})
-			require.NoError(t, err)
-		}
-		refresh()
 		view, err := sdk.At(ctx, "", client.ForPrefix([]byte("k")))
 		require.NoError(t, err)
 		for _, key := range keys {
@@ -304,37 +263,15 @@ func TestWarmTaggedRevision(t *testing.T) {
 			require.EqualValues(t, 10, job.CachedBytes)
 		}
 
-		_, err = sdk.Warm(ctx, []byte("k"), client.WarmOptions{})
+		_, err = view.Warm(ctx, []byte("k"), client.WarmOptions{})
 		require.ErrorIs(t, err, client.ErrChanged, "the revision has no tag")
-		require.ErrorContains(t, err, "kvctl refresh")
+		require.ErrorContains(t, err, "without a revision")
 		_, err = sdk.Tag(ctx, "v1", view.Revision())
 		require.NoError(t, err)
-		requireWarms(sdk, "k-current")
-		refresh()
+		requireWarms(view, "k-current")
+		mustAt(t, sdk, "", client.ForPrefix([]byte("k")))
 		requireWarms(view, "k-earlier")
 		_, err = view.Warm(ctx, []byte("other"), client.WarmOptions{})
 		require.ErrorIs(t, err, client.ErrNotListed)
-	})
-}
-
-func TestUnlistedWrites(t *testing.T) {
-	virtual(t, func(t *testing.T) {
-		ctx := t.Context()
-		sdk := dialDriver(t, newVersionedDir(t), 1)
-		unlisted := func() bool {
-			has, err := frontend.HasUnlistedWrites(ctx, sdk)
-			require.NoError(t, err)
-			return has
-		}
-		for size := range 2 {
-			_, err := sdk.Refresh(ctx, nil, client.RefreshOptions{})
-			require.NoError(t, err)
-			require.False(t, unlisted())
-			_, err = sdk.Put(ctx, []byte("key"), randomValue(size+1))
-			require.NoError(t, err)
-			require.True(t, unlisted())
-			require.NoError(t, sdk.Flush(ctx, nil, nil))
-			require.True(t, unlisted())
-		}
 	})
 }

@@ -53,16 +53,12 @@ func TestTouchChangesOnlyTheTime(t *testing.T) {
 				want.Version = touched.Version
 			}
 			w.flush()
-			_, err = w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
-			require.NoError(t, err)
 			require.Equal(t, want, w.info(key))
 			w.requireValue(key, value)
 		}
 		require.Equal(t, []string{"inline", "large", "theirs"}, w.names(""))
 
 		w.write("theirs", 20)
-		_, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
 		w.requireValue("theirs", randomValue(20))
 	})
 }
@@ -131,11 +127,10 @@ func TestSourceChangesBeforeTheCopy(t *testing.T) {
 		w.requireOrigin(map[string][]byte{"a": randomValue(20)})
 
 		// A change that has already happened fails the rename itself.
-		_, err = w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
+		w.info("a")
 		require.NoError(t, os.Remove(filepath.Join(w.dir, "a")))
 		_, err = w.runs.Rename(w.ctx, []byte("a"), []byte("d"))
-		require.ErrorIs(t, err, client.ErrChanged)
+		require.ErrorIs(t, err, client.ErrNotFound)
 	})
 }
 

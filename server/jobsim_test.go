@@ -44,7 +44,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server"
@@ -162,7 +161,7 @@ func (s *simulation) createNamespaces() {
 		if s.listed {
 			c, err := s.dialKvctl(s.t.Context(), name)
 			require.NoError(s.t, err)
-			_, err = c.Refresh(s.t.Context(), nil, client.RefreshOptions{})
+			_, err = c.Listing(s.t.Context(), nil)
 			require.NoError(s.t, errors.Join(err, c.Close()))
 		}
 	}

@@ -57,8 +57,8 @@ func (l inventedListing) entry(position int64) index.Entry {
 	}
 }
 
-// publish makes a listing the current revision, without the cost of a job.
-func (c *cacheFixture) publish(l inventedListing) {
+// publish adds a listing as a revision without the cost of a job, and returns its ID.
+func (c *cacheFixture) publish(l inventedListing) string {
 	f, err := os.Create(filepath.Join(c.t.TempDir(), "index"))
 	require.NoError(c.t, err)
 	defer f.Close()
@@ -73,14 +73,17 @@ func (c *cacheFixture) publish(l inventedListing) {
 	require.NoError(c.t, w.Close())
 	require.NoError(c.t, buffered.Flush())
 
-	part := &kvdv1.IndexPart{Prefix: []byte("train/"), Index: l.id, IndexBytes: w.Size()}
+	built := io.NewSectionReader(f, 0, w.Size())
+	r, err := index.NewView(index.NewReader(index.Section(built), nil)).Revision(c.ctx, ns.GetOrigin(), "train/")
+	require.NoError(c.t, err)
 	store := c.nodes[0].cache.Catalogs
-	require.NoError(c.t, store.PutIndex(c.ctx, c.namespaceID(), part.Index, io.NewSectionReader(f, 0, w.Size())))
+	require.NoError(c.t, store.PutIndex(c.ctx, c.namespaceID(), l.id, built))
 	_, err = store.Update(c.ctx, c.namespaceID(), func(current catalog.Catalog) error {
-		update := current.Overlay(&kvdv1.Listing{Prefix: part.Prefix, Order: current.Next()}, part, true)
-		return current.Publish(c.ctx, store.NewReader(ns), update, time.Now())
+		current.Add(catalog.NewRevision(r, l.id, w.Size()), time.Now())
+		return nil
 	})
 	require.NoError(c.t, err)
+	return r.ID
 }
 
 // indexChunks returns the chunks of the indexes of the namespace "data", as a node knows them.
@@ -88,7 +91,7 @@ func (c *cacheFixture) indexChunks(node int) (keys []diskcache.Key) {
 	scope := c.cacheScope("data")
 	current, err := c.nodes[node].cache.Catalogs.Read(c.ctx, scope.Namespace)
 	require.NoError(c.t, err)
-	for _, p := range current.Parts {
+	for _, p := range current.Revisions {
 		key := layout.IndexKey(scope.Namespace, p.Index)
 		m := scope.Manifest(key, layout.IndexVersion, p.IndexBytes)
 		for i := range m.Chunks() {
@@ -259,7 +262,7 @@ func testListingBytesPerSample(t *testing.T, l inventedListing, cacheBytes, samp
 		}
 		c := newCacheFixture(t, servers, onHost("server"))
 		c.addCacheNodes(cacheNodes, onHost("cache"))
-		c.publish(l)
+		id := c.publish(l)
 		time.Sleep(5 * time.Second) // for all nodes to agree on the owners
 
 		var received receivedBytes
@@ -279,7 +282,7 @@ func testListingBytesPerSample(t *testing.T, l inventedListing, cacheBytes, samp
 		laterEpoch := func(transport string, cacheBytes int) (perSample int) {
 			c.cfg.Transport = transport
 			tuning.Of(&c.cfg).IndexCacheBytes = cacheBytes
-			job := c.at("", client.ForPrefix([]byte("train/")))
+			job := c.at(id)
 			c.touchLeaves(job, l)
 			time.Sleep(reportDelay)
 			received.reset()
@@ -335,9 +338,9 @@ func TestCachedListingOutlivesOwnersAndServers(t *testing.T) {
 		for score(owner) < score(next) || score(next) < score(0) {
 			l.id++
 		}
-		c.publish(l)
+		id := c.publish(l)
 		tuning.Of(&c.cfg).IndexCacheBytes = 1 << 20
-		job := c.at("", client.ForPrefix([]byte("train/")))
+		job := c.at(id)
 		c.touchLeaves(job, l)
 		c.stopNode(owner)
 		c.touchLeaves(job, l)
@@ -352,7 +355,7 @@ func TestCachedListingOutlivesOwnersAndServers(t *testing.T) {
 func TestListingDisplacesDataFromAFullCache(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		l := inventedListing{id: 1, objects: 5000, padding: 400}
-		c.publish(l)
+		id := c.publish(l)
 		var keys [][]byte
 		for i := range 16 {
 			keys = append(keys, c.write(fmt.Sprint("unlisted/", i), slotSample))
@@ -363,7 +366,7 @@ func TestListingDisplacesDataFromAFullCache(t *testing.T) {
 		}
 		disk := c.nodes[0].cache.Disk
 		require.NotZero(t, disk.Stats().DeclinedWrites)
-		c.touchLeaves(c.sdk, l)
+		c.touchLeaves(c.at(id), l)
 		time.Sleep(time.Second)
 		for _, key := range c.indexChunks(0) {
 			require.True(t, disk.Contains(key), "chunk %d", key.Index)
@@ -377,13 +380,13 @@ func TestListingDisplacesDataFromAFullCache(t *testing.T) {
 func TestListingIsCachedOnlyUnderItsOwnName(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.write("t/a", 1)
-		c.refresh("t/")
+		c.listing("t/")
 		c.create("other")
 		own := c.namespaceID()
 		other := c.cacheScope("other").Namespace
 		current, err := c.nodes[0].cache.Catalogs.Read(c.ctx, own)
 		require.NoError(t, err)
-		p := current.Head.Parts[0]
+		p := current.Revisions[0]
 		key := layout.IndexKey(own, p.Index)
 		served := func(namespace uint32, key []byte, version string, size int64) bool {
 			ctx, cancel := context.WithCancel(c.ctx)

@@ -117,7 +117,7 @@ func TestOriginFailsOnOneNode(t *testing.T) {
 				}
 				f.epoch(f.sick, keys[:10]...)
 				for _, prefix := range []string{"train/00", "train/0", "train/", "train", "trai", "tra", "tr", "t"} {
-					_, err := f.sick.Refresh(ctx, []byte(prefix), client.RefreshOptions{})
+					_, err := f.sick.Listing(ctx, []byte(prefix))
 					require.NoError(t, err)
 				}
 				f.epoch(f.sick, keys[:20]...)
@@ -140,7 +140,7 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 	withSickOrigin(t, func(t *testing.T, f *sickFixture) {
 		keys, _ := f.writeSamples(30)
 		f.write("other/key", 1)
-		_, err := f.sick.Refresh(f.ctx, []byte("train/"), client.RefreshOptions{})
+		view, err := f.sick.At(f.ctx, "", client.ForPrefix([]byte("train/")))
 		require.NoError(t, err)
 		f.breakAll(func(context.Context) error { return origin.ErrOverloaded })
 
@@ -154,8 +154,8 @@ func TestOriginOutageIsWaitedOut(t *testing.T) {
 		defer cancel()
 		var calls sync.WaitGroup
 		var warmErr, listErr error
-		calls.Go(func() { f.epoch(f.sick, keys...) })
-		calls.Go(func() { _, warmErr = f.sick.Warm(f.ctx, []byte("train/"), client.WarmOptions{}) })
+		calls.Go(func() { f.epoch(view, keys...) })
+		calls.Go(func() { _, warmErr = view.Warm(f.ctx, []byte("train/"), client.WarmOptions{}) })
 		calls.Go(func() { _, listErr = f.sick.Listing(f.ctx, []byte("other/")) })
 		time.Sleep(10 * time.Second)
 		require.Len(t, f.reporting(), 3)
@@ -191,7 +191,7 @@ func TestHungOriginAffectsNothingElse(t *testing.T) {
 			require.NoError(t, os.Truncate(filepath.Join(f.dir, string(key)), 8<<20))
 		}
 		small := f.write("small/key", 10)
-		_, err := f.sick.Refresh(f.ctx, nil, client.RefreshOptions{})
+		view, err := f.sick.At(f.ctx, "")
 		require.NoError(t, err)
 		writer := f.dial("default")
 		f.breakAll(hang)
@@ -201,8 +201,8 @@ func TestHungOriginAffectsNothingElse(t *testing.T) {
 		defer cancel()
 		buf := make([]byte, 8<<20) // nothing is ever written to it
 		for _, key := range keys {
-			readers.Go(func() { f.sick.GetMany(reading, client.Items(key), buf) })
-			readers.Go(func() { _, _ = f.sick.Refresh(reading, key, client.RefreshOptions{}) })
+			readers.Go(func() { view.GetMany(reading, client.Items(key), buf) })
+			readers.Go(func() { _, _ = f.sick.Listing(reading, key) })
 		}
 		time.Sleep(2 * time.Second)
 

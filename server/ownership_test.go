@@ -10,7 +10,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -183,33 +182,5 @@ func TestOpeningAURLGrantsNothingToOthers(t *testing.T) {
 		c, err := u.job("data2", false, wildcard)
 		require.NoError(t, err)
 		require.Equal(t, "data2/0", u.read(c, "0"))
-	})
-}
-
-func TestUnlistedWritesDependOnlyOnTheURL(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		readers := []*client.Client{u.team("out", "out/a", false), u.team("out/a", "out/a", false)}
-		unlisted := func(c *client.Client) bool {
-			has, err := frontend.HasUnlistedWrites(u.ctx, c)
-			require.NoError(t, err)
-			return has
-		}
-		u.names(u.team("out", "out", false)) // stores a wider listing, which is never refreshed
-		u.names(readers[1])
-		// Another job's log stays dirty throughout.
-		_, err := u.team("out", "out/b", true).Put(u.ctx, []byte("log"), []byte("step"), client.AsLog(true))
-		require.NoError(t, err)
-
-		writer := u.team("out", "out/a", true)
-		u.write(writer, "1", "sample")
-		require.NoError(t, writer.Flush(u.ctx, nil, nil))
-		for _, c := range readers {
-			require.True(t, unlisted(c))
-		}
-		_, err = writer.Refresh(u.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		for _, c := range readers {
-			require.False(t, unlisted(c))
-		}
 	})
 }

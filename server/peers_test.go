@@ -114,7 +114,7 @@ func (c *hostsFixture) addModel(prefix string, size int) client.Item {
 		key := fmt.Sprint(prefix, i)
 		if c.owned(key, size, 1) > 0 && c.owned(key, size, 2) > 0 && c.owned(key, size, 3) > 0 {
 			c.write(key, size)
-			c.refresh("")
+			c.sdk = c.snapshot("")
 			return c.list(key)[0]
 		}
 	}
@@ -128,7 +128,7 @@ func (c *hostsFixture) writeOwnedBy(node uint64, files, size int) []client.Item 
 			files--
 		}
 	}
-	c.refresh("")
+	c.sdk = c.snapshot("")
 	return c.list("owned/")
 }
 
@@ -201,7 +201,7 @@ func TestWhatIsReadThroughTheHostsNode(t *testing.T) {
 	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		samples := [][]byte{c.write("a", layout.ChunkSize), c.write("b", layout.ChunkSize), c.write("c", 100<<10)}
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		c.warm(client.WarmOptions{})
 		c.epoch(c.sdk, samples...)
 		r, err := c.sdk.Open(c.ctx, c.model.Key)
@@ -361,7 +361,7 @@ func TestReadThroughKeepsTheBytesOfATag(t *testing.T) {
 		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://versioned"})
 		require.NoError(t, err)
 		sdk := c.dial("v")
-		_, err = sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
+		_, err = sdk.Listing(c.ctx, nil)
 		require.NoError(t, err)
 		_, err = sdk.Tag(c.ctx, "v1", "")
 		require.NoError(t, err)
@@ -461,7 +461,7 @@ func TestJoinersAskThePreviousOwners(t *testing.T) {
 		for i := range 20 {
 			keys[i] = c.write(fmt.Sprint("new/", i), 100+i)
 		}
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		require.EqualValues(t, 20, c.epoch(c.sdk, keys[:20]...).Origin, "no node has these")
 
 		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "later", Origin: "s3://files/later"})

@@ -38,6 +38,13 @@ func (l *clientLog) count(message string) int {
 	return strings.Count(l.text.String(), message)
 }
 
+// captureLog returns the log of the clients that are opened from now on.
+func (c *cacheFixture) captureLog() *clientLog {
+	log := &clientLog{}
+	c.cfg.Logger = slog.New(slog.NewTextHandler(log, nil))
+	return log
+}
+
 func (c *cacheFixture) tag(name string) string {
 	id, err := c.sdk.Tag(c.ctx, name, c.current(c.sdk, "t/"))
 	require.NoError(c.t, err)
@@ -47,10 +54,10 @@ func (c *cacheFixture) tag(name string) string {
 func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		first := c.write("t/first", 1)
-		c.refresh("t/")
+		c.listing("t/")
 		tagged := c.tag("v1")
 		second := c.write("t/second", 2)
-		current := c.refresh("t/").Revision
+		current := c.listing("t/").Revision()
 		unlisted := c.write("u/unlisted", 3)
 		replicated := c.dial("default")
 		_, err := replicated.Put(c.ctx, first, []byte("value"))
@@ -59,8 +66,7 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		c.stopNode(2)
 		time.Sleep(5 * time.Second)
 
-		var log clientLog
-		c.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		log := c.captureLog()
 		began := time.Now()
 		job := c.dial("data")
 		c.epoch(job, first, second, unlisted)
@@ -75,7 +81,7 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		require.Less(t, time.Since(began), 2*time.Second, "a job waits for the quorum only once, in virtual time")
 		c.epoch(c.sdk, first, second, unlisted)
 		time.Sleep(time.Minute)
-		require.Equal(t, 1, log.count("cannot confirm the current revision"))
+		require.Equal(t, 1, log.count("cannot reach a quorum"))
 		require.Equal(t, []string{"data"}, c.nodes[0].cache.Revisions.ReadWithoutQuorum())
 
 		linearizable := client.WithConsistency(client.Linearizable)
@@ -86,26 +92,26 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		_, err = job.At(c.ctx, "v2")
 		require.ErrorIs(t, err, client.ErrUnavailable, "the tag may exist")
 		_, err = job.Listing(c.ctx, []byte("u/"))
-		require.ErrorContains(t, err, "for the first time, which needs a quorum")
+		require.ErrorContains(t, err, "which needs a quorum")
+		third := c.write("t/third", 4)
+		_, err = job.Listing(c.ctx, []byte("t/"))
+		require.ErrorIs(t, err, client.ErrUnavailable, "no stored revision equals the listing")
+		require.ErrorContains(t, err, current)
 		_, err = job.Tag(c.ctx, "v2", "")
 		require.ErrorIs(t, err, client.ErrUnavailable)
 		_, err = replicated.Get(c.ctx, first)
 		require.ErrorIs(t, err, client.ErrUnavailable)
 
 		c.mustStart(1, 2)
-		eventually(t, "the outage ends", func() bool { return log.count("confirmed the current revision") == 1 })
-		third := c.write("t/third", 4)
-		c.refresh("t/")
-		c.epoch(job, third)
+		eventually(t, "the outage ends", func() bool { return log.count("reached a quorum again") == 1 })
+		c.epoch(mustAt(t, job, ""), third)
 	})
 }
 
 func TestWritableNamespaceNeedsQuorumOrRevision(t *testing.T) {
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		key := w.write("t/latest", 1)
-		_, err := w.runs.Refresh(w.ctx, []byte("t/"), client.RefreshOptions{})
-		require.NoError(t, err)
-		_, err = w.runs.Tag(w.ctx, "v1", "")
+		_, err := w.runs.Tag(w.ctx, "v1", "")
 		require.NoError(t, err)
 		w.stopNode(1)
 		w.stopNode(2)
@@ -122,43 +128,44 @@ func TestWritableNamespaceNeedsQuorumOrRevision(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrUnavailable)
 		_, err = namesIn(t, job, "t/")
 		require.ErrorIs(t, err, client.ErrUnavailable)
-		_, err = job.At(w.ctx, "")
-		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.Equal(t, view.Revision(), mustAt(t, job, "").Revision())
 	})
 }
 
 func TestReadsWithoutQuorumNeverGoBackward(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("t/first", 1)
-		old := c.refresh("t/").Revision
+		old := c.listing("t/").Revision()
 		time.Sleep(2 * time.Second)
 		c.stopNode(0)
 		c.write("t/second", 2)
-		current := c.refresh("t/").Revision
-		c.requireCurrent(c.sdk, current)
+		current := c.listing("t/").Revision()
+		c.requireLatest(c.sdk, current)
 		c.stop()
 		c.mustStart(0)
 		time.Sleep(5 * time.Second)
 
-		c.requireCurrent(c.dial("data"), old)
+		c.requireLatest(c.dial("data"), old)
 		for range 10 {
-			c.requireCurrent(c.sdk, current)
+			c.requireLatest(c.sdk, current)
 			time.Sleep(time.Second)
 		}
 	})
 }
 
-// requireCurrent checks the revision that a client takes for the current one.
-func (c *cacheFixture) requireCurrent(cl *client.Client, want string) {
+// requireLatest checks the latest revision that a client knows.
+func (c *cacheFixture) requireLatest(cl *client.Client, want string) {
 	c.t.Helper()
-	require.Equal(c.t, want, c.current(cl, "t/"))
+	revisions, err := cl.Revisions(c.ctx)
+	require.NoError(c.t, err)
+	require.Equal(c.t, want, revisions[0].ID)
 }
 
 func TestCacheNodeGetsCatalogsFromItsPeers(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		added := c.addCacheNodes(2)
 		c.write("t/first", 1)
-		c.refresh("t/")
+		c.listing("t/")
 		time.Sleep(2 * time.Second)
 		c.stopNode(added[0])
 		tagged := c.tag("v1")
@@ -240,7 +247,6 @@ func TestClientsFollowASuccessor(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		w := newWritableFixture(t, 1, 0)
 		keys, _ := w.writeSamples(3)
-		w.refresh("")
 		view := w.at("")
 		replicated := w.dial("default")
 		require.NoError(t, frontend.Lock(w.ctx, w.runs, []byte("lock"), frontend.Exclusive))

@@ -149,7 +149,7 @@ func TestGetRangesIsOneSided(t *testing.T) {
 	const size, sample, batch = 24 * layout.ChunkSize, 110 << 10, 6
 	check := func(t *testing.T, c *cacheFixture) {
 		key, value := c.write("shard.tar", size), randomValue(size)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		rng := rand.New(rand.NewPCG(1, 2))
 		cold := checkRanges(t, c.sdk, value, randomRanges(rng, key, layout.ChunkSize, sample, batch))
 		require.EqualValues(t, layout.ChunkSize, c.driver.bytesRead.Load(), "the misses of one chunk are shared")
@@ -216,7 +216,7 @@ func TestGetRangesOfReplacedObject(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const size = 2 * layout.ChunkSize
 		listed, unlisted := c.write("listed/a", size), c.write("unlisted", size)
-		c.refresh("listed/")
+		c.listing("listed/")
 		view, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte("listed/")))
 		require.NoError(t, err)
 		ends := func(key []byte) []client.Range {
@@ -236,7 +236,7 @@ func TestHintContinuesAfterError(t *testing.T) {
 	const size = 2 * frontend.RunSize // more than one request may fetch
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("shard.tar", size)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		ranges := []client.Range{{Key: []byte("missing.tar"), Length: 1}, {Key: key, Length: size}}
 		require.ErrorIs(t, c.sdk.Prefetch(c.ctx, ranges), client.ErrNotFound)
 		require.GreaterOrEqual(t, c.driver.bytesRead.Load(), int64(size))
@@ -265,7 +265,7 @@ func (c *cacheFixture) writeChunkOwnedBy(node uint64, prefix string) []byte {
 	for i := 0; ; i++ {
 		if key := fmt.Sprint(prefix, i); c.owned(key, layout.ChunkSize, node) == 1 {
 			c.write(key, layout.ChunkSize)
-			c.refresh("")
+			c.sdk = c.snapshot("")
 			return []byte(key)
 		}
 	}
@@ -321,7 +321,7 @@ func TestColdReadOutlastsPauses(t *testing.T) {
 	const pause, heard = 4500 * time.Millisecond, 3 * time.Second // a pause is long enough to end a request
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("shard.tar", 1000)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		stalled := c.dialStalling(c.nodes[0])
 		resumed := make(chan struct{})
 		c.driver.onRead.Store(new(func(origin.Range) { <-resumed }))
@@ -345,7 +345,7 @@ func TestPrefetchedWindows(t *testing.T) {
 	rootFile := secretFile(t, admin.NewRootToken())
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key, value := c.write("shard.tar", windows*window), randomValue(windows*window)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		rng := rand.New(rand.NewPCG(1, 2))
 		grants := []admin.Grant{{Namespace: "data", Read: true}}
 		token, _, err := c.admin.CreateToken(c.ctx, admin.TokenSpec{Name: "job", Grants: grants})

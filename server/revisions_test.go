@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -27,11 +28,30 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-func (c *cacheFixture) refresh(prefix string) client.Job {
+// listing lists a prefix in the origin, and returns the revision.
+func (c *cacheFixture) listing(prefix string) *client.Listing {
 	c.t.Helper()
-	j, err := c.sdk.Refresh(c.ctx, []byte(prefix), client.RefreshOptions{})
+	listing, err := c.sdk.Listing(c.ctx, []byte(prefix))
 	require.NoError(c.t, err)
-	return j
+	return listing
+}
+
+// snapshot returns a view of a new listing of a prefix.
+func (c *cacheFixture) snapshot(prefix string) *client.Client {
+	c.t.Helper()
+	view, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte(prefix)))
+	require.NoError(c.t, err)
+	return view
+}
+
+// pinned returns the items of a new listing of a prefix, with their handles.
+func (c *cacheFixture) pinned(prefix string) (items []client.Item) {
+	c.t.Helper()
+	for it, err := range c.snapshot(prefix).List(c.ctx, []byte(prefix), client.KeysOnly()) {
+		require.NoError(c.t, err)
+		items = append(items, it)
+	}
+	return items
 }
 
 func (c *cacheFixture) at(revision string, opts ...client.ReadOption) *client.Client {
@@ -41,7 +61,7 @@ func (c *cacheFixture) at(revision string, opts ...client.ReadOption) *client.Cl
 	return view
 }
 
-// current returns the ID of the revision that a client takes for the current one of a prefix.
+// current returns the ID of the revision that a client gets for a prefix if it names none.
 func (c *cacheFixture) current(cl *client.Client, prefix string) string {
 	c.t.Helper()
 	view, err := cl.At(c.ctx, "", client.ForPrefix([]byte(prefix)))
@@ -117,7 +137,7 @@ func TestRevisionsAndTags(t *testing.T) {
 		c.write("t/removed", 4)
 		_, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte("empty/")))
 		require.ErrorIs(t, err, client.ErrUnknownRevision)
-		first := c.refresh("t/").Revision
+		first := c.listing("t/").Revision()
 		id, err := c.sdk.Tag(c.ctx, "run-1", first)
 		require.NoError(t, err)
 		require.Equal(t, first, id)
@@ -127,17 +147,16 @@ func TestRevisionsAndTags(t *testing.T) {
 		c.write("t/cached", 6)
 		c.write("t/changed", 7)
 		c.remove("t/removed")
-		results := c.sdk.GetMany(c.ctx, client.Items(keys...), nil)
+		results := c.at(first).GetMany(c.ctx, client.Items(keys...), nil)
 		require.Equal(t, randomValue(1), results[0].Value.Data)
 		require.ErrorIs(t, results[1].Err, client.ErrChanged, "a read never moves on to a newer version")
 		require.Equal(t, []string{first}, c.revisionIDs())
 
-		second := c.refresh("t/")
-		require.Equal(t, []int64{4, 1, 2, 1}, []int64{second.Objects, second.Added, second.Changed, second.Removed})
-		require.Equal(t, client.ChunkStats{Memory: 1, Origin: 2}, c.epoch(c.sdk, keys...), "unchanged objects stay cached")
-		require.Equal(t, second.Revision, c.refresh("t/").Revision)
+		second := c.snapshot("t/")
+		require.Equal(t, client.ChunkStats{Memory: 1, Origin: 2}, c.epoch(second, keys...), "unchanged objects stay cached")
+		require.Equal(t, second.Revision(), c.listing("t/").Revision())
 		require.Len(t, c.indexKeys(), 2, "an unchanged listing stores nothing")
-		require.Equal(t, []string{second.Revision, first}, c.revisionIDs())
+		require.Equal(t, []string{second.Revision(), first}, c.revisionIDs())
 
 		old := c.at("run-1")
 		require.Equal(t, first, old.Revision())
@@ -194,46 +213,41 @@ func TestRevisionIDDependsOnlyOnTheOrigin(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.write("t/a/1", 1)
 		c.write("t/b/1", 2)
-		before := c.refresh("t/").Revision
+		before := c.listing("t/").Revision()
 		c.write("t/a/2", 3)
-		c.refresh("t/a/")
-		layered := c.current(c.sdk, "t/")
-		require.NotEqual(t, before, layered)
+		c.listing("t/a/")
+		after := c.current(c.sdk, "t/")
+		require.NotEqual(t, before, after)
 		requireNames(t, c.sdk, "t/", "t/a/1 t/a/2 t/b/1")
 
 		_, err := c.sdk.Evict(c.ctx, nil)
 		require.NoError(t, err)
 		c.write("v/1", 4)
-		c.refresh("")
-		require.Equal(t, layered, c.current(c.sdk, "t/"))
-		require.Equal(t, layered, c.refresh("t/").Revision)
+		c.listing("")
+		require.Equal(t, after, c.current(c.sdk, "t/"))
+		require.Equal(t, after, c.listing("t/").Revision())
 	})
 }
 
 func TestRevisionSurvivesMissingMount(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(10)
-		listed := c.refresh("").Revision
+		listed := c.listing("").Revision()
 		away := filepath.Join(t.TempDir(), "train")
 		require.NoError(t, os.Rename(filepath.Join(c.dir, "train"), away))
-		for _, r := range c.sdk.GetMany(c.ctx, client.Items(keys...), nil) {
+		for _, r := range c.at(listed).GetMany(c.ctx, client.Items(keys...), nil) {
 			require.ErrorIs(t, r.Err, client.ErrOriginUnavailable)
 		}
 		short, cancel := context.WithTimeout(c.ctx, 10*time.Second)
 		defer cancel()
-		_, err := c.sdk.Refresh(short, nil, client.RefreshOptions{Force: true})
+		_, err := c.sdk.Listing(short, nil)
 		require.ErrorIs(t, err, client.ErrOriginUnavailable)
-		time.Sleep(10 * time.Second)                                       // for the last attempt at the refresh to fail
+		time.Sleep(10 * time.Second)                                       // for the last attempt at the listing to fail
 		require.NoError(t, os.Mkdir(filepath.Join(c.dir, "train"), 0o700)) // a mount point inside the origin
-		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.ErrorIs(t, err, client.ErrMassRemoval)
+		_, err = c.sdk.At(c.ctx, "", client.ForPrefix([]byte("train/")))
+		require.ErrorContains(t, err, "has no objects")
 		require.Equal(t, []string{listed}, c.revisionIDs())
-		require.Len(t, c.list(""), 10)
 
-		j, err := c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{Force: true})
-		require.NoError(t, err)
-		require.EqualValues(t, 10, j.Removed)
-		require.Empty(t, c.list(""))
 		require.NoError(t, os.Remove(filepath.Join(c.dir, "train")))
 		require.NoError(t, os.Rename(away, filepath.Join(c.dir, "train")))
 		c.epoch(c.at(listed), keys...)
@@ -243,12 +257,12 @@ func TestRevisionSurvivesMissingMount(t *testing.T) {
 func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(30)
-		listed := c.refresh("train/").Revision
+		listed := c.listing("train/").Revision()
 		c.stopNode(2)
 		c.cfgs[2].Stores = []origin.Store{filesStore(t.TempDir())}
 		require.NoError(t, c.start(2))
 		time.Sleep(5 * time.Second)
-		for i, r := range c.dial("data").GetMany(c.ctx, client.Items(keys...), nil) {
+		for i, r := range c.at(listed).GetMany(c.ctx, client.Items(keys...), nil) {
 			if r.Err != nil {
 				require.ErrorIs(t, r.Err, client.ErrOrigin)
 			} else {
@@ -260,32 +274,17 @@ func TestRevisionSurvivesMissingMountOnOneNode(t *testing.T) {
 	})
 }
 
-func TestLaterListingWins(t *testing.T) {
-	for _, order := range [][2]string{{"t/", "t/a/"}, {"t/a/", "t/"}} {
-		withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-			key := c.write("t/a/1", 1)
-			paused, resume := c.pauseOrigin()
-			var slow sync.WaitGroup
-			slow.Go(func() { c.refresh(order[0]) })
-			<-paused
-			c.write("t/a/1", 2)
-			c.refresh(order[1])
-			resume()
-			slow.Wait()
-			require.EqualValues(t, 2, c.driver.requests.Load(), "neither job is restarted")
-			c.epoch(c.sdk, key)
-		})
-	}
-}
-
 func TestJobOutlivesClientAndNode(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(2000)
 		c.onOrigin(func(string) error { time.Sleep(5 * time.Millisecond); return nil })
 		ctx, cancel := context.WithTimeout(c.ctx, 8*time.Second)
 		defer cancel()
-		j, err := c.sdk.Refresh(ctx, []byte("train/"), client.RefreshOptions{})
+		_, err := c.sdk.Listing(ctx, []byte("train/"))
 		require.ErrorIs(t, err, context.DeadlineExceeded)
+		running, err := c.sdk.Jobs(c.ctx)
+		require.NoError(t, err)
+		j := running[0]
 		require.EqualValues(t, 1000, j.Objects, "progress")
 		require.Empty(t, c.revisionIDs())
 		c.stopNode(slices.IndexFunc(c.nodes, func(n *Node) bool { return n.cluster.Members.NodeID() == j.Node }))
@@ -303,14 +302,14 @@ func TestJobOutlivesClientAndNode(t *testing.T) {
 func TestJobsShareHeartbeats(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const jobs, seconds = 50, 5
-		c.write("a", 1)
 		resumed := make(chan struct{})
 		c.onOrigin(func(string) error { <-resumed; return nil })
 		var waiters sync.WaitGroup
 		defer waiters.Wait()
 		defer close(resumed)
-		for range jobs {
-			waiters.Go(func() { c.refresh("") })
+		for i := range jobs {
+			key := c.write(fmt.Sprint(i, "/a"), 1)
+			waiters.Go(func() { c.listing(string(key)) })
 		}
 		catalogIndex := func() uint64 {
 			req := &kvdv1.GetRequest{NamespaceId: c.namespaceID(), Key: layout.CatalogKey(c.namespaceID())}
@@ -331,7 +330,7 @@ func TestCanceledJobPublishesNothing(t *testing.T) {
 		paused, resume := c.pauseOrigin()
 		var waiter sync.WaitGroup
 		waiter.Go(func() {
-			_, err := c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
+			_, err := c.sdk.Listing(c.ctx, nil)
 			assert.ErrorIs(t, err, context.Canceled)
 		})
 		<-paused
@@ -378,12 +377,12 @@ func TestListingIsParallelAndToleratesDisorder(t *testing.T) {
 		c.driver.Driver = generatedDriver{c.driver.Driver}
 		c.onOrigin(func(string) error { time.Sleep(time.Millisecond); return nil })
 		start := time.Now()
-		first := c.refresh("")
+		first := c.listing("")
 		require.Less(t, time.Since(start), 3*time.Second, "in sequence it takes 6 s of virtual time")
-		require.EqualValues(t, 6000, first.Objects)
-		second := c.refresh("")
-		require.Equal(t, first.Revision, second.Revision)
-		require.Zero(t, second.Added+second.Changed+second.Removed)
+		require.EqualValues(t, 6000, first.Len())
+		second := c.listing("")
+		require.Equal(t, first.Revision(), second.Revision())
+		c.sdk = c.at(first.Revision())
 		require.Equal(t, "0/ 1/ 2/ 3/", c.names("", client.Delimiter([]byte("/"))))
 	})
 }
@@ -395,7 +394,7 @@ func TestForgedVersionsAreNotCached(t *testing.T) {
 		key := c.write("a", 100<<10)
 		other := c.create("other")
 		c.epoch(other, key)
-		genuine, err := layout.DecodeManifest(c.list("")[0].Handle)
+		genuine, err := layout.DecodeManifest(c.pinned("")[0].Handle)
 		require.NoError(t, err)
 		time.Sleep(time.Second)
 		before := c.nodes[0].cache.Disk.Stats()
@@ -427,7 +426,7 @@ func TestDirectoriesAreCheap(t *testing.T) {
 		check()
 		require.EqualValues(t, 3, c.driver.requests.Load())
 		require.Empty(t, c.revisionIDs())
-		c.refresh("d/")
+		c.sdk = c.snapshot("d/")
 		c.failOrigin(origin.ErrUnavailable)
 		check()
 	})
@@ -453,13 +452,13 @@ func TestInvalidNamesAreSkippedAndCounted(t *testing.T) {
 		requireSkipped(cached, "d/", 1, slash)
 		requireSkipped(c.sdk, "d/", 1, client.Limit(10))
 		requireSkipped(c.sdk, "only/", 1)
-		j := c.refresh("")
+		j := c.warm(client.WarmOptions{})
 		require.EqualValues(t, 2, j.Skipped)
-		require.Contains(t, c.warm(client.WarmOptions{}).SkippedExample, "Icon")
+		require.Contains(t, j.SkippedExample, "Icon")
 
 		// Each prefix of each revision knows its own names.
 		require.NoError(t, os.Remove(filepath.Join(c.dir, "d/Icon\r")))
-		require.NotEqual(t, j.Revision, c.refresh("").Revision)
+		require.NotEqual(t, j.Revision, c.listing("").Revision())
 		requireSkipped(c.sdk, "d/", 0)
 		old := c.at(j.Revision)
 		requireSkipped(old, "", 0, slash)
@@ -475,17 +474,17 @@ func TestInvalidNamesAreSkippedAndCounted(t *testing.T) {
 	})
 }
 
-func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
+func TestWarmUpsDoNotPreventListings(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.write("v/a", 1)
 		c.write("v/b", 1000)
-		c.refresh("v/")
+		view := c.snapshot("v/")
 		resumed := make(chan struct{})
 		defer close(resumed)
 		c.onOrigin(func(string) error { <-resumed; return nil })
 		for i := range int64(70) {
 			ctx, cancel := context.WithTimeout(c.ctx, 100*time.Millisecond)
-			_, err := c.sdk.Warm(ctx, []byte("v/"), client.WarmOptions{BytesPerSecond: i + 1})
+			_, err := view.Warm(ctx, []byte("v/"), client.WarmOptions{BytesPerSecond: i + 1})
 			cancel()
 			require.Error(t, err)
 		}
@@ -495,7 +494,7 @@ func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
 		c.write("other/a", 1)
 		_, err := c.sdk.Listing(ctx, []byte("other/"))
 		require.NoError(t, err)
-		_, err = c.sdk.Refresh(ctx, []byte("v/"), client.RefreshOptions{})
+		_, err = c.sdk.Listing(ctx, []byte("v/"))
 		require.NoError(t, err)
 	})
 }
@@ -503,7 +502,7 @@ func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
 func TestSecondNodeIsAskedBeforeErrChanged(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("key", 1)
-		items := c.list("")
+		items := c.pinned("")
 		c.onOrigin(func(string) error { c.failOrigin(nil); return origin.ErrChanged })
 		require.NoError(t, c.sdk.GetMany(c.ctx, items, nil)[0].Err)
 	})
@@ -514,6 +513,7 @@ func TestWarmContinuesPastFailures(t *testing.T) {
 		const size = 2*layout.ChunkSize + 1
 		keys := [][]byte{c.write("a", size), c.write("b", size), c.write("c", size)}
 		require.Zero(t, c.warm(client.WarmOptions{MeasureOnly: true}).CachedBytes)
+		c.sdk = c.snapshot("")
 		c.remove("a")
 		j, err := c.sdk.Warm(c.ctx, nil, client.WarmOptions{})
 		require.ErrorIs(t, err, client.ErrChanged)
@@ -522,24 +522,10 @@ func TestWarmContinuesPastFailures(t *testing.T) {
 	})
 }
 
-func TestRefreshEvery(t *testing.T) {
-	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		c.write("t/a", 1)
-		require.Equal(t, "t/a", c.names("t/"))
-		_, err := c.admin.UpdateNamespace(c.ctx, "data", admin.NamespaceUpdate{RefreshEvery: new(10 * time.Second)})
-		require.NoError(t, err)
-		time.Sleep(5 * time.Second)
-		c.write("t/b", 1)
-		require.Equal(t, "t/a", c.names("t/"))
-		time.Sleep(10 * time.Second)
-		require.Equal(t, "t/a t/b", c.names("t/"))
-	})
-}
-
-func TestDamagedIndexIsRepairedByRefresh(t *testing.T) {
+func TestDamagedIndexIsRepairedByAListing(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("t/a", 1)
-		id := c.refresh("t/").Revision
+		id := c.listing("t/").Revision()
 		c.damageIndex()
 		view := c.at(id)
 		_, err := view.Get(c.ctx, key)
@@ -547,7 +533,7 @@ func TestDamagedIndexIsRepairedByRefresh(t *testing.T) {
 		_, err = namesIn(t, view, "t/")
 		require.ErrorIs(t, err, client.ErrDamagedIndex)
 
-		require.Equal(t, id, c.refresh("t/").Revision)
+		require.Equal(t, id, c.listing("t/").Revision())
 		c.epoch(view, key)
 		time.Sleep(65 * time.Second)
 		require.Len(t, c.indexKeys(), 1, "the replaced index is deleted")
@@ -558,13 +544,12 @@ func TestDamagedIndexIsRepairedByRefresh(t *testing.T) {
 func TestDamagedIndexCanBeEvicted(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("t/a/1", 1)
-		c.refresh("t/")
+		c.listing("t/")
+		c.epoch(c.sdk, key)
 		c.damageIndex()
 		_, err := c.sdk.Evict(c.ctx, []byte("t/a/"))
-		require.ErrorIs(t, err, client.ErrDamagedIndex)
-		_, err = c.sdk.Evict(c.ctx, []byte("t/"))
 		require.NoError(t, err)
-		c.epoch(c.sdk, key)
+		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
 	})
 }
 
@@ -583,22 +568,23 @@ func TestUnusedRevisionIsCollected(t *testing.T) {
 		var ids []string
 		for i := range 4 {
 			c.write("t/changing", i+1)
-			ids = append(ids, c.refresh("t/").Revision)
+			ids = append(ids, c.listing("t/").Revision())
 		}
-		unused, tagged, leased, current := ids[0], ids[1], ids[2], ids[3]
+		unused, tagged, leased, unchanged := ids[0], ids[1], ids[2], ids[3]
 		_, err := c.sdk.Tag(c.ctx, "run-1", tagged)
 		require.NoError(t, err)
 		idle := c.at(unused)
+		idleUnchanged := c.at(unchanged)
 		time.Sleep(time.Second)
 
-		calendar.offset.Store(int64(catalog.Retention - time.Hour))
+		calendar.offset.Store(int64(catalog.LeaseDuration + catalog.Retention - time.Hour))
 		c.at(leased)
 		time.Sleep(2 * time.Second)
 		require.Len(t, c.revisionIDs(), 4)
 		calendar.offset.Add(int64(2 * time.Hour))
 		time.Sleep(65 * time.Second)
-		require.Equal(t, []string{current, leased, tagged}, c.revisionIDs())
-		require.Len(t, c.indexKeys(), 3)
+		require.Equal(t, []string{leased, tagged}, c.revisionIDs())
+		require.Len(t, c.indexKeys(), 2)
 
 		_, err = c.dial("data").At(c.ctx, unused)
 		require.ErrorIs(t, err, client.ErrUnknownRevision)
@@ -608,16 +594,17 @@ func TestUnusedRevisionIsCollected(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrUnknownRevision)
 		c.epoch(c.at("run-1"), key)
 		c.epoch(c.at(leased), key)
+		c.epoch(idleUnchanged, key) // which lists the origin again
 	}, func(cfg *Config) { cfg.Clock = calendar })
 }
 
-func TestRanksShareARevisionAcrossARefresh(t *testing.T) {
+func TestRanksShareARevisionOfAChangingDataset(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(10)
 		first, err := c.sdk.Listing(c.ctx, []byte("train/"))
 		require.NoError(t, err)
 		c.write("train/0000-added", 1) // shifts every later position
-		c.refresh("train/")
+		c.listing("train/")
 		second, err := c.at(first.Revision()).Listing(c.ctx, []byte("train/"))
 		require.NoError(t, err)
 		require.Equal(t, first.Digest(), second.Digest())
@@ -633,77 +620,149 @@ func TestRanksShareARevisionAcrossARefresh(t *testing.T) {
 	})
 }
 
-func TestRefreshesOfAChildDoNotDelayAListing(t *testing.T) {
+func TestListingsOfAChildDoNotDelayAListing(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(100)
 		c.onOrigin(func(string) error { time.Sleep(100 * time.Millisecond); return nil })
 		var parent sync.WaitGroup
-		parent.Go(func() { c.refresh("train/") })
-		const refreshes = 3
-		for i := range refreshes {
+		parent.Go(func() { c.listing("train/") })
+		const children = 3
+		for i := range children {
 			time.Sleep(2500 * time.Millisecond)
 			c.write("train/child/1", i+1)
-			c.refresh("train/child/")
+			c.listing("train/child/")
 		}
 		parent.Wait()
-		require.EqualValues(t, 1+refreshes, c.driver.requests.Load())
+		require.EqualValues(t, 1+children, c.driver.requests.Load())
 		require.Len(t, c.list("train/"), 101)
 		c.epoch(c.sdk, []byte("train/child/1"))
 	})
 }
 
-func TestDatasetsWorkWhenTheHeadIsFull(t *testing.T) {
-	testutil.Slow(t)
-	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		for i := range catalog.MaxRoots + 1 {
-			key := c.write(fmt.Sprintf("t/%d/a", i), 1)
-			require.Equal(t, string(key), c.names(fmt.Sprintf("t/%d/", i)))
-		}
-		key := c.write("v/a", 1)
-		first := c.current(c.sdk, "v/")
-		require.Equal(t, first, c.refresh("v/").Revision)
-		warmed, err := c.sdk.Warm(c.ctx, []byte("v/"), client.WarmOptions{})
-		require.NoError(t, err)
-		require.EqualValues(t, 1, warmed.CachedBytes)
-		c.epoch(c.sdk, key)
+func TestNewJobSeesWhatTheBucketHas(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		u.names(u.mustOpen(""))
+		mustAt(t, u.mustOpen(""), "")
+		for added := range 3 {
+			job, err := u.job("data/train", false, admin.Grant{Namespace: u.url("data"), Read: true})
+			require.NoError(t, err)
+			listing, err := job.Listing(u.ctx, nil)
+			require.NoError(t, err)
+			require.EqualValues(t, 1+added, listing.Len())
+			require.Equal(t, 1+added, u.count("data/train"))
 
-		c.write("v/a", 2)
-		c.write("v/b", 1)
-		require.NotEqual(t, first, c.refresh("v/").Revision)
-		c.epoch(c.sdk, key)
-		requireNames(t, c.sdk, "v/", "v/a v/b")
-		requireNames(t, c.at(first), "v/", "v/a")
+			require.NoError(t, os.WriteFile(fmt.Sprint(u.root, "/data/train/", added), []byte("sample"), 0o600))
+			warmed, err := job.Warm(u.ctx, nil, client.WarmOptions{})
+			require.NoError(t, err)
+			require.EqualValues(t, 2+added, warmed.Objects)
+		}
 	})
 }
 
-func TestFailedRefreshIsReportedUntilOneSucceeds(t *testing.T) {
-	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
-		status := func() *kvdv1.ListingStatus {
-			report, err := c.admin.Report(c.ctx)
-			require.NoError(t, err)
-			var all []*kvdv1.ListingStatus
-			for _, n := range report.Nodes {
-				all = append(all, n.Listings...)
-			}
-			require.Len(t, all, 1)
-			return all[0]
-		}
-		c.write("t/a", 1)
-		c.write("v/a", 1)
-		c.refresh("t/")
-		time.Sleep(3 * time.Second)
-		c.failOrigin(origin.ErrDenied)
-		_, err := c.sdk.Refresh(c.ctx, []byte("t/"), client.RefreshOptions{})
-		require.ErrorIs(t, err, client.ErrOriginDenied)
-		c.failOrigin(nil)
-		c.refresh("v/")
-		failed := status()
-		require.Contains(t, failed.RefreshError, "access denied")
-		require.Equal(t, "t/", string(failed.FailedPrefix))
-		require.GreaterOrEqual(t, failed.AgeMs, int64(3000))
+// flatDriver has objects of one byte in one directory.
+type flatDriver struct {
+	origin.Driver
+	objects []origin.Object
+}
 
-		c.refresh("t/")
-		require.Empty(t, status().RefreshError)
-		require.Less(t, status().AgeMs, int64(3000))
+func (d flatDriver) List(context.Context, origin.Query) (origin.Page, error) {
+	time.Sleep(2 * time.Second)
+	return paginate(slices.Clone(d.objects)), nil
+}
+
+func (flatDriver) Read(_ context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	return origin.Object{Key: r.Key, Size: 1, Version: "1"}, io.NopCloser(strings.NewReader("x")), nil
+}
+
+func TestRanksShareListings(t *testing.T) { testRanksShareListings(t, 8, 500) }
+
+func TestManyRanksShareListings(t *testing.T) {
+	testutil.Slow(t)
+	testRanksShareListings(t, 64, 100_000)
+}
+
+// testRanksShareListings counts the requests to the origin while ranks open and read a cached dataset.
+func testRanksShareListings(t *testing.T, ranks, files int) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		d := flatDriver{Driver: c.driver.Driver}
+		shares := make([][][]byte, ranks)
+		for i := range files {
+			key := fmt.Sprintf("%06d", i)
+			d.objects = append(d.objects, origin.Object{Key: key, Size: 1, Version: "1"})
+			shares[i%ranks] = append(shares[i%ranks], []byte(key))
+		}
+		c.driver.Driver = d
+		warmed := c.warm(client.WarmOptions{})
+		require.EqualValues(t, files, warmed.CachedBytes)
+		requestsOfAJob := func(revision string) int64 {
+			c.driver.requests.Store(0)
+			var job sync.WaitGroup
+			for _, keys := range shares {
+				rank := c.dial("data")
+				job.Go(func() {
+					time.Sleep(rand.N(time.Second))
+					view, err := rank.At(c.ctx, revision)
+					if !assert.NoError(t, err) {
+						return
+					}
+					assert.Equal(t, warmed.Revision, view.Revision())
+					for _, r := range view.GetMany(c.ctx, client.Items(keys...), nil) {
+						assert.NoError(t, r.Err)
+					}
+				})
+			}
+			job.Wait()
+			return c.driver.requests.Load()
+		}
+		c.onOrigin(func(op string) error {
+			assert.Equal(t, "list", op)
+			return nil
+		})
+		require.EqualValues(t, 2, requestsOfAJob(""), "the first rank's listing, and one for all others")
+		require.Zero(t, requestsOfAJob(warmed.Revision))
+		require.Len(t, c.indexKeys(), 1)
+	}, func(cfg *Config) { cfg.DiskCacheBytes = 1 << 30 })
+}
+
+func TestListingSaysWhatItWaitsFor(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.driver.Driver = generatedDriver{c.driver.Driver}
+		log := c.captureLog()
+		c.sdk = c.dial("data")
+		c.onOrigin(func(string) error { time.Sleep(30 * time.Millisecond); return nil })
+		stored := c.listing("").Revision()
+		require.NotZero(t, log.count("kvctl tag"))
+
+		c.failOrigin(origin.ErrUnavailable)
+		_, err := c.sdk.At(c.ctx, "")
+		require.ErrorIs(t, err, client.ErrOriginUnavailable)
+		require.ErrorContains(t, err, stored)
+		require.NotZero(t, log.count(stored))
+
+		ctx, cancel := context.WithTimeout(c.ctx, time.Hour)
+		defer cancel()
+		time.AfterFunc(time.Minute, func() { c.failOrigin(nil) })
+		_, err = c.sdk.At(ctx, "")
+		require.NoError(t, err)
+	})
+}
+
+func TestListingWarnsOfDirtyFiles(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		log := u.captureLog()
+		warns := func(dir string) bool {
+			before := log.count("kvctl flush")
+			u.count(dir)
+			return log.count("kvctl flush") > before
+		}
+		writer, err := u.open("out/b", true)
+		require.NoError(t, err)
+		_, err = writer.Put(u.ctx, []byte("log"), []byte("step"), client.AsLog(true)) // stays dirty
+		require.NoError(t, err)
+		require.True(t, warns("out/b"))
+		require.True(t, warns("out"))
+		require.False(t, warns("out/a"))
+		require.NoError(t, writer.Flush(u.ctx, nil, nil))
+		require.False(t, warns("out/b"))
 	})
 }

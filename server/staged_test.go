@@ -168,7 +168,7 @@ func TestStagedReads(t *testing.T) {
 func TestStagedTiers(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		key := c.write("cold", slotSample)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
 		require.Equal(t, client.ChunkStats{OneSided: 1}, c.epoch(c.sdk, key))
 		_, err := c.sdk.Evict(c.ctx, nil)
@@ -324,7 +324,7 @@ func TestHeartbeatsWhileMemoryGrows(t *testing.T) {
 	var delay atomic.Int64
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		c.write("shard.tar", 1000)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		item := c.list("")[0]
 		c.driver.onRead.Store(new(func(origin.Range) { time.Sleep(2 * growth) }))
 		delay.Store(int64(growth))
@@ -473,7 +473,7 @@ func TestStagedMissWaitsForOrigin(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		listed := c.write("s/new", slotSample-1)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		paused, resume := c.pauseOrigin()
 		waiter := c.dial("data")
 		var wg sync.WaitGroup
@@ -500,7 +500,7 @@ func TestHungOriginHoldsNoSlots(t *testing.T) {
 		for i := range 4 {
 			missing = append(missing, c.write(fmt.Sprint("s/new", i), slotSample-1-i))
 		}
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		resume := make(chan struct{})
 		c.driver.onRead.Store(new(func(origin.Range) { <-resume }))
 		waiter := c.dial("data")
@@ -551,7 +551,7 @@ func TestColdReadsKeepOriginBusy(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("get", size)
 		c.write("stream", size)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		c.onOrigin(func(string) error { time.Sleep(latency); return nil })
 
 		start, before := time.Now(), c.driver.requests.Load()
@@ -586,7 +586,7 @@ func TestReadsSurviveOneNodeWithoutOrigin(t *testing.T) {
 			c.epoch(c.sdk, keys[:20]...) // not listed
 			drivers[2].hook.Store(nil)
 			c.restoreOrigin()
-			c.refresh("")
+			c.sdk = c.snapshot("")
 			drivers[2].hook.Store(&fail)
 			require.EqualValues(t, 20, c.epoch(c.sdk, keys[20:]...).Origin, "listed")
 			require.NotZero(t, counted(t, c.nodes[2], "kvd_origin_errors_total", "own"))
@@ -619,7 +619,7 @@ func TestColdReadsFillMemoryAfterwards(t *testing.T) {
 	const chunks = 24
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("model", chunks*layout.ChunkSize)
-		c.refresh("")
+		c.sdk = c.snapshot("")
 		require.Equal(t, client.ChunkStats{Origin: chunks}, c.epoch(c.sdk, key))
 		time.Sleep(time.Second)
 		require.Equal(t, client.ChunkStats{Memory: chunks}, c.epoch(c.sdk, key))
@@ -648,7 +648,7 @@ func TestReadersOfOneFileUseAllNodes(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 				key := c.write("model", size)
-				c.refresh("")
+				c.sdk = c.snapshot("")
 				var first atomic.Bool
 				release := make(chan struct{})
 				c.driver.onRead.Store(new(func(r origin.Range) {

@@ -252,7 +252,7 @@ func (s *site) startFirst(nodes int, change ...func(*Config)) *stateCluster {
 	c := s.start(nodes, change...)
 	c.create(admin.NamespaceSpec{Name: "data", Origin: "s3://files/data"})
 	c.create(admin.NamespaceSpec{Name: "runs", Origin: "s3://files/runs", Writable: true})
-	c.refreshAndTag("v1")
+	c.listAndTag("v1")
 	return c
 }
 
@@ -293,12 +293,10 @@ func (c *stateCluster) dial(namespace string) *client.Client {
 	return cl
 }
 
-func (c *stateCluster) refreshAndTag(tag string) (revision string) {
+func (c *stateCluster) listAndTag(tag string) (revision string) {
 	c.t.Helper()
 	data := c.dial("data")
-	_, err := data.Refresh(c.ctx, nil, client.RefreshOptions{})
-	require.NoError(c.t, err)
-	revision, err = data.Tag(c.ctx, tag, "")
+	revision, err := data.Tag(c.ctx, tag, "")
 	require.NoError(c.t, err)
 	return revision
 }

@@ -51,7 +51,7 @@ func TestSuccessorHasTheState(t *testing.T) {
 		require.NoError(t, old.admin.RevokeToken(old.ctx, info.ID))
 		first := old.requireSamples("v1", 20)
 		s.write("data/train/new", "sample")
-		second := old.refreshAndTag("v2")
+		second := old.listAndTag("v2")
 		spec := old.nodes[0].cluster.Members.Spec()
 		id := old.nodes[0].cluster.Namespaces.ByName("data").GetId()
 		lastID := old.nodes[0].cluster.Namespaces.LastID()
@@ -121,7 +121,7 @@ func TestCleanStopReleasesTheLease(t *testing.T) {
 		old := s.startFirst(3)
 		runs := old.dial("runs")
 		s.write("runs/step-1", "checkpoint")
-		_, err := runs.Refresh(old.ctx, nil, client.RefreshOptions{})
+		_, err := runs.Listing(old.ctx, nil)
 		require.NoError(t, err)
 		require.NoError(t, old.save(runs, "step-2"))
 		old.terminate()
@@ -166,10 +166,11 @@ func TestSecondClusterOnlyReads(t *testing.T) {
 		s.write("data/train/new", "sample")
 		ctx, cancel := context.WithTimeout(second.ctx, testLease)
 		defer cancel()
-		_, err = second.dial("data").Refresh(ctx, nil, client.RefreshOptions{})
+		second.requireSamples("", 21)
+		_, err = second.dial("data").Tag(ctx, "refused", "")
 		require.ErrorContains(t, err, "only serves reads")
 
-		first.refreshAndTag("v2")
+		first.listAndTag("v2")
 		require.NoError(t, first.dial("data").DeleteTag(first.ctx, "v1"))
 		require.NoError(t, first.admin.DropNamespace(first.ctx, "runs"))
 		first.terminate()
@@ -330,21 +331,11 @@ func TestUnreachableState(t *testing.T) {
 	}
 }
 
-func TestRefreshWarnsIfItIsNotSaved(t *testing.T) {
+func TestListingDoesNotNeedTheState(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
-		var log syncBuffer
-		c.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
-		data := c.dial("data")
-		_, err := data.Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		require.NotContains(t, log.String(), "not saved")
-
 		setHook(c.states, failWith(origin.ErrUnavailable))
 		s.write("data/train/new", "sample")
-		_, err = data.Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		require.Regexp(t, "WARN.*not saved.*state s3://states/main/ does not have it", log.String())
 		c.requireSamples("", 21)
 	})
 }
@@ -389,7 +380,7 @@ func TestLeaderThatCannotUseTheStateTransfersLeadership(t *testing.T) {
 				require.NoError(t, c.flush(runs, time.Minute))
 				require.NotSame(t, c.nodes[0], c.metaLeader())
 				c.awaitReasons()
-				c.refreshAndTag("v2")
+				c.listAndTag("v2")
 				if dir := *c.states[0].dir.Load(); dir != s.states {
 					require.NoDirExists(t, filepath.Join(dir, "main"))
 				}
@@ -439,7 +430,7 @@ func TestRunningClusterGetsAState(t *testing.T) {
 		before := s.contents()
 		c := s.startFirst(1, func(cfg *Config) { cfg.State = "" })
 		s.write("data/train/new", "sample")
-		c.refreshAndTag("own")
+		c.listAndTag("own")
 		restartWith := func(state string) {
 			c.stop()
 			c.cfgs[0].State = state
@@ -485,7 +476,7 @@ func TestJobsCopyASharedState(t *testing.T) {
 		}
 		for _, c := range []*stateCluster{start(""), start("s3://states/job")} {
 			c.create(admin.NamespaceSpec{Name: "runs", Origin: "s3://files/job", Writable: true})
-			c.refreshAndTag("private")
+			c.listAndTag("private")
 			c.awaitReasons()
 			c.terminate()
 		}
@@ -507,10 +498,10 @@ func TestIndexesAreReadFromTheState(t *testing.T) {
 		id := c.nodes[0].cluster.Namespaces.ByName("data").GetId()
 		catalog, err := cache.cache.Catalogs.Read(c.ctx, id)
 		require.NoError(t, err)
-		indexID := catalog.Head.Parts[0].Index
+		indexID := catalog.Revisions[0].Index
 		requireIndex := func(n *Node) {
 			reader := index.NewReader(n.cache.Catalogs.OpenIndex(id, indexID), index.NewCache(1<<20))
-			entries, err := index.NewView(index.Part{Reader: reader}).Find(c.ctx, []string{"train/7"})
+			entries, err := index.NewView(reader).Find(c.ctx, []string{"train/7"})
 			require.NoError(t, err)
 			require.EqualValues(t, len("sample"), entries[0].Size)
 		}
@@ -540,7 +531,7 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 		running, err := c.dial("data").At(c.ctx, "v1")
 		require.NoError(t, err)
 		s.write("data/train/new", "sample")
-		c.refreshAndTag("v2")
+		c.listAndTag("v2")
 		setHook(c.files, func(_ context.Context, op string) error {
 			assert.NotEqual(t, "list data", op)
 			return nil

@@ -77,7 +77,6 @@ func TestClustersAgreeOnRevisions(t *testing.T) {
 		requireNames(t, narrow("data/train"), "", "a b c")
 		newer := mustAt(t, narrow("data/train"), "").Revision()
 		requireNames(t, mustAt(t, wide("data/train"), newer), "", "a b c")
-		requireNames(t, wide("data/train"), "", "a b") // a reader cannot refresh by asking for an ID
 		requireNames(t, mustAt(t, wide("data/train"), id), "", "a b")
 
 		_, err := wide("other").At(t.Context(), newer)
@@ -102,7 +101,7 @@ func TestTagBelongsToItsURL(t *testing.T) {
 			listing, err := data.Listing(ctx, []byte("train/"))
 			require.NoError(t, err)
 			b.retire(t, "data/train/a")
-			_, err = data.Refresh(ctx, nil, client.RefreshOptions{})
+			_, err = data.Listing(ctx, nil)
 			require.NoError(t, err)
 
 			view := mustAt(t, train, "v1")
@@ -140,14 +139,12 @@ func TestTagNeedsObjects(t *testing.T) {
 		b := newSharedBucket(t)
 		b.retire(t, "data/val/a")
 		open := b.cluster("")
-		mustAt(t, open("data"), "")
+		old := mustAt(t, open("data"), "").Revision()
 		b.write(t, "data/val/added", 1)
 		val := open("data/val")
-		_, err := val.Tag(t.Context(), "v1", "")
+		_, err := val.Tag(t.Context(), "v1", old)
 		require.ErrorIs(t, err, client.ErrNotListed)
 
-		_, err = val.Refresh(t.Context(), nil, client.RefreshOptions{})
-		require.NoError(t, err)
 		_, err = val.Tag(t.Context(), "v1", "")
 		require.NoError(t, err)
 		requireNames(t, mustAt(t, val, "v1"), "", "added")
@@ -213,23 +210,5 @@ func TestRevisionFileConcernsOnlyItsReader(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrInvalid)
 		_, err = data.AtFile(ctx, bytes.NewReader(file.Bytes()[:file.Len()-1]))
 		require.ErrorIs(t, err, client.ErrInvalid)
-	})
-}
-
-func TestWritesElsewhereDoNotOutdateARevision(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		readers := map[bool]*client.Client{false: u.mustOpen("out/a"), true: u.mustOpen("out/b")}
-		for _, reader := range readers {
-			mustAt(t, reader, "")
-		}
-		writer, err := u.open("out/b", true)
-		require.NoError(t, err)
-		_, err = writer.Put(u.ctx, []byte("model"), nil)
-		require.NoError(t, err)
-		for want, reader := range readers {
-			unlisted, err := frontend.HasUnlistedWrites(u.ctx, reader)
-			require.NoError(t, err)
-			require.Equal(t, want, unlisted)
-		}
 	})
 }

@@ -400,7 +400,7 @@ func TestRecoveredClusterLoadsTheStateBeforeItServes(t *testing.T) {
 		old := s.startFirst(1)
 		runs := old.dial("runs")
 		old.commit(runs, "step-1")
-		_, err := runs.Refresh(old.ctx, nil, client.RefreshOptions{})
+		_, err := runs.Listing(old.ctx, nil)
 		require.NoError(t, err)
 		old.terminate()
 		next := s.start(1)

@@ -8,11 +8,9 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/shm"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 func TestUnlistedKeys(t *testing.T) {
@@ -36,18 +34,6 @@ func TestUnlistedKeys(t *testing.T) {
 
 		late := c.write("late", 1)
 		time.Sleep(6 * time.Second)
-		c.epoch(c.sdk, late)
-
-		// A client's own count of invalidations has no effect on later ones.
-		for _, conn := range c.conns {
-			req := &kvdv1.DescribeRequest{
-				NamespaceId: c.nodes[0].cluster.Namespaces.ByName("data").GetId(), Invalidations: 1 << 40,
-				Keys: []*kvdv1.DescribeRequest_Key{{Key: late}},
-			}
-			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))
-		}
-		c.write("late", 2)
-		c.refresh("empty/")
 		c.epoch(c.sdk, late)
 	})
 }
@@ -108,22 +94,13 @@ func TestUnlistedKeysStayCached(t *testing.T) {
 			require.EqualValues(t, requests, c.driver.requests.Load())
 			require.Zero(t, c.driver.bytesRead.Load())
 		}
-		c.refresh("other/")
-		requireCached(0)
+		c.listing("other/")
 		_, err := c.sdk.Evict(c.ctx, []byte("other/"))
 		require.NoError(t, err)
+		requireCached(0)
+		time.Sleep(time.Minute)
 		requireCached(len(keys)) // the origin confirms each version
 
-		c.failOrigin(origin.ErrDenied)
-		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
-		require.ErrorIs(t, err, client.ErrOriginDenied)
-		requireCached(0)
-		_, err = c.admin.UpdateNamespace(c.ctx, "data", admin.NamespaceUpdate{RefreshEvery: new(time.Minute)})
-		require.NoError(t, err)
-		time.Sleep(90 * time.Second)
-		requireCached(0)
-
-		c.restoreOrigin()
 		c.write(string(keys[0]), 1)
 		time.Sleep(time.Minute)
 		require.Equal(t, client.ChunkStats{Memory: 19, Origin: 1}, c.epoch(c.sdk, keys...))

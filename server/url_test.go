@@ -359,9 +359,9 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 		require.NotContains(t, err.Error(), "secret-runs")
 
 		require.NoError(t, u.define("secret-all", "", false))
-		refresher, err := u.job("data", false, admin.Grant{Namespace: u.url("data"), Read: true, Write: true})
+		tenant, err := u.job("data", false, admin.Grant{Namespace: u.url("data"), Read: true, Write: true})
 		require.NoError(t, err)
-		job, err := refresher.Refresh(u.ctx, nil, client.RefreshOptions{})
+		job, err := tenant.Evict(u.ctx, nil)
 		require.NoError(t, err)
 		require.Empty(t, job.Overlaps)
 	})
@@ -401,59 +401,34 @@ func (u urlFixture) count(path string) int {
 	return int(listing.Len())
 }
 
-func TestURLRefreshesNestedNamespaces(t *testing.T) {
+func TestURLEvictsNestedNamespaces(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
-		add := func(name string) { require.NoError(t, os.WriteFile(u.root+"/data/train/cats/"+name, nil, 0o600)) }
 		require.NoError(t, u.define("train", "data/train", false))
-		require.Equal(t, 1, u.count("data/train"))
-		require.Equal(t, 1, u.count("data2"))
 		child := u.mustOpen("data/train")
 		parent := u.mustOpen("data")
+		u.read(child, "cats/0")
 
-		add("1")
-		job, err := parent.Refresh(u.ctx, nil, client.RefreshOptions{})
+		job, err := parent.Evict(u.ctx, nil)
 		require.NoError(t, err)
-		require.Equal(t, 2, u.count("data/train"))
 		require.Len(t, job.Overlaps, 1)
 		require.Equal(t, child.Namespace(), job.Overlaps[0].Namespace)
+		u.read(child, "cats/0")
+		require.Equal(t, client.ChunkStats{Origin: 2}, child.Stats().Chunks)
 
-		add("2")
-		job, err = child.Refresh(u.ctx, []byte("cats/"), client.RefreshOptions{})
+		job, err = child.Evict(u.ctx, []byte("cats/"))
 		require.NoError(t, err)
-		require.Equal(t, 3, u.count("data"))
 		require.Equal(t, "data/train/cats/", job.Overlaps[0].Job.Prefix)
-
-		add("3")
-		_, err = parent.Evict(u.ctx, nil)
-		require.NoError(t, err)
-		require.Equal(t, 4, u.count("data/train"))
 	})
 }
 
-func TestURLRefreshesUnlistedObjects(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		require.NoError(t, u.define("train", "data/train", false))
-		read := func() string {
-			item, err := u.mustOpen("data/train").Get(u.ctx, []byte("cats/0"))
-			require.NoError(t, err)
-			return string(item.Data)
-		}
-		require.Equal(t, "data/train/cats/0", read())
-		require.NoError(t, os.WriteFile(u.root+"/data/train/cats/0", []byte("new"), 0o600))
-		_, err := u.mustOpen("data").Refresh(u.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		require.Equal(t, "new", read())
-	})
-}
-
-func TestURLRefreshFailsIfAnOverlapDoes(t *testing.T) {
+func TestURLEvictFailsIfAnOverlapDoes(t *testing.T) {
 	withURLs(t, func(t *testing.T, u urlFixture) {
 		require.NoError(t, u.define("wide", "data", false))
 		require.NoError(t, u.define("train", "data/train", false))
 		grants := []admin.Grant{{Namespace: "wide", Read: true}, {Namespace: "train", Read: true, Write: true}}
 		token, _, err := u.admin.CreateToken(u.ctx, admin.TokenSpec{Name: "job", Grants: grants})
 		require.NoError(t, err)
-		refresh := func(namespace string) error {
+		evict := func(namespace string) error {
 			cfg := u.cfg
 			cfg.Namespace = namespace
 			cfg.Token = token
@@ -461,14 +436,14 @@ func TestURLRefreshFailsIfAnOverlapDoes(t *testing.T) {
 			c, err := client.Dial(u.ctx, cfg)
 			require.NoError(t, err)
 			defer c.Close()
-			_, err = c.Refresh(u.ctx, nil, client.RefreshOptions{})
+			_, err = c.Evict(u.ctx, nil)
 			return err
 		}
-		err = refresh("file://" + u.root + "/data/train")
+		err = evict("file://" + u.root + "/data/train")
 		require.ErrorIs(t, err, client.ErrDenied)
 		require.ErrorContains(t, err, "lacks write permission on namespace wide")
 		require.ErrorContains(t, err, u.url("data/train")+" is done")
-		require.NoError(t, refresh("train"))
+		require.NoError(t, evict("train"))
 	})
 }
 

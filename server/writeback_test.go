@@ -216,7 +216,7 @@ func TestWriteBack(t *testing.T) {
 	require.EqualValues(t, 3+1, w.parts.Load(), "the model has three parts, and the rename sent none")
 	require.Equal(t, []string{"empty/", "latest", "step-1/model", "step-1/parts"}, w.names(""))
 
-	// Eviction changes where a value is read from, and nothing else. A refresh changes nothing.
+	// Eviction changes where a value is read from, and nothing else. A listing changes nothing.
 	w.requireValue("latest", []byte("1"))
 	before := w.info("latest")
 	require.False(t, before.Dirty)
@@ -230,7 +230,7 @@ func TestWriteBack(t *testing.T) {
 		m, _ := w.record("latest")
 		return m.Cached()
 	})
-	_, err = w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+	_, err = w.runs.Listing(w.ctx, nil)
 	require.NoError(t, err)
 	after := w.info("latest")
 	after.Digest = before.Digest
@@ -255,9 +255,9 @@ func TestWritesOverlayTheOrigin(t *testing.T) {
 			}
 			revision := ""
 			if listed {
-				job, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+				listing, err := w.runs.Listing(w.ctx, nil)
 				require.NoError(t, err)
-				revision = job.Revision
+				revision = listing.Revision()
 			}
 			w.refusal.Store(&origin.ErrUnavailable)
 			_, err := w.runs.Put(w.ctx, []byte("replaced"), nil, client.IfAbsent())
@@ -298,16 +298,12 @@ func TestWritesOverlayTheOrigin(t *testing.T) {
 				"half/b": append(randomValue(10), '+'), "new/a": []byte("a"), "replaced": []byte("new"),
 			})
 
-			// A refresh shows outside changes to clean keys. It does not take our deletes for a lost mount.
+			// Outside changes to clean keys show.
 			w.write("replaced", 20)
 			w.write("gone/a", 30)
-			_, err = w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
-			require.NoError(t, err)
 			w.requireValue("replaced", randomValue(20))
 			require.Equal(t, []string{"gone/a", "half/b", "new/a", "replaced"}, w.names(""))
-			_, found := w.record("kept")
-			require.False(t, found, "the tombstone is no longer needed")
-			_, found = w.record("new/a")
+			_, found := w.record("new/a")
 			require.True(t, found, "a value that the listing confirms stays replicated")
 			w.store("replaced", []byte("again"))
 			w.flush()
@@ -324,7 +320,7 @@ func (d hidingDriver) List(ctx context.Context, q origin.Query) (origin.Page, er
 	return page, err
 }
 
-func TestRefreshKeepsAWriteThatTheListingHides(t *testing.T) {
+func TestListingCannotHideAWrite(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		w := newWritableFixture(t, 1, 0, func(s *origin.Store) {
 			open := s.Open
@@ -338,9 +334,9 @@ func TestRefreshKeepsAWriteThatTheListingHides(t *testing.T) {
 		}
 		w.flush()
 		require.NoError(t, os.Remove(filepath.Join(w.dir, "p/deleted")))
-		job, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+		listing, err := w.runs.Listing(w.ctx, nil)
 		require.NoError(t, err)
-		view, err := w.runs.At(w.ctx, job.Revision)
+		view, err := w.runs.At(w.ctx, listing.Revision())
 		require.NoError(t, err)
 		_, err = view.Get(w.ctx, []byte("p/hidden"))
 		require.ErrorIs(t, err, client.ErrNotFound, "a revision has only what the origin lists")
@@ -452,9 +448,9 @@ func TestOutsideChangesBlockConditionalWrites(t *testing.T) {
 		}
 		w.store("marker", nil)
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
-		_, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+		_, err := w.runs.Listing(w.ctx, nil)
 		require.NoError(t, err)
-		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, "a refresh decides nothing")
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict, "a listing decides nothing")
 		w.requireValue("ours", []byte("written"))
 
 		require.ErrorIs(t, frontend.Resolve(w.ctx, w.runs, []byte("clean"), frontend.Discard), client.ErrNotFound)
@@ -516,23 +512,6 @@ func TestOrdinaryOutsideChangesNeedNoOperator(t *testing.T) {
 		require.NoError(t, err)
 		require.EqualValues(t, 1, b.Replaced)
 		require.Equal(t, "replaced", b.LastReplaced)
-	})
-}
-
-func TestRefreshListsAnEmptyOrigin(t *testing.T) {
-	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
-		_, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		w.write("outside", 10)
-		_, err = w.runs.Stat(w.ctx, []byte("outside"))
-		require.ErrorIs(t, err, client.ErrNotFound, "the listing must answer, so that the origin may be down")
-
-		w.store("ours", nil)
-		w.flush()
-		require.Equal(t, []string{"ours"}, w.names(""))
-		_, err = w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		require.Equal(t, []string{"ours", "outside"}, w.names(""))
 	})
 }
 
@@ -615,7 +594,7 @@ func TestBackupOmitsWriteBackKeys(t *testing.T) {
 		w.store("small", []byte("x"))
 		w.store("large", randomValue(2<<20))
 		w.flush()
-		_, err := w.runs.Refresh(w.ctx, nil, client.RefreshOptions{})
+		_, err := w.runs.Listing(w.ctx, nil)
 		require.NoError(t, err)
 		backup := kvdv1.NewBackupClient(w.conns[0])
 		var keys int

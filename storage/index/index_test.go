@@ -73,7 +73,7 @@ func fileOf(data []byte) *countingFile {
 	return &countingFile{File: Section(io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data))))}
 }
 
-func viewOf(file File) View { return NewView(Part{"", NewReader(file, NewCache(1<<20))}) }
+func viewOf(file File) View { return NewView(NewReader(file, NewCache(1<<20))) }
 
 // checkView compares every way of reading v with the entries that it should have.
 func checkView(t *testing.T, v View, want []Entry) {
@@ -293,35 +293,21 @@ func TestReadsAreFew(t *testing.T) {
 	require.Less(t, file.bytes, 2*len(directories)*blockSize)
 }
 
-func TestLongestPrefixAnswers(t *testing.T) {
-	part := func(prefix string, keys ...string) Part {
-		var entries []Entry
-		for _, key := range keys {
-			entries = append(entries, Entry{Key: key, Version: prefix})
-		}
-		return Part{prefix, NewReader(fileOf(encode(t, entries)), nil)}
+func TestViewIsARange(t *testing.T) {
+	var entries []Entry
+	for _, key := range []string{"a", "a/a", "a/b/2", "a/b0", "d/1"} {
+		entries = append(entries, Entry{Key: key, Version: "1"})
 	}
-	v := NewView(
-		part("a/b/", "a/a", "a/b/2", "a/z"), part("c"), part("a/", "a/a", "a/b/1", "a/b0", "a/c/1"),
-		part("a/c/"), part("d/", "d/1"),
-	)
-	want := []Entry{
-		{Key: "a/a", Version: "a/"},
-		{Key: "a/b/2", Version: "a/b/"},
-		{Key: "a/b0", Version: "a/"},
-		{Key: "d/1", Version: "d/"},
-	}
-	checkView(t, v, want)
-	checkView(t, v.Prefix("a/b"), want[1:3])
-	checkView(t, v.After("a/b/2"), want[2:])
-	checkView(t, v.Before("a/b/2"), want[:1])
-	for key, covered := range map[string]bool{
-		"": false, "a": false, "a/": true, "a/c/9": true, "b": false, "cc": true, "e": false,
-	} {
+	v := viewOf(fileOf(encode(t, entries))).Prefix("a/")
+	checkView(t, v, entries[1:4])
+	checkView(t, v.Prefix("a/b"), entries[2:4])
+	checkView(t, v.After("a/b/2"), entries[3:4])
+	checkView(t, v.Before("a/b/2"), entries[1:2])
+	checkView(t, v.Prefix("d/"), nil)
+	checkView(t, View{}, nil)
+	for key, covered := range map[string]bool{"": false, "a": false, "a/": true, "a/c/9": true, "d/1": false} {
 		require.Equal(t, covered, v.Covers(key), key)
 	}
-	require.True(t, v.Overlaps("a"))
-	require.False(t, v.Overlaps("b"))
 }
 
 func TestDiff(t *testing.T) {
@@ -388,7 +374,7 @@ func TestCacheGrowsOnlyWhereThatHelps(t *testing.T) {
 
 	large := NewCache(2 * len(data))
 	file := fileOf(data)
-	v := NewView(Part{"", NewReader(file, large)})
+	v := NewView(NewReader(file, large))
 	_, err := collect(v.All(t.Context()))
 	require.NoError(t, err)
 	require.Less(t, leafBytes(large), len(data)/10, "after a scan")
@@ -398,7 +384,7 @@ func TestCacheGrowsOnlyWhereThatHelps(t *testing.T) {
 	require.Equal(t, calls, file.calls, "an index that fits is read once")
 
 	small := NewCache(len(data) / 2)
-	findAll(NewView(Part{"", NewReader(fileOf(data), small)}))
+	findAll(NewView(NewReader(fileOf(data), small)))
 	require.Less(t, leafBytes(small), len(data)/10, "after lookups in an index that does not fit")
 }
 
@@ -450,7 +436,7 @@ func BenchmarkFind(b *testing.B) {
 	for _, n := range []int{20_000, 2_000_000} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
 			entries := samples(n)
-			v := NewView(Part{"", NewReader(fileOf(encode(b, entries)), NewCache(128<<20))})
+			v := NewView(NewReader(fileOf(encode(b, entries)), NewCache(128<<20)))
 			keys := make([]string, 1<<18)
 			for i := range keys {
 				keys[i] = strings.Clone(entries[rand.N(n)].Key)

@@ -23,7 +23,7 @@ func revisionOf(t *testing.T, entries []Entry, dir, prefix string) Revision {
 	}
 	require.NoError(t, w.Close())
 	file := Section(io.NewSectionReader(bytes.NewReader(buf.Bytes()), 0, w.Size()))
-	r, err := NewView(Part{Reader: NewReader(file, nil)}).Revision(t.Context(), testBase+dir, prefix[len(dir):])
+	r, err := NewView(NewReader(file, nil)).Revision(t.Context(), testBase+dir, prefix[len(dir):])
 	require.NoError(t, err)
 	return r
 }

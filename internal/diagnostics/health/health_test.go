@@ -364,47 +364,6 @@ func TestCheckSettings(t *testing.T) {
 func TestCheckNamespaces(t *testing.T) {
 	runChecks(t, []checkCase{
 		{
-			name: "periodic refresh failed",
-			change: func(s *fixture) {
-				failed := &kvdv1.ListingStatus{
-					Namespace:      "data",
-					RefreshEveryMs: 1000,
-					FailedPrefix:   []byte("t/"),
-					RefreshError:   "access denied",
-				}
-				s.node(1).Listings = []*kvdv1.ListingStatus{failed}
-				s.node(2).Listings = []*kvdv1.ListingStatus{failed}
-			},
-			verdict: Degraded,
-			reasons: []want{
-				{level: Degraded, code: RefreshFailed, contains: []string{"access denied", "kvctl -n data refresh t/"}},
-			},
-		},
-		{
-			name: "manual refresh failed",
-			change: func(s *fixture) {
-				s.node(1).Listings = []*kvdv1.ListingStatus{{Namespace: "data", RefreshError: "access denied"}}
-			},
-			verdict: Healthy,
-			reasons: []want{
-				{level: Info, code: RefreshFailed},
-			},
-		},
-		{
-			name: "old listings",
-			change: func(s *fixture) {
-				s.node(1).Listings = []*kvdv1.ListingStatus{
-					{Namespace: "manual", AgeMs: int64(120 * minute)},
-					{Namespace: "slow", AgeMs: int64(30 * minute), RefreshEveryMs: int64(minute)},
-					{Namespace: "stuck", AgeMs: int64(120 * minute), RefreshEveryMs: int64(minute)},
-				}
-			},
-			verdict: Degraded,
-			reasons: []want{
-				{level: Degraded, code: ListingOverdue, contains: []string{"stuck", "2h0m0s ago"}},
-			},
-		},
-		{
 			name: "writes are not reaching their origins",
 			change: func(s *fixture) {
 				failure := func(reason kvdv1.ErrorDetail_Reason) *kvdv1.ItemError {

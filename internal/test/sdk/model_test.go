@@ -139,11 +139,9 @@ func (e expectation) narrow(o observation) (expectation, error) {
 type model struct {
 	spec admin.NamespaceSpec
 	// values holds the values that the cluster may show for each key. The last is the true one. There
-	// are several if the origin has changed since the cluster last had to look, or if the namespace
+	// are several if the origin has changed since the clients were last reopened, or if the namespace
 	// may evict the key.
 	values map[string][]*value
-	// listed holds the prefixes that the current revision covers. It matters only in a read-only cache.
-	listed []string
 }
 
 func newModel(spec admin.NamespaceSpec) *model {
@@ -162,27 +160,16 @@ func (m *model) current(key string) *value { return m.values[key][len(m.values[k
 // certain reports whether the cluster must show the key's true value.
 func (m *model) certain(key string) bool { return len(m.values[key]) == 1 }
 
-// covers reports whether a key or prefix is read from the current revision alone.
-func (m *model) covers(name string) bool {
-	return m.readOnly() && slices.ContainsFunc(m.listed, func(p string) bool { return strings.HasPrefix(name, p) })
-}
+// expect returns the results that a live read may have.
+func (m *model) expect(key string) expectation { return expectation{key: key, values: m.values[key]} }
 
-// expect returns the results that a get may have.
-func (m *model) expect(key string) expectation {
-	if m.covers(key) {
-		return expectation{key: key, values: m.values[key][:1], fixed: true}
+// expectInRevision returns the result for a key in a revision that is listed now, while nothing is dirty.
+func (m *model) expectInRevision(key string) expectation {
+	object := m.current(key)
+	if object != nil && m.spec.Writable {
+		object = &value{id: object.id, data: object.data} // as the origin describes it
 	}
-	// A write-back key keeps its record, and with it its version, until a refresh.
-	return expectation{key: key, values: m.values[key], fixed: m.spec.Writable}
-}
-
-// expectListed returns the results that a listing of a prefix may have for a key.
-func (m *model) expectListed(prefix, key string) expectation {
-	e := m.expect(key)
-	if !m.covers(prefix) {
-		e.values = m.values[key] // the names come from the origin, and the values from gets
-	}
-	return e
+	return expectation{key: key, values: []*value{object}, fixed: true}
 }
 
 // mayBeGone reports whether reading the bytes may fail with ErrChanged.
@@ -205,38 +192,3 @@ func (m *model) changeOrigin(key string, v *value) { m.values[key] = append(m.va
 
 // catchUp records that the cluster must show the key's true value.
 func (m *model) catchUp(key string) { m.values[key] = []*value{m.current(key)} }
-
-func (m *model) refresh(prefix string) {
-	for _, key := range keysUnder(prefix) {
-		m.catchUp(key)
-	}
-	m.list(prefix)
-}
-
-// list records a full listing, which adds to the revision what that does not cover.
-func (m *model) list(prefix string) {
-	empty := !slices.ContainsFunc(keysUnder(prefix), func(key string) bool { return m.current(key) != nil })
-	overlaps := slices.ContainsFunc(m.listed, func(p string) bool { return strings.HasPrefix(p, prefix) })
-	if !m.readOnly() || m.covers(prefix) || (empty && !overlaps) {
-		return
-	}
-	m.catchUpUnlisted(prefix)
-	m.listed = append(m.listed, prefix)
-}
-
-func (m *model) evict(prefix string) {
-	insideListed := prefix != "" && m.covers(prefix[:len(prefix)-1])
-	if !m.readOnly() || insideListed {
-		return
-	}
-	m.listed = slices.DeleteFunc(m.listed, func(p string) bool { return strings.HasPrefix(p, prefix) })
-	m.catchUpUnlisted(prefix)
-}
-
-func (m *model) catchUpUnlisted(prefix string) {
-	for _, key := range keysUnder(prefix) {
-		if !m.covers(key) {
-			m.catchUp(key)
-		}
-	}
-}

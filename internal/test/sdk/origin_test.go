@@ -7,11 +7,13 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // fillOrigin gives most keys a value before the cluster looks at any.
@@ -73,14 +75,15 @@ func (w *world) flush() {
 	}
 }
 
-func (w *world) refresh() { w.refreshPrefix(pick(w, prefixes)) }
-
-func (w *world) refreshPrefix(prefix string) {
-	sdk := pick(w, w.writers)
-	w.logf("%s: Refresh %q", sdk.name, prefix)
-	_, err := sdk.Refresh(w.ctx, []byte(prefix), client.RefreshOptions{Force: true})
-	require.NoError(w.t, err)
-	w.model.refresh(prefix)
+// reopen makes all clients see what the origin has now.
+func (w *world) reopen() {
+	w.logf("all: Reopen")
+	for _, c := range slices.Concat(w.writers, []caller{w.reader}) {
+		frontend.Reopen(c.Client)
+	}
+	for _, key := range keys {
+		w.model.catchUp(key)
+	}
 }
 
 func (w *world) evict() {
@@ -89,7 +92,6 @@ func (w *world) evict() {
 	w.logf("%s: Evict %q", sdk.name, prefix)
 	_, err := sdk.Evict(w.ctx, []byte(prefix))
 	require.NoError(w.t, err)
-	w.model.evict(prefix)
 }
 
 func (w *world) warm() {
@@ -97,10 +99,8 @@ func (w *world) warm() {
 	prefix := pick(w, prefixes)
 	w.logf("%s: Warm %q", v.name, prefix)
 	_, err := v.Warm(w.ctx, []byte(prefix), client.WarmOptions{})
-	w.model.list(prefix)
-	mayBeGone := func(key string) bool { return w.model.mayBeGone(v.expect(key)) }
-	// The revision of a writable namespace also lists objects that writes have since replaced.
-	if w.model.spec.Writable || slices.ContainsFunc(keysUnder(prefix), mayBeGone) {
+	// An upload can replace an object after it was listed.
+	if w.model.spec.Writable {
 		w.requireError(err, nil, client.ErrChanged)
 		return
 	}
@@ -114,7 +114,6 @@ func (w *world) openRevision() {
 		return // an empty prefix is not listed
 	}
 	w.flush()
-	w.refreshPrefix(prefix)
 	v := w.currentView()
 	at, err := v.At(w.ctx, "", client.ForPrefix([]byte(prefix)))
 	require.NoError(w.t, err)
@@ -123,15 +122,11 @@ func (w *world) openRevision() {
 	v.revision = map[string]expectation{}
 	w.logf("%s: At", v.name)
 	for _, key := range keysUnder(prefix) {
-		object := w.model.current(key)
-		if object != nil && w.model.spec.Writable {
-			object = &value{id: object.id, data: object.data} // as the origin describes it
-		}
-		v.revision[key] = expectation{key: key, values: []*value{object}, fixed: true}
+		v.revision[key] = w.model.expectInRevision(key)
 	}
 	w.views = append(w.views, v)
 
-	if key := pick(w, keys); w.model.readOnly() && !w.model.covers(key) {
+	if key := pick(w, keys); !strings.HasPrefix(key+"/", prefix) {
 		_, err := at.Get(w.ctx, []byte(key))
 		w.requireError(err, client.ErrNotListed)
 	}
@@ -144,12 +139,11 @@ func (w *world) listing() {
 	w.logf("%s: Listing %q", v.name, prefix)
 	l, err := v.Listing(w.ctx, []byte(prefix))
 	require.NoError(w.t, err)
-	w.model.list(prefix)
 	var wants []expectation
 	var positions []int64
 	size := 0
 	for _, key := range keysUnder(prefix) {
-		if want := v.expect(key); w.model.covers(key) && want.mayExist() {
+		if want := w.model.expectInRevision(key); want.mayExist() {
 			positions = append(positions, int64(len(wants)))
 			wants = append(wants, want)
 			size += largest(want.values)

@@ -274,9 +274,6 @@ func (w *world) list() {
 	v := w.pickView()
 	q := w.pickQuery(v)
 	w.logf("%s: List %+v", v.name, q)
-	if v.revision == nil && q.delimiter == "" && q.limit == 0 {
-		w.model.list(q.prefix)
-	}
 	var items []client.Item
 	var listErr error
 	for item, err := range v.List(w.ctx, []byte(q.prefix), q.options()...) {
@@ -312,9 +309,6 @@ func (w *world) checkListing(v view, q query, items []client.Item, err error) ma
 			continue
 		}
 		want := v.expect(key)
-		if v.revision == nil {
-			want = w.model.expectListed(q.prefix, key)
-		}
 		wants[key] = want
 		possible[name] = possible[name] || want.mayExist()
 		mayFail = mayFail || (!q.keysOnly && name == key && w.model.mayBeGone(want))

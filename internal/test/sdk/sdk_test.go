@@ -88,7 +88,7 @@ var operations = []operation{
 	{weight: 1, applies: replicated, run: (*world).expire},
 
 	{weight: 5, applies: (*model).hasOrigin, run: (*world).changeOrigin},
-	{weight: 2, applies: (*model).hasOrigin, run: (*world).refresh},
+	{weight: 2, applies: (*model).hasOrigin, run: (*world).reopen},
 	{weight: 3, applies: (*model).hasOrigin, run: (*world).evict},
 	{weight: 1, applies: (*model).hasOrigin, run: (*world).warm},
 	{weight: 1, applies: (*model).hasOrigin, run: (*world).openRevision},

@@ -57,7 +57,7 @@ func (w *world) currentVersion(key string) version {
 func (w *world) settle(keys ...string) bool {
 	for _, key := range keys {
 		if !w.model.certain(key) && w.model.hasOrigin() {
-			w.refreshPrefix(key)
+			w.reopen()
 		}
 		if !w.model.certain(key) {
 			return false

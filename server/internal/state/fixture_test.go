@@ -282,10 +282,8 @@ func (c *cluster) addListing(namespace uint32, id uint64) {
 
 func (c *cluster) addRevision(namespace uint32, index uint64) {
 	_, err := c.first.Catalogs.Update(c.t.Context(), namespace, func(cat catalog.Catalog) error {
-		part := cat.Next()
-		cat.Parts[part] = &kvdv1.IndexPart{Index: index}
-		cat.Revisions = append(cat.Revisions, &kvdv1.Revision{Id: fmt.Sprint(index), Parts: []uint64{part}})
-		cat.Listings = []*kvdv1.Listing{{Order: part}}
+		cat.Next()
+		cat.Revisions = append(cat.Revisions, &kvdv1.Revision{Id: fmt.Sprint(index), Index: index})
 		return nil
 	})
 	require.NoError(c.t, err)

@@ -166,18 +166,6 @@ func TestTakeoverIsRetried(t *testing.T) {
 	})
 }
 
-func TestTakeoverDiscardsListingsThatMayLackUploads(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		old := startCluster(t)
-		next := old.startSuccessor()
-		next.addListing(runs, secondIndex)
-		old.kill()
-		next.awaitLease(held)
-		require.Empty(t, next.catalog(runs).GetListings())
-		require.NotEmpty(t, next.catalog(dataset).GetListings())
-	})
-}
-
 func TestSuccessorSkipsTheIDsOfUnsavedNamespaces(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		old := startCluster(t)

@@ -29,7 +29,7 @@ type onlyVoter struct{}
 
 func (onlyVoter) Voters(uint32) []uint64 { return []uint64{1} }
 
-// A refresh replaces a damaged index, but would wait forever for one that seems to be unavailable.
+// A listing replaces a damaged index, but would wait forever for one that seems to be unavailable.
 func TestCorruptIndexIsDamaged(t *testing.T) {
 	alone := &router.Router{NodeID: 1, Shards: onlyVoter{}}
 	s := &Store{

@@ -161,7 +161,6 @@ func TestSweepDeletesOnlyUnusedIndexes(t *testing.T) {
 		wantErr error
 	}
 	clustertest.RunCases(t, map[string]test{
-		"revision":    {use: &kvdv1.Catalog{Parts: map[uint64]*kvdv1.IndexPart{1: {Index: indexID}}}},
 		"running job": {use: &kvdv1.Catalog{Jobs: []*kvdv1.Job{{Attempt: indexID}}}},
 		"restore":     {use: &kvdv1.Catalog{IncomingIndexes: []uint64{indexID}}},
 		"finished job": {
@@ -184,16 +183,14 @@ func TestSweepDeletesOnlyUnusedIndexes(t *testing.T) {
 
 func TestRestoreIsAtomicAndOrdered(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		const part, older, newer = 1, 1, 2
+		const older, newer = 1, 2
 		f := newFixture(t)
 		restore := func(order uint64, tag string, putIndex func(uint64) error) error {
 			saved := &kvdv1.Catalog{
-				Parts:     map[uint64]*kvdv1.IndexPart{part: {Index: indexID}},
-				Revisions: []*kvdv1.Revision{{Parts: []uint64{part}}},
+				Revisions: []*kvdv1.Revision{{Index: indexID}},
 				Tags:      []*kvdv1.Tag{{Name: tag}},
 			}
-			isWritten := func(string) bool { return false }
-			return f.Restore(t.Context(), &kvdv1.NamespaceInfo{Id: namespace}, saved, order, isWritten, putIndex)
+			return f.Restore(t.Context(), &kvdv1.NamespaceInfo{Id: namespace}, saved, order, putIndex)
 		}
 		require.ErrorIs(t, restore(newer, "new", func(uint64) error { return io.ErrUnexpectedEOF }), io.ErrUnexpectedEOF)
 		require.Empty(t, mirroredTags(f.Store))

@@ -19,7 +19,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
-	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -51,7 +50,7 @@ func newFixture(t *testing.T) *fixture {
 	f.leader.cfg.Life.Go(f.leader.Run)
 	f.setObjects("a", "b", "c", "d")
 	require.NoError(t, f.run(newJob(kvdv1.Job_KIND_LIST)))
-	f.initial = f.current()
+	f.initial = f.latest()
 	require.NotEmpty(t, f.initial)
 	return f
 }
@@ -109,17 +108,17 @@ func (f *fixture) run(want *kvdv1.Job) error {
 	return nil
 }
 
-func (f *fixture) refresh() error { return f.run(newJob(kvdv1.Job_KIND_REFRESH)) }
+func (f *fixture) list() error { return f.run(newJob(kvdv1.Job_KIND_LIST)) }
 
-// startPausedRefresh starts a refresh that finds a change, and stands still before it publishes that.
-func (f *fixture) startPausedRefresh(s *Service) (j *kvdv1.Job, resume func()) {
+// startPausedListing starts a listing that finds a change, and stands still before it publishes that.
+func (f *fixture) startPausedListing(s *Service) (j *kvdv1.Job, resume func()) {
 	paused, cancel := context.WithCancel(f.ctx)
 	f.afterScan.Store(new(func(context.Context) error {
 		<-paused.Done()
 		return nil
 	}))
 	f.setObjects("a", "b", "c", "d", "seen-before-the-pause")
-	j, err := s.start(f.ctx, f.ns, newJob(kvdv1.Job_KIND_REFRESH))
+	j, err := s.start(f.ctx, f.ns, newJob(kvdv1.Job_KIND_LIST))
 	require.NoError(f.t, err)
 	synctest.Wait()
 	f.setObjects("a", "b", "c", "d")
@@ -136,9 +135,9 @@ func (f *fixture) catalog() catalog.Catalog {
 	return c
 }
 
-func (f *fixture) current() string { return f.catalog().Current(nil).GetId() }
+func (f *fixture) latest() string { return f.catalog().Latest(nil).GetId() }
 
-func TestFailedRefreshKeepsTheRevision(t *testing.T) {
+func TestFailedListingAddsNoRevision(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(context.Context) error{
 		"unavailable": func(context.Context) error { return origin.ErrUnavailable },
 		"denied":      func(context.Context) error { return origin.ErrDenied },
@@ -146,47 +145,14 @@ func TestFailedRefreshKeepsTheRevision(t *testing.T) {
 		f := newFixture(t)
 		f.setObjects("a", "b", "c")
 		f.afterScan.Store(&fail)
-		require.Error(t, f.refresh())
-		require.Equal(t, f.initial, f.current())
-		usage := &kvdv1.NamespaceUsage{}
-		f.leader.FillUsage(f.ns, usage)
-		require.NotEmpty(t, usage.GetListings().GetRefreshError())
-
-		require.NoError(t, f.refresh())
-		f.leader.FillUsage(f.ns, usage)
-		require.Empty(t, usage.GetListings().GetRefreshError())
+		require.Error(t, f.list())
+		require.Equal(t, f.initial, f.latest())
+		require.NoError(t, f.list())
+		require.NotEqual(t, f.initial, f.latest())
 	})
 }
 
-func TestRefreshRemovesAtMostHalfUnlessForced(t *testing.T) {
-	type test struct {
-		remaining  []string
-		force      bool
-		indexLost  bool
-		wantReason kvdv1.ErrorDetail_Reason
-	}
-	const refused = kvdv1.ErrorDetail_REASON_MASS_REMOVAL
-	clustertest.RunCases(t, map[string]test{
-		"half":                 {remaining: []string{"a", "b"}},
-		"half of a lost index": {remaining: []string{"a", "b"}, indexLost: true},
-		"most":                 {remaining: []string{"a"}, wantReason: refused},
-		"most of a lost index": {remaining: []string{"a"}, indexLost: true, wantReason: refused},
-		"most, forced":         {remaining: []string{"a"}, force: true},
-		"all":                  {wantReason: refused},
-	}, func(t *testing.T, test test) {
-		f := newFixture(t)
-		if test.indexLost {
-			f.cluster.Shard.Delete(layout.IndexKey(f.ns.GetId(), f.catalog().Head.Parts[0].Index))
-		}
-		f.setObjects(test.remaining...)
-		j := newJob(kvdv1.Job_KIND_REFRESH)
-		j.Force = test.force
-		clustertest.RequireReason(t, test.wantReason, f.run(j))
-		require.Equal(t, test.wantReason == refused, f.current() == f.initial)
-	})
-}
-
-func TestLateRefreshPublishesNothing(t *testing.T) {
+func TestLateListingPublishesNothing(t *testing.T) {
 	clustertest.RunCases(t, map[string]func(*fixture, *kvdv1.Job){
 		"finished by the leader": func(f *fixture, j *kvdv1.Job) { require.NoError(f.t, f.run(j)) },
 		"running on the leader": func(f *fixture, j *kvdv1.Job) {
@@ -196,27 +162,26 @@ func TestLateRefreshPublishesNothing(t *testing.T) {
 			}))
 			testutil.Eventually(f.t, "the takeover", func() bool { return f.catalog().Job(j.Id).Attempt != j.Attempt })
 		},
-		"overtaken by a later refresh": func(f *fixture, _ *kvdv1.Job) { require.NoError(f.t, f.refresh()) },
 		"canceled": func(f *fixture, j *kvdv1.Job) {
 			_, err := f.leader.CancelJob(f.ctx, &kvdv1.CancelJobRequest{NamespaceId: f.ns.GetId(), Id: j.Id})
 			require.NoError(f.t, err)
 		},
 	}, func(t *testing.T, meanwhile func(*fixture, *kvdv1.Job)) {
 		f := newFixture(t)
-		j, resume := f.startPausedRefresh(f.silent)
+		j, resume := f.startPausedListing(f.silent)
 		meanwhile(f, j)
 		resume()
-		require.Equal(t, f.initial, f.current())
+		require.Equal(t, f.initial, f.latest())
 	})
 }
 
 func TestSlowJobWithHeartbeatsIsLeftToFinish(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t)
-		_, resume := f.startPausedRefresh(f.leader)
+		_, resume := f.startPausedListing(f.leader)
 		time.Sleep(2 * takeoverAfter)
 		resume()
-		require.NotEqual(t, f.initial, f.current())
+		require.NotEqual(t, f.initial, f.latest())
 	})
 }
 
@@ -224,14 +189,14 @@ func TestJobsAndReadersOutliveALossOfQuorum(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		const outage = time.Minute // outlasts the router's retries
 		f := newFixture(t)
-		j, resume := f.startPausedRefresh(f.leader)
+		j, resume := f.startPausedListing(f.leader)
 		f.cluster.Shard.SetError(clustertest.ErrNoQuorum)
 		resume()
 		time.Sleep(outage)
 
 		resp, err := f.silent.GetCatalog(f.ctx, &kvdv1.GetCatalogRequest{NamespaceId: f.ns.GetId()})
 		require.NoError(t, err)
-		require.Equal(t, f.initial, catalog.Catalog{Catalog: resp.GetCatalog()}.Current(nil).GetId())
+		require.Equal(t, f.initial, catalog.Catalog{Catalog: resp.GetCatalog()}.Latest(nil).GetId())
 		require.Equal(t, []string{f.ns.GetName()}, f.silent.ReadWithoutQuorum())
 
 		f.cluster.Shard.SetError(nil)
@@ -289,6 +254,5 @@ func TestRevisionIsFoundOrRefused(t *testing.T) {
 		err := f.run(j)
 		clustertest.RequireReason(t, test.wantReason, err)
 		require.Equal(t, err == nil, f.catalog().Revision(f.initial) != nil)
-		require.Empty(t, f.current())
 	})
 }
