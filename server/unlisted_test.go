@@ -6,7 +6,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -104,26 +103,5 @@ func TestUnlistedKeysStayCached(t *testing.T) {
 		c.write(string(keys[0]), 1)
 		time.Sleep(time.Minute)
 		require.Equal(t, client.ChunkStats{Memory: 19, Origin: 1}, c.epoch(c.sdk, keys...))
-	})
-}
-
-func TestReaderCannotReplaceReadableVersion(t *testing.T) {
-	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
-		const size = 9 << 20 // has several owners
-		key := c.write("key", size)
-		c.epoch(c.sdk, key)
-		cached, err := c.driver.Stat(c.ctx, "key")
-		require.NoError(t, err)
-		c.write("key", 1)
-		for _, conn := range c.conns {
-			req := &kvdv1.DescribeRequest{
-				NamespaceId: c.nodes[0].cluster.Namespaces.ByName("data").GetId(),
-				Keys:        []*kvdv1.DescribeRequest_Key{{Key: key, OutdatedVersion: []byte(cached.Version)}},
-			}
-			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))
-		}
-		info, err := c.sdk.Stat(c.ctx, key)
-		require.NoError(t, err)
-		require.EqualValues(t, size, info.Size)
 	})
 }

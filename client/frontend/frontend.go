@@ -54,7 +54,7 @@ func CacheListings(c *client.Client, maxAge time.Duration) *client.Client {
 }
 
 // IsWritten reports whether c has noticed that some client writes to the directory of a key with the given
-// prefix. What c returns for such keys can change at any time, and not only with a refresh. It sends no request.
+// prefix. It sends no request.
 func IsWritten(c *client.Client, prefix string) bool {
 	return stack.Of(c).Objects.IsWritten(c.Prefix() + prefix)
 }

@@ -138,15 +138,3 @@ func TestRestoreFailsWhileInputWaits(t *testing.T) {
 	require.ErrorIs(t, err, client.ErrInvalid)
 	require.NotErrorIs(t, err, context.Canceled)
 }
-
-func TestRestoreAdvisesRefresh(t *testing.T) {
-	for _, origin := range []string{"", "s3://bucket/"} {
-		n := newFakeNode(t)
-		n.namespaces = []*kvdv1.NamespaceInfo{{Id: 2, Name: "data", Origin: origin}}
-		dump, _, err := n.run(t, nil, "backup", "-")
-		require.NoError(t, err)
-		_, notes, err := n.run(t, dump, "restore", "--continue", "-")
-		require.NoError(t, err)
-		require.Equal(t, origin != "", strings.Contains(string(notes), "kvctl refresh"), "%s", notes)
-	}
-}

@@ -151,7 +151,7 @@ func TestDirVersions(t *testing.T) {
 	require.ErrorIs(t, o.ReadAt(t.Context(), obj, p, 0), ErrChanged)
 }
 
-// A directory that lacks its file system must not look like an empty one, or a refresh would drop the dataset.
+// A directory that lacks its file system must not look like an empty one, or a listing would drop the dataset.
 func TestDirNotMounted(t *testing.T) {
 	for name, leavesMountPoint := range map[string]bool{"empty": true, "missing": false} {
 		t.Run(name, func(t *testing.T) {

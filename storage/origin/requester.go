@@ -43,12 +43,6 @@ func (r *Requester) Silence() time.Duration {
 	return longest
 }
 
-func (r *Requester) hasUsed(url string) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.origins[url] != nil
-}
-
 func (r *Requester) close() {
 	r.cancel()
 	r.mu.Lock()
@@ -127,18 +121,6 @@ func (s *Requesters) Get(id string) *Requester {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.byID[id]
-}
-
-// Using returns any requester that has used the origin at a URL, or nil.
-func (s *Requesters) Using(url string) *Requester {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, r := range s.byID {
-		if r.hasUsed(url) {
-			return r
-		}
-	}
-	return nil
 }
 
 var errNoRequester = fmt.Errorf("%w: the program that made the request has left the local cache; run it again",

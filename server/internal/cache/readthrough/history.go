@@ -54,9 +54,6 @@ import (
 //   - A request with a revision does not accept ErrChanged from a flight that another request
 //     started (loader.loadRun), because that request may not have looked for a noncurrent version.
 //
-// If the current revision has a tag, its readers no longer notice that the origin has changed. Only
-// a warning in the node's log and the metric kvd_origin_noncurrent_reads_total show it.
-//
 // The rejected alternative is to record version IDs in the index. That would save steps 2 to 4, but
 // every revision would need a slower kind of listing and another permission, and a revision's ID
 // would depend on the bucket's history instead of only on its contents.
