@@ -43,7 +43,7 @@ func TestWritesToURLsWaitForTheBucket(t *testing.T) {
 		// The second run must wait for what the first has left dirty, even if it has nothing to write.
 		s.origin.SetFaults(s3test.Faults{ReadOnly: true})
 		for range 2 {
-			team.try(line(test.args)).failed(t, 6, "the cluster keeps")
+			require.Regexp(t, "access denied.*the cluster keeps", team.fail(line(test.args)))
 		}
 		if test.added != "" && test.removed != "" {
 			team.run(line("stat @" + test.removed))

@@ -90,7 +90,7 @@ var allowed = map[string][]string{
 	"internal/frontend/mount":            {"client", "client/frontend", "internal/frontend/mount/..."},
 	"internal/frontend/mount/filesystem": {"client", "client/frontend", "internal/frontend/mount/fuseconn"},
 	"internal/frontend/mount/fuseconn":   nil,
-	"internal/frontend/revisionfile":     {"client", "internal/frontend/local"},
+	"internal/frontend/revisionfile":     {"client", "client/frontend", "internal/frontend/local"},
 	"internal/frontend/s3gateway":        {"client", "client/admin", "client/clientprom", "client/frontend"},
 
 	"internal/diagnostics/bench":  {"client/...", "rdma/...", "internal/diagnostics/doctor"},

@@ -65,7 +65,8 @@ func TestRootDoesNotDependOnWhoCameFirst(t *testing.T) {
 		for _, want := range slices.Concat(cases[first:], cases) {
 			location, err := f.Find(auth.NewContext(t.Context(), want.caller), want.root+want.prefix, false)
 			require.NoError(t, err)
-			require.Equal(t, Location{Namespace: want.root, Prefix: want.prefix}, location)
+			require.Equal(t, want.root, location.Namespace)
+			require.Equal(t, want.prefix, location.Prefix)
 		}
 	}
 }
