@@ -766,3 +766,25 @@ func TestListingWarnsOfDirtyFiles(t *testing.T) {
 		require.False(t, warns("out/b"))
 	})
 }
+
+func TestCommitIsListedOnce(t *testing.T) {
+	url := "hf://org/name@" + strings.Repeat("a", 40) + "/"
+	var driver origin.Driver
+	hub := origin.Store{URL: url, Open: func(string) (origin.Driver, error) { return driver, nil }}
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		driver = c.driver
+		keys, _ := c.writeSamples(3)
+		c.epoch(c.dial(url), keys...)
+		time.Sleep(5 * time.Second) // for the listing and the disk tier
+
+		c.failOrigin(origin.ErrUnavailable)
+		c.stopNode(0)
+		c.mustStart(0)
+		c.driver.requests.Store(0)
+		job := c.dial(url)
+		c.epoch(job, keys...)
+		requireNames(t, job, "", "train/0000 train/0001 train/0002")
+		c.epoch(mustAt(t, job, "", client.ForPrefix([]byte("train/"))), keys...)
+		require.Zero(t, c.driver.requests.Load())
+	}, func(cfg *Config) { cfg.Stores = append(cfg.Stores, hub) })
+}

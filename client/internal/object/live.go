@@ -27,6 +27,7 @@ type liveFinder struct {
 	records   *read.Reader
 	revisions *revision.Store
 	origin    *liveOrigin
+	immutable *immutableOrigin // nil if the origin can change
 	ages      maxAges
 }
 
@@ -61,6 +62,9 @@ func (f *liveFinder) describe(ctx context.Context, key []byte, opts read.Options
 }
 
 func (f *liveFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
+	if listed := f.immutable.listed(ctx); listed != nil {
+		return listed.lookup(ctx, key, dst, opts)
+	}
 	var result read.Result
 	f.find(ctx, []lookup{{string(key), &result}}, opts, func(_ []lookup, opts read.Options) {
 		result.Record, result.Err = f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), dst, opts)
@@ -74,6 +78,10 @@ func (f *liveFinder) lookup(ctx context.Context, key, dst []byte, opts read.Opti
 func (f *liveFinder) lookupMany(
 	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
 ) {
+	if listed := f.immutable.listed(ctx); listed != nil {
+		listed.lookupMany(ctx, keys, results, pack, opts)
+		return
+	}
 	clear(results)
 	all := make([]lookup, len(keys))
 	for i, key := range keys {

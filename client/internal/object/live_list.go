@@ -54,6 +54,9 @@ func (f *liveFinder) readOverlay(ctx context.Context, q Query) (overlay, error) 
 
 // list lays each page of write-back keys over a listing of the origin.
 func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	if listed := f.immutable.listed(ctx); listed != nil {
+		return listed.list(ctx, q, yield)
+	}
 	start := f.origin.horizon.now().sent
 	// Markers are for those who browse directories, or move or remove them. They are not part of a dataset.
 	q.markers = len(q.Delimiter) > 0 || f.cluster.Namespace().WritesBack

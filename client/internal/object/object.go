@@ -114,6 +114,7 @@ func NewNamespace(l Layers) *Namespace {
 		records:   l.Records,
 		revisions: ns.revisions,
 		origin:    newLiveOrigin(l),
+		immutable: newImmutableOrigin(l, ns.revisions),
 		ages:      maxAges{ttl: l.TTL},
 	}
 	return ns
