@@ -262,6 +262,7 @@ func TestImportCluster(t *testing.T) {
 	require.Equal(t, fmt.Sprint(req.Tokens[:1]), fmt.Sprint(has.GetTokens()))
 	for i, ns := range has.GetNamespaces() {
 		req.Namespaces[i].Id = uint32(i + 1) // the import assigns new, consecutive namespace IDs
+		req.Namespaces[i].Restored = true
 		require.True(t, proto.Equal(req.Namespaces[i], ns), ns)
 	}
 	require.Equal(t, c.nodes[0].ClusterID(), has.GetClusterId())

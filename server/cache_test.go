@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -257,9 +258,13 @@ func TestCacheConcurrentMisses(t *testing.T) {
 		// Make the origin slower than all of the client's timeouts. The reads succeed only if the
 		// node's heartbeats keep the client waiting.
 		c.onOrigin(func(string) error { time.Sleep(6 * time.Second); return nil })
-		var wg sync.WaitGroup
+		var ranks []*client.Client
 		for range 8 {
-			cl := c.dial("data")
+			ranks = append(ranks, c.dial("data"))
+		}
+		time.Sleep(time.Millisecond) // so that the first request is younger than every client
+		var wg sync.WaitGroup
+		for _, cl := range ranks {
 			wg.Go(func() { c.epoch(cl, keys...) })
 		}
 		wg.Wait()
@@ -339,7 +344,7 @@ func TestCacheNeverMixesVersions(t *testing.T) {
 	})
 }
 
-func TestCacheSlowLookupDoesNotUndoInvalidation(t *testing.T) {
+func TestCacheSlowLookupDoesNotOutliveReopen(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("key", 1)
 		paused, resume := c.pauseOrigin()
@@ -347,10 +352,10 @@ func TestCacheSlowLookupDoesNotUndoInvalidation(t *testing.T) {
 		wg.Go(func() { _, _ = c.sdk.Stat(c.ctx, key) })
 		<-paused
 		c.write("key", 2)
-		_, err := c.sdk.Evict(c.ctx, key)
+		time.Sleep(time.Millisecond)
+		frontend.Reopen(c.sdk)
 		resume()
 		wg.Wait()
-		require.NoError(t, err)
 		info, err := c.sdk.Stat(c.ctx, key)
 		require.NoError(t, err)
 		require.EqualValues(t, 2, info.Size)

@@ -25,8 +25,8 @@ func TestCacheRebuiltNodeKeepsShare(t *testing.T) {
 			drive := t.TempDir()
 			withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 				keys, _ := c.writeSamples(200)
-				c.warm(client.WarmOptions{})
-				lost := c.nodes[2].cache.Disk.Stats().Entries
+				c.sdk = c.at(c.warm(client.WarmOptions{}).Revision)
+				lost := c.dataOnDisk(2)
 				c.stopNode(2)
 				require.NoError(t, os.RemoveAll(c.cfgs[2].DataDir))
 				require.NoError(t, c.start(2))

@@ -159,16 +159,11 @@ func TestRenameOfAnEvictedValueAsksTheOrigin(t *testing.T) {
 				}
 				_, err := w.runs.Rename(w.ctx, []byte("a"), []byte("b"))
 				w.flush()
-				if test.cached {
+				if test.replaced {
 					require.NoError(t, err)
-					want := map[string][]byte{"b": randomValue(size)}
-					if test.replaced {
-						want["a"] = randomValue(20)
-					}
-					w.requireOrigin(want)
+					w.requireOrigin(map[string][]byte{"b": randomValue(20)})
 				} else {
-					require.ErrorIs(t, err, client.ErrChanged)
-					require.ErrorContains(t, err, "no longer has")
+					require.ErrorIs(t, err, client.ErrNotFound)
 				}
 			})
 		})

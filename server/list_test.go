@@ -121,7 +121,7 @@ func TestListRequestsInCache(t *testing.T) {
 		exists := func() { require.Equal(t, "train/0000", c.names("train/", client.Limit(1))) }
 		require.Zero(t, c.listCalls(exists))
 		require.EqualValues(t, 1, c.driver.requests.Load())
-		require.Len(t, c.list("train/"), 20)
+		c.sdk = c.snapshot("train/")
 		require.Zero(t, c.listCalls(exists))
 		require.EqualValues(t, 2, c.driver.requests.Load(), "the index answers")
 	})

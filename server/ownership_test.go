@@ -57,13 +57,13 @@ func TestReadersSeeWritesInsideTheirURL(t *testing.T) {
 		for _, c := range readers {
 			require.Equal(t, []string{"a/0", "b/0"}, u.names(c))
 		}
-		require.NoError(t, os.WriteFile(u.root+"/out/b/unlisted", nil, 0o600))
+		require.NoError(t, os.WriteFile(u.root+"/out/b/outside", nil, 0o600))
 		for _, path := range []string{"out/a", "out/aa/new", "out/z"} {
 			u.write(u.team("out", path, true), "0", "new")
 		}
 		for _, c := range readers {
 			require.Equal(t, "new", u.read(c, "a/0"))
-			require.Equal(t, []string{"a/0", "aa/new/0", "b/0", "z/0"}, u.names(c))
+			require.Equal(t, []string{"a/0", "aa/new/0", "b/0", "b/outside", "z/0"}, u.names(c))
 			dirs := client.Delimiter([]byte("/"))
 			want := []string{"a/", "aa/", "b/", "z/"}
 			for n := 1; n <= len(want); n++ {

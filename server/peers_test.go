@@ -114,8 +114,7 @@ func (c *hostsFixture) addModel(prefix string, size int) client.Item {
 		key := fmt.Sprint(prefix, i)
 		if c.owned(key, size, 1) > 0 && c.owned(key, size, 2) > 0 && c.owned(key, size, 3) > 0 {
 			c.write(key, size)
-			c.sdk = c.snapshot("")
-			return c.list(key)[0]
+			return c.pinned(key)[0]
 		}
 	}
 }
@@ -128,8 +127,7 @@ func (c *hostsFixture) writeOwnedBy(node uint64, files, size int) []client.Item 
 			files--
 		}
 	}
-	c.sdk = c.snapshot("")
-	return c.list("owned/")
+	return c.pinned("owned/")
 }
 
 func (c *cacheFixture) namespaceID() uint32 {
@@ -219,7 +217,7 @@ func TestWhatIsReadThroughTheHostsNode(t *testing.T) {
 		require.NotZero(t, readsFrom(t, c.nodes[0], "peer"))
 	})
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
-		c.warm(client.WarmOptions{})
+		c.sdk = c.at(c.warm(client.WarmOptions{}).Revision)
 		const part = modelSize/4 + 1000
 		for offset := int64(0); offset < modelSize; offset += part {
 			r, err := c.sdk.Open(c.ctx, c.model.Key)
@@ -361,8 +359,6 @@ func TestReadThroughKeepsTheBytesOfATag(t *testing.T) {
 		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "s3://versioned"})
 		require.NoError(t, err)
 		sdk := c.dial("v")
-		_, err = sdk.Listing(c.ctx, nil)
-		require.NoError(t, err)
 		_, err = sdk.Tag(c.ctx, "v1", "")
 		require.NoError(t, err)
 		tagged, err := sdk.At(c.ctx, "v1")
@@ -406,7 +402,7 @@ func TestOverloadedHostsNodeIsBypassed(t *testing.T) {
 func TestNodesThatDisagreeAboutTheOwner(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.write("model", layout.ChunkSize)
-		item := c.list("")[0]
+		item := c.pinned("")[0]
 		c.onOrigin(func(string) error { time.Sleep(time.Second); return nil })
 		var requests sync.WaitGroup
 		for i, n := range c.nodes[:2] {
@@ -444,7 +440,7 @@ func (c *cacheFixture) readThrough(node int, item client.Item) *kvdv1.FetchRespo
 func TestJoinersAskThePreviousOwners(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(80)
-		c.warm(client.WarmOptions{})
+		c.sdk = c.at(c.warm(client.WarmOptions{}).Revision)
 		for range 3 {
 			i := c.grow(c.nodes[0].Address())
 			c.cfgs[i].Stores = c.cfgs[0].Stores
@@ -511,7 +507,7 @@ func TestReadThroughWithTLSAndTokens(t *testing.T) {
 	}
 	c.write(key, size)
 	c.warm(client.WarmOptions{})
-	require.Equal(t, client.ChunkStats{Peer: 2}, c.load(c.sdk, c.list("")[0]))
+	require.Equal(t, client.ChunkStats{Peer: 2}, c.load(c.sdk, c.pinned("")[0]))
 	require.Equal(t, 2, peerChunks(t, c.nodes[0], "tcp"))
 
 	// An owner that is overloaded refuses other nodes, as it would refuse their clients.

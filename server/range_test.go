@@ -216,7 +216,6 @@ func TestGetRangesOfReplacedObject(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		const size = 2 * layout.ChunkSize
 		listed, unlisted := c.write("listed/a", size), c.write("unlisted", size)
-		c.listing("listed/")
 		view, err := c.sdk.At(c.ctx, "", client.ForPrefix([]byte("listed/")))
 		require.NoError(t, err)
 		ends := func(key []byte) []client.Range {
@@ -260,12 +259,11 @@ func (c *cacheFixture) dialStalling(nodes ...*Node) (stalled *atomic.Bool) {
 	return stalled
 }
 
-// writeChunkOwnedBy writes and lists a file of one chunk that a node owns.
+// writeChunkOwnedBy writes a file of one chunk that a node owns.
 func (c *cacheFixture) writeChunkOwnedBy(node uint64, prefix string) []byte {
 	for i := 0; ; i++ {
 		if key := fmt.Sprint(prefix, i); c.owned(key, layout.ChunkSize, node) == 1 {
 			c.write(key, layout.ChunkSize)
-			c.sdk = c.snapshot("")
 			return []byte(key)
 		}
 	}
@@ -321,8 +319,8 @@ func TestColdReadOutlastsPauses(t *testing.T) {
 	const pause, heard = 4500 * time.Millisecond, 3 * time.Second // a pause is long enough to end a request
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("shard.tar", 1000)
-		c.sdk = c.snapshot("")
 		stalled := c.dialStalling(c.nodes[0])
+		c.sdk = c.snapshot("")
 		resumed := make(chan struct{})
 		c.driver.onRead.Store(new(func(origin.Range) { <-resumed }))
 		go func() {
@@ -345,13 +343,12 @@ func TestPrefetchedWindows(t *testing.T) {
 	rootFile := secretFile(t, admin.NewRootToken())
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key, value := c.write("shard.tar", windows*window), randomValue(windows*window)
-		c.sdk = c.snapshot("")
 		rng := rand.New(rand.NewPCG(1, 2))
 		grants := []admin.Grant{{Namespace: "data", Read: true}}
 		token, _, err := c.admin.CreateToken(c.ctx, admin.TokenSpec{Name: "job", Grants: grants})
 		require.NoError(t, err)
 		c.cfg.TokenFile = secretFile(t, token)
-		c.sdk = c.dial("data")
+		c.sdk = c.at("")
 		var order []client.Range
 		for _, w := range slices.Concat(rng.Perm(windows), rng.Perm(windows)) {
 			order = append(order, client.Range{Key: key, Offset: int64(w) * window, Length: window})

@@ -45,8 +45,7 @@ func (c *relayFixture) addFile(prefix string, owner, relay int) client.Item {
 		relays := reader.Relays(reader.Nodes(), c.namespaceID(), &chunks.Chunk{Object: origin.Object{Key: key}})
 		if relays && c.owned(key, layout.ChunkSize, uint64(owner+1)) == 1 {
 			c.write(key, layout.ChunkSize)
-			c.sdk = c.snapshot("")
-			return c.list(key)[0]
+			return c.pinned(key)[0]
 		}
 	}
 }

@@ -30,9 +30,10 @@ func (c directoryClient) causeConflict(key, file string) {
 	version, err := c.Put(c.t.Context(), []byte(key), []byte("first"))
 	require.NoError(c.t, err)
 	require.NoError(c.t, c.flush())
-	require.NoError(c.t, os.WriteFile(file, []byte("of another program"), 0o600))
-	_, err = c.Put(c.t.Context(), []byte(key), []byte("ours"), client.IfVersion(version))
+	// A log is not uploaded at once, which lets the other program come first.
+	_, err = c.Put(c.t.Context(), []byte(key), []byte("ours"), client.IfVersion(version), client.AsLog(true))
 	require.NoError(c.t, err)
+	require.NoError(c.t, os.WriteFile(file, []byte("of another program"), 0o600))
 	require.ErrorIs(c.t, c.flush(), client.ErrOriginConflict)
 }
 

@@ -93,7 +93,14 @@ func (c *cacheFixture) indexKeys() (keys [][]byte) {
 	return keys
 }
 
+// evict empties the nodes' caches, of indexes too.
+func (c *cacheFixture) evict() {
+	_, err := c.sdk.Evict(c.ctx, nil)
+	require.NoError(c.t, err)
+}
+
 func (c *cacheFixture) damageIndex() {
+	c.evict()
 	_, err := kvdv1.NewKVClient(c.conns[0]).Put(c.ctx, &kvdv1.PutRequest{
 		NamespaceId: c.nodes[0].cluster.Namespaces.ByName("data").GetId(), Key: c.indexKeys()[0], Value: []byte("garbage"),
 	})
@@ -545,8 +552,8 @@ func TestDamagedIndexCanBeEvicted(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("t/a/1", 1)
 		c.listing("t/")
-		c.epoch(c.sdk, key)
 		c.damageIndex()
+		c.epoch(c.sdk, key)
 		_, err := c.sdk.Evict(c.ctx, []byte("t/a/"))
 		require.NoError(t, err)
 		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
@@ -575,6 +582,7 @@ func TestUnusedRevisionIsCollected(t *testing.T) {
 		require.NoError(t, err)
 		idle := c.at(unused)
 		idleUnchanged := c.at(unchanged)
+		c.evict()
 		time.Sleep(time.Second)
 
 		calendar.offset.Store(int64(catalog.LeaseDuration + catalog.Retention - time.Hour))

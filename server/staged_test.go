@@ -70,11 +70,13 @@ func withStaging(t *testing.T, f func(*testing.T, *stagedFixture), change ...fun
 	})
 }
 
-// warmOverflow warms twice as many samples as fit in memory, and returns their keys.
+// warmOverflow warms twice as many samples as fit in memory, and returns their keys. The fixture's
+// client then reads their revision.
 func (c *cacheFixture) warmOverflow() (keys [][]byte) {
 	for i := range 2 * twoSlotArena / slotSample {
 		keys = append(keys, c.write(fmt.Sprintf("s/%02d", i), slotSample+i))
 	}
+	c.sdk = c.snapshot("")
 	c.warm(client.WarmOptions{})
 	return keys
 }
@@ -324,8 +326,7 @@ func TestHeartbeatsWhileMemoryGrows(t *testing.T) {
 	var delay atomic.Int64
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		c.write("shard.tar", 1000)
-		c.sdk = c.snapshot("")
-		item := c.list("")[0]
+		item := c.pinned("")[0]
 		c.driver.onRead.Store(new(func(origin.Range) { time.Sleep(2 * growth) }))
 		delay.Store(int64(growth))
 		stream := c.beginStaging("data", item)
@@ -463,7 +464,7 @@ func TestStagedSegmentIsCorrupt(t *testing.T) {
 		// With free memory the node admits what it reads, which must not give damage a valid checksum.
 		c.stopNode(0)
 		c.mustStart(0)
-		c.sdk = c.dial("data")
+		c.sdk = c.at(c.sdk.Revision())
 		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, onDisk[1]))
 		require.Equal(t, client.ChunkStats{OneSided: 1}, c.epoch(c.sdk, onDisk[1]))
 	})
@@ -475,7 +476,7 @@ func TestStagedMissWaitsForOrigin(t *testing.T) {
 		listed := c.write("s/new", slotSample-1)
 		c.sdk = c.snapshot("")
 		paused, resume := c.pauseOrigin()
-		waiter := c.dial("data")
+		waiter := c.at(c.sdk.Revision())
 		var wg sync.WaitGroup
 		for range 4 {
 			wg.Go(func() { c.epoch(waiter, listed) })
@@ -503,7 +504,7 @@ func TestHungOriginHoldsNoSlots(t *testing.T) {
 		c.sdk = c.snapshot("")
 		resume := make(chan struct{})
 		c.driver.onRead.Store(new(func(origin.Range) { <-resume }))
-		waiter := c.dial("data")
+		waiter := c.at(c.sdk.Revision())
 		var wg sync.WaitGroup
 		wg.Go(func() { c.epoch(waiter, missing...) })
 		time.Sleep(slotExpiry)
@@ -520,7 +521,7 @@ func TestTwoSidedNamespaceIsNotStaged(t *testing.T) {
 		_, err := c.admin.CreateNamespace(c.ctx, spec)
 		require.NoError(t, err)
 		c.write("key", slotSample)
-		item := c.list("")[0]
+		item := c.pinned("")[0]
 		require.Equal(t, kvdv1.FetchResponse_DELIVERY_SLOT, c.stage("data", item).GetDelivery())
 		require.Equal(t, kvdv1.FetchResponse_DELIVERY_INLINE, c.stage("private", item).GetDelivery())
 	})
@@ -659,7 +660,7 @@ func TestReadersOfOneFileUseAllNodes(t *testing.T) {
 				}))
 				var wg sync.WaitGroup
 				for range readers {
-					sdk := c.dial("data")
+					sdk := c.at(c.sdk.Revision())
 					wg.Go(func() {
 						n, err := read(sdk, c.ctx, key)
 						assert.NoError(t, err)
@@ -691,7 +692,7 @@ func TestReadsAvoidSlowNode(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(60)
 		c.warm(client.WarmOptions{})
-		items := c.list("")
+		items := c.pinned("")
 		slow := c.nodes[2]
 		stalled := c.dialStalling(slow)
 		served := func() float64 { return counted(t, slow, "kvd_cache_reads_total", "data") }
@@ -736,7 +737,7 @@ func TestSlowNodeIsLastResort(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		c.writeSamples(20)
 		c.warm(client.WarmOptions{})
-		items := c.list("")
+		items := c.pinned("")
 		var lag atomic.Int64
 		defer lag.Store(0)
 		slow := c.nodes[2].Address()

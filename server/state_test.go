@@ -65,7 +65,7 @@ func TestSuccessorHasTheState(t *testing.T) {
 		})
 		next.run()
 		require.Equal(t, first, next.requireSamples("v1", 20))
-		require.Equal(t, second, next.requireSamples("", 21))
+		require.Equal(t, second, next.requireSamples(second, 21))
 		_, err = next.dialAs("data", reader)
 		require.NoError(t, err)
 		require.False(t, next.holds(), "reads do not wait for the lease")
@@ -544,7 +544,8 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 		c.mustStart(caches[0])
 		c.cfg.Endpoints = append(c.cfg.Endpoints, c.nodes[caches[0]].Address())
 		c.requireSamples("v1", 20)
-		c.requireSamples("", 21)
+		setHook(c.files, failWith(nil))
+		c.requireSamples("", 21) // the listing equals a stored revision
 
 		// The successor is the later cluster, whatever its clock says.
 		behind := &wrongClock{Clock: clock.System}

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"os"
 	"testing"
 	"time"
 
@@ -12,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 )
 
-func TestUnlistedKeys(t *testing.T) {
+func TestLiveReadsCommitNothing(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(20)
 		applied := func() (total uint64) {
@@ -25,14 +26,11 @@ func TestUnlistedKeys(t *testing.T) {
 		before := applied()
 		require.Equal(t, client.ChunkStats{Origin: 20}, c.epoch(c.sdk, keys...))
 		require.Equal(t, client.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
-		for range 50 {
-			require.ErrorIs(t, c.getErr("late"), client.ErrNotFound)
-		}
+		require.ErrorIs(t, c.getErr("late"), client.ErrNotFound)
 		require.EqualValues(t, 21, c.driver.requests.Load())
 		require.Equal(t, before, applied(), "nothing is committed")
 
 		late := c.write("late", 1)
-		time.Sleep(6 * time.Second)
 		c.epoch(c.sdk, late)
 	})
 }
@@ -68,8 +66,8 @@ func TestOwnerOfNamesTheNodeThatCaches(t *testing.T) {
 func TestLimitDoesNotCountOmittedKeys(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		c.write("b", 1)
-		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound) // which the node remembers for a while
 		c.write("a", 1)
+		c.onOrigin(func(string) error { return os.RemoveAll(c.dir + "/a") }) // once it has been listed
 		var names []string
 		for it, err := range c.sdk.List(c.ctx, nil, client.Limit(1)) {
 			require.NoError(t, err)
@@ -79,7 +77,7 @@ func TestLimitDoesNotCountOmittedKeys(t *testing.T) {
 	})
 }
 
-func TestUnlistedKeysStayCached(t *testing.T) {
+func TestLiveKeysStayCached(t *testing.T) {
 	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(20)

@@ -70,7 +70,7 @@ func TestWriterCostsACachedEpochNothing(t *testing.T) {
 		}
 		var fetches atomic.Int64
 		store := bucket.Store("lab", func(_ context.Context, key string, _ int, serve func() error) error {
-			if strings.HasPrefix(key, "data/train/") {
+			if strings.HasPrefix(key, "data/train/") && key != "data/train/" { // an object, and not the listing
 				fetches.Add(1)
 			}
 			return serve()

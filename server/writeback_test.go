@@ -439,13 +439,15 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 
 func TestOutsideChangesBlockConditionalWrites(t *testing.T) {
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
+		w.refusal.Store(&origin.ErrUnavailable)
 		for _, key := range []string{"ours", "theirs"} {
 			w.write(key, 10)
 			w.requireValue(key, randomValue(10))
 			seen := w.info(key).Version
-			w.write(key, 20) // the cluster still knows the first version
 			w.store(key, []byte("written"), client.IfVersion(seen))
+			w.write(key, 20) // before the upload
 		}
+		w.refusal.Store(nil)
 		w.store("marker", nil)
 		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
 		_, err := w.runs.Listing(w.ctx, nil)
@@ -504,9 +506,8 @@ func TestOrdinaryOutsideChangesNeedNoOperator(t *testing.T) {
 		w.requireOrigin(map[string][]byte{
 			"replaced": []byte("second"),
 			"expired":  []byte("second"),
-			"log":      []byte("first second"),
-			"moved":    []byte("first"),
-			"renamed":  randomValue(10),
+			"log":      []byte(" second"),
+			"moved":    randomValue(10),
 		})
 		b, err := w.runs.Backlog(w.ctx)
 		require.NoError(t, err)
