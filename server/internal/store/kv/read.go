@@ -36,9 +36,12 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if err != nil {
 		return nil, err
 	}
-	if req.GetOmitValue() {
-		// A client that waits for an absent key would otherwise have to ask again and again.
+	if req.GetOmitValue() || ns.GetOrigin() != "" {
+		// A client that waits for an absent key would otherwise have to ask again and again. So would
+		// live readers, whose namespace may never get a head.
 		r.EnsureTable(req.GetNamespaceId())
+	}
+	if req.GetOmitValue() {
 		resp, err := s.describeInline(r, term, req)
 		if resp != nil || err != nil {
 			return resp, err
