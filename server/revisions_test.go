@@ -93,7 +93,14 @@ func (c *cacheFixture) indexKeys() (keys [][]byte) {
 	return keys
 }
 
+// evict empties the nodes' caches, of indexes too.
+func (c *cacheFixture) evict() {
+	_, err := c.sdk.Evict(c.ctx, nil)
+	require.NoError(c.t, err)
+}
+
 func (c *cacheFixture) damageIndex() {
+	c.evict()
 	_, err := kvdv1.NewKVClient(c.conns[0]).Put(c.ctx, &kvdv1.PutRequest{
 		NamespaceId: c.nodes[0].cluster.Namespaces.ByName("data").GetId(), Key: c.indexKeys()[0], Value: []byte("garbage"),
 	})
@@ -545,8 +552,8 @@ func TestDamagedIndexCanBeEvicted(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("t/a/1", 1)
 		c.listing("t/")
-		c.epoch(c.sdk, key)
 		c.damageIndex()
+		c.epoch(c.sdk, key)
 		_, err := c.sdk.Evict(c.ctx, []byte("t/a/"))
 		require.NoError(t, err)
 		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
@@ -575,6 +582,7 @@ func TestUnusedRevisionIsCollected(t *testing.T) {
 		require.NoError(t, err)
 		idle := c.at(unused)
 		idleUnchanged := c.at(unchanged)
+		c.evict()
 		time.Sleep(time.Second)
 
 		calendar.offset.Store(int64(catalog.LeaseDuration + catalog.Retention - time.Hour))
@@ -765,4 +773,26 @@ func TestListingWarnsOfDirtyFiles(t *testing.T) {
 		require.NoError(t, writer.Flush(u.ctx, nil, nil))
 		require.False(t, warns("out/b"))
 	})
+}
+
+func TestCommitIsListedOnce(t *testing.T) {
+	url := "hf://org/name@" + strings.Repeat("a", 40) + "/"
+	var driver origin.Driver
+	hub := origin.Store{URL: url, Open: func(string) (origin.Driver, error) { return driver, nil }}
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		driver = c.driver
+		keys, _ := c.writeSamples(3)
+		c.epoch(c.dial(url), keys...)
+		time.Sleep(5 * time.Second) // for the listing and the disk tier
+
+		c.failOrigin(origin.ErrUnavailable)
+		c.stopNode(0)
+		c.mustStart(0)
+		c.driver.requests.Store(0)
+		job := c.dial(url)
+		c.epoch(job, keys...)
+		requireNames(t, job, "", "train/0000 train/0001 train/0002")
+		c.epoch(mustAt(t, job, "", client.ForPrefix([]byte("train/"))), keys...)
+		require.Zero(t, c.driver.requests.Load())
+	}, func(cfg *Config) { cfg.Stores = append(cfg.Stores, hub) })
 }
