@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 
@@ -84,7 +85,7 @@ type backend struct {
 	done   chan struct{}      // closed once the reports have ended
 	ready  chan struct{}      // closed once client or err is set
 	client *client.Client
-	node   *localNode // nil if the client has a cluster
+	node   local.Backend // nil if the client has a cluster
 	err    error
 
 	// Guarded by backendSet.mu.
@@ -181,7 +182,7 @@ func (set *backendSet) release(b *backend) {
 		_ = b.client.Close() // there is no caller left to report an error to
 	}
 	if b.node != nil {
-		b.node.handle.Close()
+		b.node.Close()
 	}
 }
 

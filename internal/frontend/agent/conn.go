@@ -61,7 +61,6 @@ var handlers = [...]handler{
 	opStat:         bounded((*conn).stat),
 	opOpen:         bounded((*conn).open),
 	opRead:         bounded((*conn).read),
-	opIsListed:     bounded((*conn).isListed),
 	opRevisions:    bounded((*conn).revisions),
 	opDeleteTag:    bounded((*conn).deleteTag),
 	opOwners:       bounded((*conn).owners),
@@ -70,12 +69,12 @@ var handlers = [...]handler{
 	opPrefetch:     (*conn).prefetch,
 	opList:         (*conn).list,
 	opWriteOrder:   (*conn).writeOrder,
-	opListing:      (*conn).listing,
-	opResolve:      (*conn).resolve,
-	opTag:          (*conn).tag,
-	opSaveRevision: (*conn).saveRevision,
-	opDiff:         (*conn).diff,
-	opJob:          (*conn).job,
+	opListing:      withLogs((*conn).listing),
+	opResolve:      withLogs((*conn).resolve),
+	opTag:          withLogs((*conn).tag),
+	opSaveRevision: withLogs((*conn).saveRevision),
+	opDiff:         withLogs((*conn).diff),
+	opWarm:         withLogs((*conn).warm),
 	opFlush:        (*conn).flush,
 	opWait:         (*conn).wait,
 	opAdd:          bounded((*conn).add),
@@ -86,6 +85,7 @@ var handlers = [...]handler{
 	opAppend:       (*conn).openAppend,
 	opWrite:        (*conn).write,
 	opCommit:       (*conn).commit,
+	opReopen:       (*conn).reopen,
 	opStats:        (*conn).stats,
 	opMeter:        (*conn).meter,
 }
@@ -107,6 +107,38 @@ func boundedChange(h handler) handler {
 			return h(c, ctx)
 		}
 		return bounded(h)(c, ctx)
+	}
+}
+
+// withLogs sends log records while h runs, so that the user learns why a listing of the origin takes
+// long. Other requests leave them to their response, because Python may not be waiting for it.
+func withLogs(h handler) handler {
+	return func(c *conn, ctx context.Context) error {
+		var sender sync.WaitGroup
+		defer sender.Wait()
+		done := make(chan struct{})
+		defer close(done)
+		sender.Go(func() { sendLogs(c.sock, c.backend.logs, done) })
+		return h(c, ctx)
+	}
+}
+
+// sendLogs sends each record as an interim response, until done is closed or the connection fails.
+func sendLogs(sock *socket, logs logQueue, done <-chan struct{}) {
+	for {
+		select {
+		case <-done:
+			return
+		case record := <-logs:
+			var resp response
+			resp.reset()
+			resp.Interim = true
+			resp.Logs = []logRecord{record}
+			out, err := resp.encode()
+			if err != nil || sock.send(out, nil) != nil {
+				return
+			}
+		}
 	}
 }
 
@@ -204,7 +236,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.readers = c.backend.readers.acquire(args.Owner)
 	cluster := frontend.ClusterID(c.client)
 	if c.backend.node != nil {
-		c.unwatch = context.AfterFunc(c.backend.node.handle.Lost(), c.cancel)
+		c.unwatch = context.AfterFunc(c.backend.node.Lost(), c.cancel)
 		cluster = "" // each host has its own, but their ranks must still compare their listings
 	}
 	c.resp.Result = map[string]any{
@@ -213,6 +245,13 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		"nested_urls": frontend.NestedURLs(c.client),
 		"writes_back": c.client.WritesBack(), "timeline": frontend.Timeline(c.client),
 	}
+	return nil
+}
+
+// reopen makes the backend use no earlier answer of the origin. Python clients share a backend, and
+// each must see what the origin had after it was created.
+func (c *conn) reopen(context.Context) error {
+	frontend.Reopen(c.backend.client)
 	return nil
 }
 

@@ -91,9 +91,9 @@ func seedRequests(listed client.Item, revision string) [][]byte {
 		slices.Concat(encodeRequest(opListing, "", "", "d/", "d/b"), encodeRequest(opDiff, "", "", revision, "", "d")),
 		slices.Concat(encodeRequest(opTag, "", "", "t", revision), encodeRequest(opResolve, "", "", "t"),
 			encodeRequest(opDeleteTag, "", "", "t")),
-		slices.Concat(encodeRequest(opJob, "", `{"kind":"refresh","wait":1000000000}`, "d/"),
-			encodeRequest(opRevisions, "", ""), encodeRequest(opIsListed, "", "", "d/")),
-		encodeRequest(opJob, "", `{"kind":"warm","bytes_per_second":1000000}`, "d/"),
+		slices.Concat(encodeRequest(opWarm, "", `{"measure_only":true,"wait":1000000000}`, "d/"),
+			encodeRequest(opRevisions, "", ""), encodeRequest(opReopen, "", "")),
+		encodeRequest(opWarm, "", `{"bytes_per_second":1000000}`, "d/"),
 	}
 }
 

@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/shellword"
 )
 
 // get reads the values of the requested keys into a shared buffer. The response body holds each
@@ -80,15 +79,14 @@ func (c *conn) getAt(ctx context.Context) error {
 
 // getVersions is getMany for a dataset.
 func (c *conn) getVersions(ctx context.Context, items []client.Item) []client.Result {
-	return c.withDatasetRemedy(c.getMany(ctx, items))
+	return withDatasetRemedy(c.getMany(ctx, items))
 }
 
 // withDatasetRemedy adds to the results what the user of a dataset can do if an object has changed.
-func (c *conn) withDatasetRemedy(results []client.Result) []client.Result {
+func withDatasetRemedy(results []client.Result) []client.Result {
 	for i := range results {
 		if err := results[i].Err; errors.Is(err, client.ErrChanged) {
-			results[i].Err = fmt.Errorf("%w; run kvctl -n %s refresh PREFIX, then create the dataset again",
-				err, shellword.Quote(c.backend.settings.Namespace))
+			results[i].Err = fmt.Errorf("%w; create the dataset again, at a new revision", err)
 		}
 	}
 	return results

@@ -85,26 +85,12 @@ func skippedResult(s client.Skipped) map[string]any {
 }
 
 // listing describes the listing of the prefix in the request's first field. The response body holds
-// the position of the key in each further field. With the argument unless_written, there is no result
-// if clients write under the prefix.
+// the position of the key in each further field.
 func (c *conn) listing(ctx context.Context) error {
 	if len(c.req.fields) == 0 {
 		return errMalformed
 	}
-	var args struct {
-		UnlessWritten bool `json:"unless_written"`
-	}
-	if len(c.req.args) > 0 {
-		if err := c.req.decodeArgs(&args); err != nil {
-			return err
-		}
-	}
 	prefix := c.req.field(0)
-	if args.UnlessWritten {
-		if written, err := frontend.CheckWritten(ctx, c.client, string(prefix)); err != nil || written {
-			return err
-		}
-	}
 	ctx, dog := watchListing(ctx, c.backend.client, string(prefix), c.req.timeout)
 	defer dog.stop()
 	listing, err := c.openListing(ctx, prefix)
@@ -138,17 +124,12 @@ type prefixListing struct {
 	revision string // see conn.revision
 }
 
-// openListing returns the listing of prefix in the request's revision. It keeps the last one,
-// because a dataset names the same listing in each of its requests.
+// openListing returns the listing of prefix in the request's revision, or else a new one. It keeps
+// the last one, because a dataset names the same listing in each of its requests.
 func (c *conn) openListing(ctx context.Context, prefix []byte) (*client.Listing, error) {
 	last := c.lastListing
 	if last.Listing != nil && last.prefix == string(prefix) && c.revision != "" && last.revision == c.revision {
 		return last.Listing, nil
-	}
-	if c.backend.node != nil && c.client.Revision() == "" {
-		if err := c.backend.node.refreshOnce(ctx, c.client, prefix); err != nil {
-			return nil, err
-		}
 	}
 	listing, err := c.client.Listing(ctx, prefix, client.WithConsistency(c.req.consistency))
 	if err != nil {

@@ -43,7 +43,7 @@ const (
 	opTag
 	opDeleteTag
 	opDiff
-	opJob
+	opWarm
 	opFlush
 	opOwners
 	opOwnerOf
@@ -56,7 +56,7 @@ const (
 	opLock
 	opUnlock
 	opSaveRevision
-	opIsListed
+	opReopen
 )
 
 const (
@@ -79,7 +79,7 @@ type request struct {
 	consistency client.Consistency
 	slot        int
 	timeout     time.Duration
-	revision    []byte // an encoded reference; empty for the current state
+	revision    []byte // an encoded reference; empty for a live read
 	args        []byte // the operation's arguments, encoded as JSON
 	fields      [][]byte
 
@@ -155,7 +155,8 @@ type response struct {
 	Error    *failure    `json:"error,omitempty"`    // the whole request failed
 	Failures []*failure  `json:"failures,omitempty"` // individual keys failed
 	Logs     []logRecord `json:"logs,omitempty"`
-	More     bool        `json:"more,omitempty"` // another part of the response follows
+	More     bool        `json:"more,omitempty"`    // another part of the response follows
+	Interim  bool        `json:"interim,omitempty"` // it carries only Logs, and is no part of the response
 }
 
 func (r *response) reset() {
@@ -244,7 +245,7 @@ func remedyFor(err error) string {
 	case errors.Is(err, client.ErrUnauthenticated):
 		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
 	case errors.Is(err, client.ErrNotListed):
-		return "call Client.refresh and use the new revision"
+		return "use a revision of the whole dataset, or name none"
 	case errors.Is(err, client.ErrUnknownRevision):
 		return "Client.revisions shows those that exist, and a file from save_revision is named by a path with a slash"
 	}

@@ -53,7 +53,7 @@ func (c *conn) getRanges(ctx context.Context) error {
 	}
 	results := c.client.GetRanges(ctx, ranges, c.destination(), client.WithConsistency(c.req.consistency))
 	if len(c.req.revision) > 0 {
-		results = c.withDatasetRemedy(results)
+		results = withDatasetRemedy(results)
 	}
 	c.resp.appendReads(results)
 	return nil

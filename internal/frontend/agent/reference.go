@@ -99,11 +99,6 @@ func (c *conn) selectRevision(ctx context.Context) (err error) {
 func (c *conn) at(ctx context.Context, from *client.Client, name, prefix string) (*client.Client, error) {
 	ctx, dog := watchListing(ctx, c.backend.client, prefix, c.req.timeout)
 	defer dog.stop()
-	if name == "" && c.backend.node != nil {
-		if err := c.backend.node.refreshOnce(ctx, c.backend.client, []byte(prefix)); err != nil {
-			return nil, dog.explain(err)
-		}
-	}
 	view, err := from.At(ctx, name, client.ForPrefix([]byte(prefix)), client.WithConsistency(c.req.consistency))
 	if err != nil {
 		return nil, dog.explain(err)
@@ -111,7 +106,8 @@ func (c *conn) at(ctx context.Context, from *client.Client, name, prefix string)
 	return view, nil
 }
 
-// openRevision opens the revision of a prefix that has an ID or a tag, is in a file, or is the current one.
+// openRevision opens the revision of a prefix that has an ID or a tag, or is in a file. Without a
+// name, it lists the origin.
 func (c *conn) openRevision(ctx context.Context, name, prefix string) (*client.Client, reference, error) {
 	if revisionfile.Is(name) {
 		view, err := c.backend.openFile(ctx, revisionFile{name: name})

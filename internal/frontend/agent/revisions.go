@@ -34,12 +34,6 @@ func (c *conn) saveRevision(ctx context.Context) error {
 	return store.Save(ctx, listing, string(c.req.field(0)))
 }
 
-// isListed responds with whether a current revision has the prefix in the request's first field.
-func (c *conn) isListed(ctx context.Context) (err error) {
-	c.resp.Result = false
-	return err
-}
-
 // revisions responds with the fields of the Python class kvd.Revision for each revision.
 func (c *conn) revisions(ctx context.Context) error {
 	infos, err := c.client.Revisions(ctx, client.WithConsistency(c.req.consistency))
@@ -55,7 +49,7 @@ func (c *conn) revisions(ctx context.Context) error {
 }
 
 // tag gives the name in the request's first field to the revision in the second, and responds with
-// the revision's ID, any warnings, and whether the current revision may lack writes.
+// the revision's ID and any warnings.
 func (c *conn) tag(ctx context.Context) error {
 	view, _, err := c.openRevision(ctx, string(c.req.field(1)), "")
 	if err != nil {
@@ -76,10 +70,7 @@ func (c *conn) tag(ctx context.Context) error {
 	if warning := versioning.Warning(); warning != "" {
 		warnings = append(warnings, warning)
 	}
-	c.resp.Result = map[string]any{
-		"revision": id,
-		"warnings": warnings,
-	}
+	c.resp.Result = map[string]any{"revision": id, "warnings": warnings}
 	return nil
 }
 
@@ -110,39 +101,28 @@ func (c *conn) diff(ctx context.Context) error {
 	return nil
 }
 
-// job runs a job on the prefix in the request's first field. The result of each part of the response
+// warm warms the prefix in the request's first field. The result of each part of the response
 // is the job's latest state.
-func (c *conn) job(ctx context.Context) error {
+func (c *conn) warm(ctx context.Context) error {
 	var args struct {
-		Kind           string
-		Force          bool
+		MeasureOnly    bool          `json:"measure_only"`
 		BytesPerSecond int64         `json:"bytes_per_second"`
 		Wait           time.Duration // zero to wait until the job has finished
 	}
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	if args.Wait != 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, args.Wait)
-		defer cancel()
-	}
+	ctx, cancel := withWait(ctx, args.Wait)
+	defer cancel()
 	progress := func(job client.Job) {
 		c.resp.Result = jobFields(job)
 		_ = c.sendPart() // if the client has disconnected, ctx ends
 	}
-	var job client.Job
-	var err error
-	switch prefix := c.req.field(0); args.Kind {
-	case "warm", "measure":
-		job, err = c.client.Warm(ctx, prefix, client.WarmOptions{
-			BytesPerSecond: args.BytesPerSecond, MeasureOnly: args.Kind == "measure", Progress: progress,
-		})
-	default:
-		return errMalformed
-	}
+	job, err := c.client.Warm(ctx, c.req.field(0), client.WarmOptions{
+		BytesPerSecond: args.BytesPerSecond, MeasureOnly: args.MeasureOnly, Progress: progress,
+	})
 	if err != nil && ctx.Err() != nil && job.ID != "" {
-		return fmt.Errorf("%s: %w; job %s continues, see kvctl jobs URL", args.Kind, ctx.Err(), job.ID)
+		return fmt.Errorf("warm: %w; job %s continues, see kvctl jobs URL", ctx.Err(), job.ID)
 	}
 	c.resp.Result = jobFields(job)
 	return err

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -22,6 +23,8 @@ const spinTime = 60 * time.Microsecond
 type socket struct {
 	fd   int
 	spin bool // whether Read busy-polls before blocking; set if its previous wait was short
+
+	sendMu sync.Mutex
 }
 
 // newSocket takes ownership of c. It fails if the peer runs as another user.
@@ -72,8 +75,10 @@ func (s *socket) Read(p []byte) (int, error) {
 }
 
 // send writes all of p. The control argument is an optional socket control message, which is sent
-// with the first byte.
+// with the first byte. It is safe for concurrent use.
 func (s *socket) send(p, control []byte) error {
+	s.sendMu.Lock()
+	defer s.sendMu.Unlock()
 	for len(p) > 0 {
 		n, err := unix.SendmsgN(s.fd, p, control, nil, unix.MSG_NOSIGNAL)
 		if err == unix.EINTR {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import contextlib
 import copy
 import functools
 import itertools
@@ -18,7 +17,6 @@ from ._connection import MAX_KEYS, Connection, Fields, Op, Pool, Scope
 from ._errors import (
     AgentError,
     Error,
-    ExhaustedError,
     InvalidError,
     NotFoundError,
     from_failure,
@@ -71,6 +69,9 @@ class Client:
 
     A client can be shared by threads, inherited through fork and pickled. Pickles include the
     token. Keys are `bytes` or `str`, which is encoded as UTF-8.
+
+    Without a `revision`, the client of a bucket is *live*. It sees its namespace's writes at once,
+    and otherwise what the bucket had after the client was created, and at most a minute ago.
 
     Arguments that are omitted default to the environment variable in parentheses.
 
@@ -513,24 +514,14 @@ class Client:
 
         With a `delimiter`, keys that contain it after the prefix are grouped like directories.
 
-        In a writable namespace, the result is not a snapshot. In a read-only cache namespace it
-        comes from one revision, to which the prefix is first added if necessary. With a `delimiter`
-        or a `limit` below 1000, a prefix that no revision lists is read from the origin instead.
+        The result is not a snapshot, unless this client reads one revision; see `at`. A live client
+        asks the bucket each time.
         """
         fields = [encode_key(prefix), encode_key(start_after), encode_key(delimiter)]
         args = {"limit": operator.index(limit or 0)}
 
         def items() -> Iterator[Info]:
             scope = self._scope_for(consistency)
-            if self._follows_revisions and not delimiter and limit is None:
-                # Choose the revision first, so that a dataset of the items knows which it reads.
-                with contextlib.suppress(ExhaustedError):  # there is no room for a revision
-                    listing = self._open_listing(fields[0], scope, unless_written=True)
-                    if listing and not listing["length"]:
-                        warn_of_skipped_names(self.namespace, **listing["skipped"])
-                        return
-                    if listing:
-                        scope = scope._replace(revision=listing["revision"].encode())
             revision = scope.revision_id
             while True:
                 last = None
@@ -543,8 +534,7 @@ class Client:
                             yield last
                     return
                 except AgentError:
-                    # Another request could find that the current revision has changed.
-                    if last is None or (self._follows_revisions and not revision):
+                    if last is None:
                         raise
                     fields[1] = encode_key(last.key)
 
@@ -607,11 +597,6 @@ class Client:
         """The URL that the namespace caches, or None if it is replicated."""
         return self._pool.origin or None
 
-    @property
-    def _follows_revisions(self) -> bool:
-        """Whether this client sees the current revision, except where others write."""
-        return bool(self.origin) and not self.revision and not self._pool.writes_back
-
     def flush(
         self,
         prefix: Key = "",
@@ -643,14 +628,14 @@ class Client:
 
     @property
     def revision(self) -> str | None:
-        """The ID of the revision that this client reads, or None if it follows the current one."""
+        """The ID of the revision that this client reads, or None if it is live."""
         return self._scope.revision_id
 
     def at(self, revision: StrPath = "", *, prefix: Key = "") -> Client:
         """Return a client that reads one revision of its URL, or of a `prefix` under it.
 
         `revision` is an ID, a tag, or the path or URL of a file from `save_revision`. A path that
-        is a string must contain a slash. The default is the current revision. An ID works on any
+        is a string must contain a slash. By default, the call lists the bucket. An ID works on any
         host or cluster while the dataset is unchanged, and a file also after it has grown.
 
         It sees that revision's keys and versions whatever happens to the origin. An object that
@@ -675,13 +660,10 @@ class Client:
         """Save the revision that this client reads as a file, and return its ID.
 
         `file` is a path or URL, which then works in place of a tag on any host or cluster. It is
-        replaced atomically, and lists the keys, sizes and versions under `prefix`.
+        replaced atomically, and lists the keys, sizes and versions under `prefix`. A live client
+        lists the bucket first.
         """
         return str(self._call(Op.SAVE_REVISION, _file_name(file), prefix))
-
-    def _is_listed(self, prefix: Key) -> bool:
-        """Report whether a current revision has all keys with `prefix`."""
-        return bool(self._call(Op.IS_LISTED, prefix))
 
     def revisions(self) -> builtins.list[Revision]:
         """Return the revisions at and under this client's URL, starting with the latest."""
@@ -692,9 +674,9 @@ class Client:
 
         The tag belongs to this client's URL, and works there and in any directory under it.
 
-        The default is the revision that this client reads. In a bucket with versioning, a tagged
-        revision stays readable after its objects are replaced or deleted. If that is not so, or
-        the cluster cannot tell, the logger "kvd" gets a warning.
+        The default is the revision that this client reads, or else a new listing. In a bucket with
+        versioning, a tagged revision stays readable after its objects are replaced or deleted. If
+        that is not so, or the cluster cannot tell, the logger "kvd" gets a warning.
 
         Raises:
             AlreadyExistsError: The tag names another revision. Tags do not move.
@@ -702,12 +684,6 @@ class Client:
             NotListedError: The revision is empty, or lists only a part of this client's URL.
         """
         result = self._call(Op.TAG, name, _name_for_agent(revision or self.revision or ""))
-        if result["unlisted_writes"] and not (revision or self.revision):
-            log.warning(
-                "tag %r: the revision may lack what was written after its last refresh; "
-                "to include that, call flush and refresh before you tag",
-                name,
-            )
         for warning in result["warnings"] or ():
             log.warning("tag %r: %s", name, warning)
         return str(result["revision"])
@@ -721,36 +697,12 @@ class Client:
     ) -> Iterator[Change]:
         """Yield the objects that differ between two revisions, in the order of their keys.
 
-        `new` defaults to the revision that this client reads.
+        `new` defaults to the revision that this client reads, or else a new listing.
         """
         names = _name_for_agent(old), _name_for_agent(new or self.revision or "")
         fields = [*map(encode_key, names), encode_key(prefix)]
         parts = self._pool.stream(Op.DIFF, fields, None, self._scope)
         return (change for body, _ in parts for change in decode_changes(body))
-
-    def refresh(
-        self,
-        prefix: Key = "",
-        *,
-        force: bool = False,
-        progress: Callable[[Job], object] | None = None,
-        timeout: Duration | None = None,
-    ) -> Job:
-        """List `prefix` in the origin again and, if anything has changed, create a revision.
-
-        A node does the work, and continues if the call is interrupted or times out.
-
-        Args:
-            prefix: The keys to list.
-            force: Allow removing more than half of the prefix's objects.
-            progress: Is called with the job's state, a few times per second.
-            timeout: Seconds to wait. By default the call waits until the job has finished.
-
-        Raises:
-            MassRemovalError: Most objects are gone and `force` is not set. Nothing has changed.
-        """
-        args = {"kind": "refresh", "force": bool(force)}
-        return self._run_job(prefix, args, Scope(), progress, timeout)
 
     def warm(
         self,
@@ -763,23 +715,28 @@ class Client:
     ) -> Job:
         """Make the nodes fetch the objects under `prefix` in the revision that this client reads.
 
-        It continues past objects that cannot be read, and then raises the first error.
+        It continues past objects that cannot be read, and then raises the first error. The nodes
+        also continue if the call is interrupted or times out.
 
         Args:
-            prefix: The keys to fetch. They are listed first if necessary.
+            prefix: The keys to fetch. A live client lists them first.
             bytes_per_second: Limits the rate at which the cluster reads the origin.
             measure_only: Fetch nothing, and only report `cached_bytes`.
-            progress, timeout: As for `refresh`.
+            progress: Is called with the job's state, a few times per second.
+            timeout: Seconds to wait. By default the call waits until the job has finished.
 
         Raises:
             NotListedError: This client reads one revision, which does not list the prefix.
             NotFoundError: No key has the prefix.
         """
-        args: dict[str, Any] = {"kind": "measure" if measure_only else "warm"}
+        args = {"measure_only": bool(measure_only), "wait": _encode_wait(timeout)}
         if bytes_per_second is not None:
             require_positive(bytes_per_second=bytes_per_second)
             args["bytes_per_second"] = operator.index(bytes_per_second)
-        job = self._run_job(prefix, args, self._scope, progress, timeout)
+        for _, trailer in self._pool.stream(Op.WARM, [encode_key(prefix)], args, self._scope):
+            job = Job(**trailer["result"])
+            if progress:
+                progress(job)
         if not job.total_objects:
             raise NotFoundError(f"no keys start with {prefix!r} in {self.namespace!r}")
         return job
@@ -833,39 +790,11 @@ class Client:
         skipped: dict[str, Any] = trailers[-1]["result"]
         return skipped
 
-    def _open_listing(
-        self, prefix: bytes, scope: Scope, unless_written: bool = False
-    ) -> dict[str, Any]:
-        """Describe the listing of a prefix, which it makes first if necessary.
-
-        With `unless_written`, the result is empty if clients write there, as it would lack files.
-        """
-        args = {"unless_written": unless_written}
-        _, trailer = self._pool.run(Connection.call, Op.LISTING, [prefix], args, scope)
-        listing: dict[str, Any] = trailer.get("result", {})
-        return listing
-
     def _call(self, op: int, *names: Key) -> Any:
         """Return the result of a request about revisions."""
         fields = list(map(encode_key, names))
         _, trailer = self._pool.run(Connection.call, op, fields, None, self._scope)
         return trailer.get("result")
-
-    def _run_job(
-        self,
-        prefix: Key,
-        args: dict[str, Any],
-        scope: Scope,
-        progress: Callable[[Job], object] | None,
-        timeout: Duration | None,
-    ) -> Job:
-        if timeout is not None:
-            args["wait"] = encode_duration("timeout", timeout)
-        for _, trailer in self._pool.stream(Op.JOB, [encode_key(prefix)], args, scope):
-            job = Job(**trailer["result"])
-            if progress:
-                progress(job)
-        return job
 
     def _put(
         self, pairs: Sequence[tuple[bytes, bytes | memoryview]], options: dict[str, Any]

@@ -72,10 +72,10 @@ class Op:
     HELLO, MAP, GET, GET_LISTED, PUT, DELETE, LIST, STAT = range(8)
     OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS, METER = range(8, 16)
     COPY, APPEND, GET_AT, LISTING, RESOLVE, REVISIONS, TAG, DELETE_TAG = range(16, 24)
-    DIFF, JOB, FLUSH, OWNERS, OWNER_OF = range(24, 29)
+    DIFF, WARM, FLUSH, OWNERS, OWNER_OF = range(24, 29)
     GET_RANGES, PREFETCH, RUN_OWNERS, WRITE_ORDER = range(29, 33)
     WAIT, ADD, LOCK, UNLOCK = range(33, 37)
-    SAVE_REVISION, IS_LISTED = range(37, 39)
+    SAVE_REVISION, REOPEN = range(37, 39)
 
 
 class Scope(NamedTuple):
@@ -84,7 +84,7 @@ class Scope(NamedTuple):
     level: int = 0
     """The consistency, from `encode_consistency`, or zero for the default."""
     revision: bytes = b""
-    """The agent's reference to a revision, or empty for the current state."""
+    """The agent's reference to a revision, or empty for a live read."""
     timeout_ns: int = 0
     """Zero selects the client's timeout."""
 
@@ -191,24 +191,26 @@ class Connection:
 
     def receive(self) -> Response:
         """Return the response, or its next part."""
-        data = self._surplus or self._await_response()
-        if len(data) < 8:
-            data += self._read(8 - len(data))
-        body_size, trailer_size = _HEADER.unpack_from(data)
-        size = 8 + body_size + trailer_size
-        if len(data) < size:
-            data += self._read(size - len(data))
-        self._surplus = data[size:]
-        if not trailer_size:
-            self.ready = True
-            return data[8:], {}
-        trailer = json.loads(data[8 + body_size : size])
-        self.ready = "more" not in trailer
-        for record in trailer.get("logs", ()):
-            _emit(**record)
-        if "error" in trailer:
-            raise from_failure(trailer["error"])
-        return data[8 : 8 + body_size], trailer
+        while True:
+            data = self._surplus or self._await_response()
+            if len(data) < 8:
+                data += self._read(8 - len(data))
+            body_size, trailer_size = _HEADER.unpack_from(data)
+            size = 8 + body_size + trailer_size
+            if len(data) < size:
+                data += self._read(size - len(data))
+            self._surplus = data[size:]
+            if not trailer_size:
+                self.ready = True
+                return data[8:], {}
+            trailer = json.loads(data[8 + body_size : size])
+            self.ready = "more" not in trailer and "interim" not in trailer
+            for record in trailer.get("logs", ()):
+                _emit(**record)
+            if "error" in trailer:
+                raise from_failure(trailer["error"])
+            if "interim" not in trailer:
+                return data[8 : 8 + body_size], trailer
 
     def _await_response(self) -> bytes:
         """Return the first bytes of the response.
@@ -294,6 +296,9 @@ class Pool:
         self._settings = settings
         self._environment = _agent.local_environment() if settings["local"] else None
         self._id = os.urandom(16).hex()
+        # The backend that this client has opened. Forked and pickled copies keep it, so that a new
+        # worker does not make the job ask the origin again.
+        self._backend = ""
         self.timeout_ns: int = settings["timeout"]
         self.cluster = ""  # the cluster's ID
         self.origin = ""  # the URL that the namespace caches, if any
@@ -365,6 +370,10 @@ class Pool:
         """The history of writes that the client has seen. It is empty unless it can be fenced."""
         return str(self._settings["timeline"])
 
+    def reopen(self) -> None:
+        """Use no earlier answer of the origin from now on, as if the client were new."""
+        self.run(Connection.call, Op.REOPEN)
+
     def release(self, connection: Connection) -> None:
         if connection.ready and not self._closed and len(self._idle) < _MAX_IDLE:
             self._idle.append(connection)
@@ -406,10 +415,13 @@ class Pool:
         connection = Connection(self.timeout_ns, self._environment)
         try:
             _, trailer = connection.call(Op.HELLO, args=hello)
+            connection.backend = trailer["result"]["backend"]
+            if connection.backend != self._backend:  # it may be older than this client
+                connection.call(Op.REOPEN)
+                self._backend = connection.backend
         except BaseException:
             connection.close()
             raise
-        connection.backend = trailer["result"]["backend"]
         if any(not c.closed and c.backend != connection.backend for c in list(self.locks)):
             connection.close()  # the new agent would not fence the writes under those locks
             raise LockLostError("lock lost: the kvd-agent helper process exited; release the lock")

@@ -26,10 +26,6 @@ class RevisionMismatchError(Error):
     """The ranks of a job created their datasets from different revisions."""
 
 
-class MassRemovalError(Error):
-    """A refresh without `force` would have removed more than half of the prefix's objects."""
-
-
 class AlreadyExistsError(Error):
     """The tag already names another revision."""
 
@@ -52,7 +48,7 @@ class LockLostError(Error):
 class ChangedError(Error):
     """The version being read was replaced or deleted.
 
-    Open the key again. For a dataset in a cache namespace, run `kvctl refresh` and create it again.
+    Open the key again. For a dataset, create it again at a new revision.
     """
 
 
@@ -124,7 +120,7 @@ class ValueLostError(CorruptError):
 
 
 class DamagedIndexError(CorruptError):
-    """A revision's listing cannot be read. A refresh replaces it."""
+    """A revision's listing cannot be read. Listing the dataset again replaces it."""
 
 
 class OriginError(Error):

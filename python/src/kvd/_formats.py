@@ -10,7 +10,6 @@ their middle before it. These tell a loader which node owns a sample without all
 
 from __future__ import annotations
 
-import contextlib
 import fnmatch
 import hashlib
 import json
@@ -22,7 +21,7 @@ from typing import BinaryIO, NamedTuple
 
 from . import _tar
 from ._client import Client
-from ._errors import DeniedError, FormatError, InvalidError
+from ._errors import FormatError, InvalidError
 from ._log import log
 from ._ranges import RUN_SIZE
 from ._types import Info, encode_key
@@ -172,18 +171,10 @@ def list_indexes(indexes: Client, data: Client, files: Iterable[Info]) -> dict[s
     """Return the number of samples by key, for the files that have an index of the right size."""
     by_id = {index_id(data, file): file for file in files}
     counts = {}
-    # With a delimiter, the listing is not kept as a revision, which would hide later indexes.
-    for item in indexes.list(INDEX_PREFIX, delimiter="/"):
+    for item in indexes.list(INDEX_PREFIX):
         name = _INDEX_NAME.fullmatch(item.key)
         if name and (file := by_id.get(name[1])):
             samples = int(name[2])
             if item.size == (samples + 1 + len(run_starts(file.size))) * OFFSET_SIZE:
                 counts[file.key] = samples
     return counts
-
-
-def refresh_indexes(client: Client) -> None:
-    """Update a revision that lists the indexes along with other data, if the token allows it."""
-    if client.origin and client._is_listed(INDEX_PREFIX):
-        with contextlib.suppress(DeniedError):
-            client.refresh(INDEX_PREFIX, force=True)

@@ -16,6 +16,7 @@ from . import _tokens
 from ._client import Client
 from ._errors import Error, FormatError, InvalidError, NotFoundError, OriginError
 from ._formats import (
+    INDEX_PREFIX,
     MAGIC_SIZE,
     Format,
     Suffixes,
@@ -24,7 +25,6 @@ from ._formats import (
     index_key,
     list_files,
     list_indexes,
-    refresh_indexes,
 )
 from ._locality import Indices, Numbers, Owner
 from ._log import log
@@ -157,10 +157,10 @@ class IndexedSamples(FileSamples):
     ) -> None:
         files = _find_files(source, kind.suffixes, pattern)
         data = source.client
+        if index.origin:
+            # A live client would keep asking the bucket about the indexes during the job.
+            index = Listing(index, encode_key(INDEX_PREFIX)).client
         indexed = list_indexes(index, data, files)
-        if any(file.key not in indexed for file in files):
-            refresh_indexes(index)
-            indexed = list_indexes(index, data, files)
         missing = [file for file in files if file.key not in indexed]
         if missing:
             raise NotFoundError(
@@ -310,10 +310,10 @@ class TokenSamples(FileSamples):
 
 def _find_files(source: Source, suffixes: Suffixes, pattern: str | None) -> list[Info]:
     client = source.client
-    if not source.revision:
+    if source and not source.revision:
         raise InvalidError(
             f"the files in {client.namespace!r} belong to no revision, so they could change during "
-            "the job; use the URL of a bucket or directory, and a prefix or results of Client.list"
+            "the job; use the URL of a bucket or directory that you may list"
         )
     if isinstance(source, Listing):
         prefix = decode_key(source.prefix)

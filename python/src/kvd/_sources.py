@@ -14,7 +14,7 @@ import numpy as np
 from ._batch import Fetcher, batched
 from ._client import Client
 from ._connection import MAX_KEYS, Connection, Op
-from ._errors import InvalidError, OriginDeniedError
+from ._errors import InvalidError, NotFoundError, OriginDeniedError
 from ._locality import Numbers, Owner, OwnerTable
 from ._log import log
 from ._ranges import EncodedRange, range_fields
@@ -71,11 +71,11 @@ class Source(abc.ABC):
 class Listing(Source):
     """The keys with a prefix in one revision. The agent looks them up by position.
 
-    The revision is the client's, or else the current one after the prefix has been listed.
+    The revision is the client's, or else comes from a new listing of the origin.
     """
 
     def __init__(self, client: Client, prefix: bytes) -> None:
-        result = client._open_listing(prefix, client._scope)
+        result = client._call(Op.LISTING, prefix)
         self.client = client._view(revision=result["revision"].encode())
         self.prefix = prefix
         self.digest = result["digest"]
@@ -150,27 +150,33 @@ class KeyList(Source):
     def fixed(self, client: Client) -> KeyList:
         """Return the same keys in one revision, if they can have one.
 
-        That is the client's, or the one that the keys were listed in, or else the current one of
+        That is the client's, or the one that the keys were listed in, or else a new listing of
         the directory that contains them.
         """
-        revision = client.revision or self._choose_revision()
-        if not revision:
+        view = self._choose_revision(client)
+        if view is None:
             return self
-        keys = self._in(client.at(revision, prefix=self.prefix))
+        keys = self._in(view)
         keys._check_versions()
         return keys
 
-    def _choose_revision(self) -> str | None:
-        if len(self._listed_in) == 1 and None not in self._listed_in:
-            return next(iter(self._listed_in))
-        if not len(self) or not self.client._follows_revisions:
+    def _choose_revision(self, client: Client) -> Client | None:
+        if client.revision:
+            return client
+        if len(self._listed_in) == 1 and (listed := next(iter(self._listed_in))):
+            return client.at(listed, prefix=self.prefix)
+        if not len(self) or not client.origin:
             return None
         directory = self.prefix[: self.prefix.rfind(b"/") + 1]
         try:
-            return Listing(self.client, directory).revision
+            listing = Listing(client, directory)
         except OriginDeniedError as error:
             log.warning("the keys belong to no revision, so their objects may change: %s", error)
             return None
+        if not listing:
+            name = decode_key(directory)
+            raise NotFoundError(f"no keys start with {name!r} in {client.namespace!r}")
+        return listing.client
 
     def _check_versions(self) -> None:
         """Raise `InvalidError` if the versions were listed from other objects than the client's."""

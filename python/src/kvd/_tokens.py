@@ -36,7 +36,7 @@ _OTHER_FORMATS = {
     rb"PK\x03\x04": "is a zip archive, such as torch.save writes; use numpy.save instead",
     rb"\x80\x02\x8a\x0a\x6c\xfc\x9c\x46": "was written by torch.save; use numpy.save instead",
     rb'....\0\0\0\0\{"[ -~]{6}': "has the header of safetensors; use numpy.save instead",
-    rb"version https://git-lfs": "is a pointer of Git LFS; run git lfs pull, and refresh",
+    rb"version https://git-lfs": "is a pointer of Git LFS; run git lfs pull",
 }
 _LITDATA_CHUNK = re.compile(r"(.*/)?chunk-[0-9]+-[0-9]+\.bin")
 # An index of Megatron or fairseq begins with a magic string, a version and the tokens' type.
@@ -97,7 +97,7 @@ def _read_metadata(client: Client, key: str, metadata: str) -> bytes:
     """Return the first bytes of the file that describes `key`, or none if there is no such file."""
     with contextlib.suppress(NotListedError):
         return _read_start(client, metadata)
-    # A revision of the prefix "a.bin" lacks "a.idx". The current one applies unless the tokens have
+    # A revision of the prefix "a.bin" lacks "a.idx". The bucket's applies unless the tokens have
     # been replaced. It is no part of the dataset, so the job must not depend on reading it.
     current = client._view(revision=b"")
     with contextlib.suppress(NotFoundError, ChangedError, OriginError):

@@ -41,7 +41,7 @@ class Info:
     is_prefix: bool
     """Whether `key` is a common prefix in a listing with a delimiter."""
     pin: bytes = field(repr=False)
-    """Opaque data from a cache namespace listing. Lets datasets skip the metadata lookup."""
+    """Opaque data from a revision's listing. Lets datasets skip the metadata lookup."""
     modified: datetime | None = None
     """When the value was written. In a cache namespace, this is the origin's time."""
     etag: str = ""
@@ -51,7 +51,7 @@ class Info:
     metadata: dict[str, str] | None = None
     """As given when the value was written. Listings do not report it; see `Client.stat`."""
     revision: str | None = field(default=None, compare=False)
-    """The ID of the revision that `Client.list` read, if it is known."""
+    """The ID of the revision that `Client.list` read, unless the client is live."""
     dirty: bool = field(default=False, compare=False)
     """Whether the value was written to a cache namespace and is not in the origin yet."""
 
@@ -61,7 +61,6 @@ class Revision:
     """An immutable listing of one prefix of a bucket."""
 
     id: str
-    is_current: bool
     tags: list[str]
     prefix: str
     """Relative to the client's URL, as keys are."""
@@ -90,23 +89,16 @@ class Change:
 
 @dataclass(frozen=True)
 class Job:
-    """The progress or result of `Client.refresh` or `Client.warm`."""
+    """The progress or result of `Client.warm`."""
 
     id: str
     revision: str
-    """The current revision after a refresh, or the one that was warmed."""
+    """The ID of the revision that is warmed."""
     objects: int
     """How many objects have been listed or warmed."""
     bytes: int
     skipped: int
     """Names in the origin that are not valid keys."""
-
-    # A refresh counts the objects that differ from the previous revision.
-    added: int
-    changed: int
-    removed: int
-
-    # The remaining fields describe a warm-up.
     total_objects: int
     total_bytes: int
     failed: int

@@ -71,6 +71,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     As in object stores, a directory exists while it contains a file. A directory made with
     `mkdir` is visible only to this process until a file is written in it. Listings are not cached.
 
+    A file that another program replaces may be read in its old version for up to a minute, as with
+    any `kvd.Client`. fsspec reuses file systems, so call `invalidate_cache` to see it at once.
+
     `kvd://namespace@revision/key` reads one revision of a cache namespace, given by its ID or tag.
     The option `revision` does the same for all paths.
 
@@ -181,16 +184,22 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     # Metadata
 
-    def info(self, path: str, **_: Any) -> Details:
+    def invalidate_cache(self, path: str | None = None) -> None:
+        """Ask the bucket about each file again, whatever `path` is. Unchanged bytes stay cached."""
+        for client in list(self._clients.values()):
+            client._pool.reopen()
+
+    def info(self, path: str, refresh: bool = False, **_: Any) -> Details:
+        if refresh:
+            self.invalidate_cache(path)
         path = self._strip_protocol(path)
         if not path:
             return _directory(path)
         with self._resolve(path) as (client, key):
             if not key:
                 return _directory(path)
-            if not _is_listed_as_absent(client, key):
-                with contextlib.suppress(NotFoundError):
-                    return _details(path, key, client.stat(key))
+            with contextlib.suppress(NotFoundError):
+                return _details(path, key, client.stat(key))
             if path in self._empty_directories or any(
                 client.list(key + "/", delimiter="/", limit=1)
             ):
@@ -327,10 +336,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         yield from super().walk(path, maxdepth, topdown, on_error, **options)
 
     def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
-        # The base class lists the whole directory that holds the first wildcard. A recursive
-        # pattern is left to it, because its listing is kept and should be that of a directory.
+        # The base class lists the whole directory that holds the first wildcard.
         literal, *wildcards = re.split(r"[*?[]", self._strip_protocol(path), maxsplit=1)
-        if wildcards and "**" not in str(path):
+        if wildcards:
             options["prefix"] = literal.rpartition("/")[2]
         return super().glob(path, maxdepth, **options)
 
@@ -427,7 +435,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                     cache_type=cache_type,
                     cache_options=None if cache_type == "none" else cache_options,
                 )
-            if is_url(self._strip_protocol(path)) and client._follows_revisions:
+            if is_url(self._strip_protocol(path)) and not client._pool.writes_back:
                 raise InvalidError(
                     f"{path} is read-only; to write there, pass the URL of a directory above it as "
                     "the option writable, or set FSSPEC_KVD_WRITABLE to it"
@@ -492,7 +500,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return self.cat_file(paths[0], start, end)
         parents = {parent for name in paths for parent in _ancestors(name)}
         # expand_path includes directories.
-        paths = [name for name in paths if name not in parents or self.isfile(name)]
+        candidates = list(parents.intersection(paths))
+        files = set(itertools.compress(candidates, self._map(self.isfile, candidates)))
+        paths = [name for name in paths if name not in parents or name in files]
         contents = dict(zip(paths, self.cat_ranges(paths, start, end), strict=True))
         for name in [name for name in paths if isinstance(contents[name], Exception)]:
             if on_error == "omit":
@@ -676,7 +686,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             if skipped["count"]:
                 raise InvalidError(
                     f"moving {path!r} would leave behind {skipped['count']} names that kvd cannot "
-                    f"serve, such as {skipped['example']}; fix them in the bucket and refresh, or "
+                    f"serve, such as {skipped['example']}; fix them in the bucket, or "
                     "rename the directory there"
                 )
 
@@ -827,16 +837,6 @@ def _ancestors(path: str) -> Iterator[str]:
 def _raise_unless_missing(error: OSError) -> None:
     if not isinstance(error, FileNotFoundError):
         raise error
-
-
-def _is_listed_as_absent(client: Client, key: str) -> bool:
-    """Report whether a key is the name of a listed directory that no other listing covers.
-
-    A listing of "d/" does not cover the key "d", so stat would ask the bucket about a directory.
-    """
-    if not client._follows_revisions:
-        return False
-    return client._is_listed(key + "/") and not client._is_listed(key)
 
 
 def _details(path: str, key: str, info: Info) -> Details:

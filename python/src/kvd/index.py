@@ -1,8 +1,7 @@
 """Builds the indexes that TarDataset and JsonLinesDataset need.
 
 It reads each .tar, .jsonl and .ndjson file that has no index yet, checks it, and stores the offsets
-of its samples. If it is interrupted, run it again. If files are added or replaced, run
-"kvctl refresh" on their URL first.
+of its samples. Run it again if it is interrupted, or if files are added or replaced.
 """
 
 from __future__ import annotations
@@ -27,7 +26,6 @@ from ._formats import (
     index_key,
     list_files,
     list_indexes,
-    refresh_indexes,
     run_starts,
 )
 from ._outage import OutagePolicy
@@ -93,18 +91,16 @@ def _index_files(data: Client, indexes: Client, files: list[Info], jobs: int) ->
 
 def _run(args: argparse.Namespace) -> None:
     with Client(args.data) as client:
-        data = client.at(args.revision, prefix=args.prefix) if args.revision else client
+        data = client.at(args.revision or "", prefix=args.prefix)
         files, _ = list_files(data, args.prefix, _SUFFIXES, args.pattern)
         if not files:
             where = f"{args.prefix!r} of {args.data}" if args.prefix else args.data
             rule = f"match {args.pattern!r}" if args.pattern else f"end in {', '.join(_SUFFIXES)}"
             raise NotFoundError(f"found no files that {rule} in {where}; name them with --pattern")
-        data = data.at(files[0].revision or "", prefix=args.prefix)
         part, parts = args.part
         files = files[part - 1 :: parts]
 
         with Client(args.index, writable="://" in args.index) as indexes:
-            refresh_indexes(indexes)
             counts = list_indexes(indexes, data, files)
             missing = [file for file in files if file.key not in counts]
             built = _index_files(data, indexes, missing, args.jobs)
@@ -131,7 +127,7 @@ def main(arguments: list[str] | None = None) -> None:
         "--pattern",
         help="index the files that match, such as '*.json'; all but .tar files must be JSON Lines",
     )
-    parser.add_argument("--revision", help="index this ID, tag or file, not the current revision")
+    parser.add_argument("--revision", help="index this ID, tag or file, not a new listing")
     parser.add_argument(
         "--jobs",
         type=int,

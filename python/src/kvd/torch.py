@@ -96,7 +96,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         transform: Makes a sample from a key and its value. By default, the value is the sample. If
             it raises an exception, the dataset raises a `TransformError` that names the key.
         revision: The ID, tag or file of the revision to read; see `Client.at`. The default is the
-            client's, if it has one.
+            client's, or else what the bucket has now, which lacks writes that await their upload.
         timeout: Seconds to wait for an origin or cluster that is unavailable. Meanwhile the dataset
             retries, and logs the reason to the logger "kvd".
         views: Pass values to `transform` as `memoryview` instead of `bytes`, which saves a copy.
@@ -109,8 +109,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         UnknownRevisionError: The revision does not exist.
         NotListedError: The revision does not list the whole prefix.
         InvalidError: The prefix has names that kvd cannot serve, or lacks the slash that would tell
-            a directory from its siblings; or `keys` are results of `Client.list` that do not match
-            the revision.
+            a directory from its siblings; or `keys` were listed in another revision.
     """
 
     def __init__(
@@ -327,7 +326,7 @@ def _check_complete(listing: Listing, skip_invalid: bool) -> None:
     if count and not skip_invalid:
         raise InvalidError(
             f"{decode_key(listing.prefix)!r} in {namespace!r} has {count} names that kvd "
-            f"cannot serve, such as {example}; fix them and refresh the listing, or pass "
+            f"cannot serve, such as {example}; fix them in the bucket, or pass "
             "skip_invalid=True to do without them"
         )
     warn_of_skipped_names(namespace, count, example)
@@ -336,7 +335,7 @@ def _check_complete(listing: Listing, skip_invalid: bool) -> None:
 def _check_unambiguous(listing: Listing) -> None:
     """Refuse a prefix such as "train" if it selects both train/ and, say, train_heldout/."""
     prefix = listing.prefix
-    if not prefix or prefix.endswith(b"/"):
+    if not listing or not prefix or prefix.endswith(b"/"):
         return
     start, end = listing.positions([prefix + b"/", prefix + b"0"])  # "0" follows "/"
     if 0 < end - start < len(listing):

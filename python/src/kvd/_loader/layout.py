@@ -206,6 +206,13 @@ class Layout:
         sizes = list(map(len, self.sources))
         return sizes == self._sizes and list(map(_digest_of, self.sources)) == self.digests
 
+    def cluster_revisions(self) -> list[str | None]:
+        """Like `revisions`, but with None for those of a local cache, which other hosts lack."""
+        return [
+            revision if revision and source._source.client._pool.cluster else None
+            for source, revision in zip(self.sources, self.revisions, strict=True)
+        ]
+
     def return_to(self, revisions: Sequence[str | None], digests: Sequence[str]) -> None:
         """Switch the sources to saved revisions, where that is safe. This outdates the layout."""
         if len(revisions) != len(self.sources):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import operator
 from collections.abc import Callable, Iterator, Mapping
@@ -10,7 +11,7 @@ from typing import Any, NoReturn
 import torch.distributed as dist
 import torch.utils.data
 
-from .._errors import InvalidError
+from .._errors import InvalidError, NotListedError, UnknownRevisionError
 from .._locality import OwnerMap
 from .._log import log
 from .._ranges import CHUNK_SIZE
@@ -38,7 +39,8 @@ class DataLoader:
     error tries the same batch again.
 
     Creating the loader and `load_state_dict` are collectives among `peers`. With NCCL, call
-    `torch.cuda.set_device` first.
+    `torch.cuda.set_device` first. Peers that list a changing dataset can get different revisions.
+    In a cluster, the loader moves all to those of the first peer, as `load_state_dict` would.
 
     Args:
         dataset: Any map-style dataset. The loader finds kvd's datasets inside a `Mixture`, `Subset`
@@ -64,7 +66,7 @@ class DataLoader:
             `persistent_workers`. Those that would change the order are refused.
 
     Raises:
-        RevisionMismatchError: The peers have listed different samples.
+        RevisionMismatchError: The peers have different samples, and cannot move to one revision.
         InvalidError: They differ in anything else that determines the batches, `group` is missing,
             or `window` or `local` cannot be used with the dataset.
     """
@@ -103,11 +105,13 @@ class DataLoader:
             local=bool(local),
         )
 
-        def prepare() -> _Pipeline:
+        def describe_sources() -> tuple[list[str | None], list[str]]:
             _check_options(self._options, options)
-            return self._build(Layout(dataset))
+            layout = Layout(dataset)
+            return layout.cluster_revisions(), layout.digests
 
-        self._agree_on(prepare)
+        revisions, digests = self._job.gather(describe_sources)[0]
+        self._agree_on(lambda: self._build(_move_to(dataset, revisions, digests)))
         if local:
             layout = self._pipeline.plan.layout
             self._owners = agree_on_owners(self._job, layout)
@@ -240,6 +244,27 @@ class DataLoader:
         for source in pipeline.plan.layout.sources:
             if isinstance(source, BaseDataset):
                 source._is_agreed = True
+
+
+def _move_to(dataset: Any, revisions: list[str | None], digests: list[str]) -> Layout:
+    """Move a dataset to the first peer's revisions as far as possible, and return its layout."""
+    before = Layout(dataset)
+    if before.digests == digests:
+        return before
+    # That peer may have another URL or cluster, which the comparison of the ranks then reports.
+    with contextlib.suppress(UnknownRevisionError, NotListedError):
+        before.return_to(revisions, digests)
+    after = Layout(dataset)
+    if after.digests != before.digests:
+        log.warning(
+            "the dataset changed while the ranks were listing it; this rank now reads the "
+            "revisions %s with %d samples, instead of %s with %d",
+            after.revisions,
+            after.root.size,
+            before.revisions,
+            before.root.size,
+        )
+    return after
 
 
 def _describe_change(state: Mapping[str, Any], layout: Layout) -> str:
