@@ -1545,7 +1545,7 @@ func (x *LoaderUsage) GetLoopWaitNs() uint64 {
 	return 0
 }
 
-// ClientUsage describes a client's one-sided reads from one node since its previous report.
+// ClientUsage describes a client's one-sided reads and lookups at one node since its previous report.
 type ClientUsage struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Reads          uint64                 `protobuf:"varint,1,opt,name=reads,proto3" json:"reads,omitempty"`
@@ -1553,6 +1553,7 @@ type ClientUsage struct {
 	Transport      string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"`
 	Fallback       string                 `protobuf:"bytes,4,opt,name=fallback,proto3" json:"fallback,omitempty"` // Code for why a preferred transport is not in use; empty if it is.
 	FallbackDetail string                 `protobuf:"bytes,5,opt,name=fallback_detail,json=fallbackDetail,proto3" json:"fallback_detail,omitempty"`
+	LookupNs       uint64                 `protobuf:"varint,6,opt,name=lookup_ns,json=lookupNs,proto3" json:"lookup_ns,omitempty"` // Time in requests for what the origin has, summed over concurrent ones.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1620,6 +1621,13 @@ func (x *ClientUsage) GetFallbackDetail() string {
 		return x.FallbackDetail
 	}
 	return ""
+}
+
+func (x *ClientUsage) GetLookupNs() uint64 {
+	if x != nil {
+		return x.LookupNs
+	}
+	return 0
 }
 
 type ReportReadsResponse struct {
@@ -2028,14 +2036,15 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"blocked_ns\x18\a \x01(\x04R\tblockedNs\x12&\n" +
 	"\x0floop_elapsed_ns\x18\b \x01(\x04R\rloopElapsedNs\x12 \n" +
 	"\floop_wait_ns\x18\t \x01(\x04R\n" +
-	"loopWaitNs\"\xa5\x01\n" +
+	"loopWaitNs\"\xc2\x01\n" +
 	"\vClientUsage\x12\x14\n" +
 	"\x05reads\x18\x01 \x01(\x04R\x05reads\x12\x1d\n" +
 	"\n" +
 	"read_bytes\x18\x02 \x01(\x04R\treadBytes\x12\x1c\n" +
 	"\ttransport\x18\x03 \x01(\tR\ttransport\x12\x1a\n" +
 	"\bfallback\x18\x04 \x01(\tR\bfallback\x12'\n" +
-	"\x0ffallback_detail\x18\x05 \x01(\tR\x0efallbackDetail\"Y\n" +
+	"\x0ffallback_detail\x18\x05 \x01(\tR\x0efallbackDetail\x12\x1b\n" +
+	"\tlookup_ns\x18\x06 \x01(\x04R\blookupNs\"Y\n" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +

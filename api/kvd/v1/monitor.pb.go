@@ -181,15 +181,16 @@ func (x *Series) GetValues() []float32 {
 
 // ClientActivity describes one session, as reported by its client.
 type ClientActivity struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Name           string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Namespace      string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Transport      string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"`
-	FallbackReason string                 `protobuf:"bytes,4,opt,name=fallback_reason,json=fallbackReason,proto3" json:"fallback_reason,omitempty"` // Why a faster transport is not used, or empty.
-	ReadsPerSecond float64                `protobuf:"fixed64,5,opt,name=reads_per_second,json=readsPerSecond,proto3" json:"reads_per_second,omitempty"`
-	BytesPerSecond float64                `protobuf:"fixed64,6,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state                  protoimpl.MessageState `protogen:"open.v1"`
+	Name                   string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Namespace              string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Transport              string                 `protobuf:"bytes,3,opt,name=transport,proto3" json:"transport,omitempty"`
+	FallbackReason         string                 `protobuf:"bytes,4,opt,name=fallback_reason,json=fallbackReason,proto3" json:"fallback_reason,omitempty"` // Why a faster transport is not used, or empty.
+	ReadsPerSecond         float64                `protobuf:"fixed64,5,opt,name=reads_per_second,json=readsPerSecond,proto3" json:"reads_per_second,omitempty"`
+	BytesPerSecond         float64                `protobuf:"fixed64,6,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
+	LookupSecondsPerSecond float64                `protobuf:"fixed64,7,opt,name=lookup_seconds_per_second,json=lookupSecondsPerSecond,proto3" json:"lookup_seconds_per_second,omitempty"` // See ClientUsage.lookup_ns.
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *ClientActivity) Reset() {
@@ -264,6 +265,13 @@ func (x *ClientActivity) GetBytesPerSecond() float64 {
 	return 0
 }
 
+func (x *ClientActivity) GetLookupSecondsPerSecond() float64 {
+	if x != nil {
+		return x.LookupSecondsPerSecond
+	}
+	return 0
+}
+
 var File_kvd_v1_monitor_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_monitor_proto_rawDesc = "" +
@@ -281,14 +289,15 @@ const file_kvd_v1_monitor_proto_rawDesc = "" +
 	"\x06values\x18\x03 \x03(\x02R\x06values\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdd\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x98\x02\n" +
 	"\x0eClientActivity\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x1c\n" +
 	"\ttransport\x18\x03 \x01(\tR\ttransport\x12'\n" +
 	"\x0ffallback_reason\x18\x04 \x01(\tR\x0efallbackReason\x12(\n" +
 	"\x10reads_per_second\x18\x05 \x01(\x01R\x0ereadsPerSecond\x12(\n" +
-	"\x10bytes_per_second\x18\x06 \x01(\x01R\x0ebytesPerSecond2H\n" +
+	"\x10bytes_per_second\x18\x06 \x01(\x01R\x0ebytesPerSecond\x129\n" +
+	"\x19lookup_seconds_per_second\x18\a \x01(\x01R\x16lookupSecondsPerSecond2H\n" +
 	"\aMonitor\x12=\n" +
 	"\bActivity\x12\x17.kvd.v1.ActivityRequest\x1a\x18.kvd.v1.ActivityResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 

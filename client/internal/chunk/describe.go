@@ -49,10 +49,12 @@ func requestDescriptions(
 		})
 	}
 	var resp *kvdv1.DescribeResponse
+	start := time.Now()
 	err := n.CallCache(ctx, func(call *conn.CacheCall) (err error) {
 		resp, err = call.Describe(req)
 		return err
 	})
+	n.NoteLookup(time.Since(start))
 	for i, p := range parts {
 		p.Err = err
 		if err != nil {

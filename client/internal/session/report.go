@@ -22,6 +22,8 @@ const (
 	// maxReportedKeys limits the keys in one report. Further reads are counted, but their keys are
 	// not reported.
 	maxReportedKeys = 4096
+	// lookupReportDelay is how long lookups wait for a report of one-sided reads to carry them.
+	lookupReportDelay = 5 * time.Second
 	// closeReportTimeout bounds how long the final reports can delay Close.
 	closeReportTimeout = 100 * time.Millisecond
 )
@@ -43,6 +45,24 @@ func newReadLog() *readLog {
 
 // NoteRead records a one-sided read for the next report to the node.
 func (s *Session) NoteRead(key layout.KeyTag, size int) { s.reads.add(key, size) }
+
+// NoteLookup records how long a request to the node for what the origin has took.
+func (n *Node) NoteLookup(took time.Duration) {
+	s := n.Live()
+	if s == nil || took <= 0 {
+		return
+	}
+	// A session may have no one-sided reads, whose report would carry this.
+	if isFirst := s.lookupTime.Add(int64(took)) == int64(took); isFirst {
+		time.AfterFunc(lookupReportDelay, s.reportLookups)
+	}
+}
+
+func (s *Session) reportLookups() {
+	if s.lookupTime.Load() > 0 && s.reads.reads.Load() == 0 && !s.ended.Load() {
+		s.report(lookupReportDelay)
+	}
+}
 
 // add records a read that found a value of the given size. It neither blocks nor allocates.
 func (l *readLog) add(key layout.KeyTag, size int) {
@@ -116,6 +136,7 @@ func (s *Session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	ctx, cancel := context.WithTimeout(s.c.ctx, timeout)
 	defer cancel()
 	keys, usage := s.reads.drain()
+	usage.LookupNs = uint64(s.lookupTime.Swap(0))
 	usage.Transport = s.c.transports.names[s.Via]
 	usage.Fallback = s.fallback()
 	if usage.Fallback != "" {

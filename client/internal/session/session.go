@@ -51,6 +51,7 @@ type Session struct {
 	regions  *regionSet // nil if Conn is nil
 
 	reads      *readLog
+	lookupTime atomic.Int64                     // not yet reported, in nanoseconds
 	ChunkTable atomic.Pointer[kvdv1.IndexTable] // index of cached chunks; nil if unknown
 
 	inflight singleflight.Group // deduplicates concurrent requests for routes and regions

@@ -41,6 +41,9 @@ const (
 	slowShare   = 0.5
 )
 
+// lookupShare is the time per second in lookups from which a client is advised to read a revision.
+const lookupShare = 0.5
+
 // maxReasons limits the health problems shown, so that a large outage does not push the other
 // findings off the screen.
 const maxReasons = 4
@@ -55,6 +58,7 @@ func diagnose(v *view) []finding {
 	for _, ns := range v.Namespaces {
 		clients += ns.Clients
 		writes = append(writes, diagnoseWrites(ns)...)
+		jobs = append(jobs, suggestRevision(ns, v.Clients)...)
 		if found := diagnoseReads(ns); len(found) > 0 {
 			jobs = append(jobs, found...)
 		} else {
@@ -166,6 +170,23 @@ func diagnoseReads(ns *namespaceView) (found []finding) {
 		found = append(found, diagnoseJob(ns, job))
 	}
 	return found
+}
+
+// suggestRevision has a finding if a live reader of the namespace mostly waits for lookups. A revision
+// helps neither a writer nor a first epoch, whose lookups also fetch the data.
+func suggestRevision(ns *namespaceView, clients []*clientView) []finding {
+	total := ns.readRate()
+	if ns.Rates[flowWritten] > total || ns.Rates[flowOrigin] > originShare*total {
+		return nil
+	}
+	i := slices.IndexFunc(clients, func(c *clientView) bool { return c.Namespace == ns.Name && c.lookups >= lookupShare })
+	if i < 0 {
+		return nil
+	}
+	title := clients[i].Name + " spends its time asking " + ns.Origin + " whether files have changed"
+	wait := fmt.Sprintf("Together, its requests wait for %.1f s in each second.", clients[i].lookups)
+	return []finding{newFinding(health.Info, "lookup_bound", title, wait,
+		"At a revision, a cached read asks the origin nothing. Mount with --snapshot, or use Client.at or revision=.")}
 }
 
 // diagnoseJob says whether a job waits for data. Only its training loop can show that. The times of the

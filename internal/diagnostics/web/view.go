@@ -249,6 +249,8 @@ type clientView struct {
 	Fallback   string   `json:"fallback"` // why the client uses a slower transport, if it does
 	Reads      float64  `json:"reads"`
 	ReadRate   float64  `json:"readRate"`
+
+	lookups float64 // seconds per second that it waits to learn what the origin has
 }
 
 // newClientViews returns the clients of a namespace.
@@ -270,6 +272,7 @@ func newClientViews(namespace string, nodes []*kvdv1.ActivityResponse) (all []*c
 			c.Fallback = cmp.Or(c.Fallback, session.GetFallbackReason())
 			c.Reads += session.GetReadsPerSecond()
 			c.ReadRate += session.GetBytesPerSecond()
+			c.lookups += session.GetLookupSecondsPerSecond()
 		}
 	}
 	return all

@@ -178,3 +178,21 @@ func TestDiagnoseRoundsRatesUp(t *testing.T) {
 		require.Contains(t, describeTraffic(&namespaceView{Rates: map[flow]float64{f: 0.4}})[0].Title, "at 1 B/s")
 	}
 }
+
+func TestViewSuggestsRevisionToLiveReader(t *testing.T) {
+	suggests := func(lookupsPerNode float64, traffic ...*kvdv1.Series) bool {
+		s := twoNodes()
+		for _, c := range s.activity[0].Clients {
+			c.LookupSecondsPerSecond = lookupsPerNode
+		}
+		s.activity[0].Series = append(s.activity[0].Series, traffic...)
+		v := newView(s, false, []*kvdv1.NamespaceInfo{{Name: "train", Origin: "s3://bucket/"}})
+		return slices.ContainsFunc(v.Findings, func(f finding) bool { return f.Code == "lookup_bound" })
+	}
+	require.True(t, suggests(0.4))
+	require.False(t, suggests(0.1))
+	for _, name := range []string{"kvd_cache_read_bytes_total", "kvd_put_bytes_total"} {
+		labels := map[string]string{"namespace": "train", "tier": "origin"}
+		require.False(t, suggests(0.4, &kvdv1.Series{Name: name, Labels: labels, Values: []float32{1e6}}), name)
+	}
+}

@@ -141,3 +141,21 @@ def test_page_admits_that_it_cannot_see_a_loop(watched):
     job.train_until("Job resnet is reading")
     assert job.own_wait() > 0.5
     assert job.page()["findings"][0]["level"] == "info"
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpc"])
+def test_page_suggests_a_revision_to_a_live_reader(watched, bucket, transport):
+    keys = [f"{i:010}" for i in range(10)]
+
+    def read_and_look():
+        with kvd.Client("train", transport=transport) as client:
+            for key in keys:
+                client.get(key)
+        with urllib.request.urlopen(f"{watched.status_page}/api/status") as response:
+            return [f for f in json.load(response)["findings"] if f["code"] == "lookup_bound"]
+
+    with kvd.Client("train", transport=transport) as first:  # it keeps the agent's sessions open
+        first.get_many(keys)
+        bucket.set_faults(Latency=100_000_000)
+        (finding,) = eventually(read_and_look)
+    assert "--snapshot" in finding["details"][-1]

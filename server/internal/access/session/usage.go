@@ -44,9 +44,9 @@ func knownOrOther(label string, known []string) string {
 type usage struct {
 	transport, fallback, detail string // transport is empty until the first report
 
-	windowStart        time.Time
-	reads, bytes       float64 // totals in the current averaging window
-	readRate, byteRate float64 // per second, in the previous averaging window
+	windowStart                    time.Time
+	reads, bytes, lookupSeconds    float64 // totals in the current averaging window
+	readRate, byteRate, lookupRate float64 // per second, in the previous averaging window
 }
 
 // advance recomputes the client's read rates and starts a new averaging window, if the current one
@@ -55,9 +55,11 @@ func (u *usage) advance(now time.Time) {
 	if elapsed := now.Sub(u.windowStart); elapsed >= rateWindow {
 		u.readRate = u.reads / elapsed.Seconds()
 		u.byteRate = u.bytes / elapsed.Seconds()
+		u.lookupRate = u.lookupSeconds / elapsed.Seconds()
 		u.windowStart = now
 		u.reads = 0
 		u.bytes = 0
+		u.lookupSeconds = 0
 	}
 }
 
@@ -98,6 +100,7 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	u.detail = detail
 	u.reads += reads
 	u.bytes += bytes
+	u.lookupSeconds += seconds(r.GetLookupNs())
 	u.advance(time.Now())
 }
 
@@ -144,6 +147,8 @@ func (m *Manager) Clients() []*kvdv1.ClientActivity {
 			FallbackReason: u.detail,
 			ReadsPerSecond: u.readRate,
 			BytesPerSecond: u.byteRate,
+
+			LookupSecondsPerSecond: u.lookupRate,
 		})
 	}
 	slices.SortFunc(all, func(a, b *kvdv1.ClientActivity) int {

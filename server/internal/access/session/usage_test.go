@@ -27,10 +27,11 @@ func TestClientRates(t *testing.T) {
 		s := openReporter(t, m, "reader", nil)
 		for range rateWindow / time.Second {
 			<-time.After(time.Second)
-			m.recordUsage(s, &kvdv1.ClientUsage{Reads: 2, ReadBytes: 100})
+			m.recordUsage(s, &kvdv1.ClientUsage{Reads: 2, ReadBytes: 100, LookupNs: 5e8})
 		}
 		require.EqualValues(t, 2, m.Clients()[0].GetReadsPerSecond())
 		require.EqualValues(t, 100, m.Clients()[0].GetBytesPerSecond())
+		require.EqualValues(t, 0.5, m.Clients()[0].GetLookupSecondsPerSecond())
 		<-time.After(2 * maxReportInterval)
 		require.Zero(t, m.Clients()[0].GetBytesPerSecond())
 	})
