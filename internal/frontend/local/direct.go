@@ -11,7 +11,6 @@ import (
 	"syscall"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/invalidation"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -22,7 +21,6 @@ import (
 // [Direct].
 type Backend interface {
 	Dial(context.Context, client.Config) (*client.Client, error)
-	Invalidations() *invalidation.Table
 	Lost() context.Context
 	Close()
 }
@@ -111,14 +109,6 @@ func (d *Direct) dialCache(ctx context.Context, cfg client.Config) (*client.Clie
 	d.cache.Store(handle)
 	context.AfterFunc(handle.Lost(), func() { d.lose(context.Cause(handle.Lost())) })
 	return c, nil
-}
-
-// Invalidations is like [Handle.Invalidations], but returns nil until the local cache is open.
-func (d *Direct) Invalidations() *invalidation.Table {
-	if handle := d.cache.Load(); handle != nil {
-		return handle.Invalidations()
-	}
-	return nil
 }
 
 // Lost is like [Handle.Lost].

@@ -88,9 +88,6 @@ func (h *Handle) Dial(ctx context.Context, cfg client.Config) (*client.Client, e
 	return c, err
 }
 
-// Invalidations returns the table that tells which keys under the URL have been written on this host.
-func (h *Handle) Invalidations() *invalidation.Table { return h.invalidations }
-
 // Lost returns a context that ends once the Handle's clients cannot continue, because their node is gone for good.
 // Opening the URL again gives a new one, without the old one's revisions and tags.
 func (h *Handle) Lost() context.Context { return h.lost }
