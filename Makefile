@@ -308,7 +308,8 @@ training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and 
 		tests/ml/test_frameworks.py::test_accelerate
 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
-	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
+	minio=$$(internal/tools/conda-bin.sh minio minio-server) && cd python && $(VENV)/mypy && \
+		PATH="$$PATH:$${minio%/*}" $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)

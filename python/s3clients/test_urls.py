@@ -133,7 +133,6 @@ def test_reads(place, job, tmp_path):
 
 
 def test_dataset_commands(place, job):
-    assert "listed 1 object" in kvctl("refresh", place.data)
     assert "warmed 1 object (32 B)" in kvctl("warm", place.data)
     kvctl("tag", place.data, "v1")
     assert "v1" in kvctl("revisions", place.data)
@@ -177,7 +176,6 @@ def test_writes(place, job, tmp_path):
 
 def test_name_keeps_the_tags_and_serves_s3_clients(place, operator):
     name = f"n{uuid.uuid4().hex}"
-    kvctl(*operator, "refresh", place.data)
     kvctl(*operator, "tag", place.data, "named")
     kvctl(*operator, "namespace", "create", name, "--origin", place.data)
     assert name in kvctl(*operator, "namespace", "set", place.data, "--memory-quota=64MiB")

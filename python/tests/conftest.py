@@ -1,9 +1,10 @@
+import shutil
 import uuid
 
 import pytest
 
 import kvd
-from cluster import dev_cluster, eventually, s3_server
+from cluster import dev_cluster, eventually, free_port, s3_server
 
 
 @pytest.fixture(scope="session")
@@ -60,6 +61,28 @@ def cluster(origin, s3_origin, writable_s3):
             cluster.kvctl("namespace", "create", name, "--origin", url)
         (origin / "removed").rmdir()
         yield cluster
+
+
+@pytest.fixture
+def no_cluster(monkeypatch, tmp_path):
+    monkeypatch.delenv("KVD_ENDPOINTS")
+    monkeypatch.setattr("kvd._client._DEFAULT_ENDPOINT", f"127.0.0.1:{free_port()}")
+    monkeypatch.setenv("KVD_CACHE_DIR", str(tmp_path / "scratch"))
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    yield
+    shutil.rmtree(tmp_path / "scratch", ignore_errors=True)  # which ends the cache's process
+
+
+@pytest.fixture(params=["cluster", "no_cluster"])
+def s3_url(request, s3, key):
+    """The URL in `s3` of the directory that `write` fills, with a cluster and then without one."""
+    request.getfixturevalue(request.param)
+    if request.param == "no_cluster":
+        monkeypatch = request.getfixturevalue("monkeypatch")
+        monkeypatch.setenv("AWS_ENDPOINT_URL", s3.endpoint)
+        for name in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
+            monkeypatch.setenv(name, "test")
+    return f"s3://bucket/{key}"
 
 
 @pytest.fixture

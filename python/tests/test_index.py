@@ -72,12 +72,18 @@ def test_bad_files_are_named_and_the_others_indexed(write, index):
     assert (result.returncode, result.stdout) == (1, "")
 
 
+def test_each_run_sees_what_the_bucket_has(write, index):
+    write({"a.tar": GOOD, "b.tar": GOOD})
+    assert index().returncode == 0
+    write({"a.tar": numbered_tar(range(30)), "c.tar": GOOD})
+    assert index().stdout == "36 samples; files: 2 indexed, 1 already indexed\n"
+
+
 def test_a_file_that_was_replaced_after_the_listing_fails(origin, key, write, index):
     write({"a.tar": GOOD})
     with kvd.Client(f"file://{origin}/{key}") as client:
-        client.refresh()
+        revision = client.at().revision
     write({"a.tar": numbered_tar(range(30))})
-    result = index()
+    result = index(f"--revision={revision}")
     assert result.returncode == 1
     assert "a.tar: failed" in result.stderr
-    assert "refresh" in result.stderr

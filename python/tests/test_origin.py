@@ -18,12 +18,12 @@ def test_directories_take_one_request(s3, key, write):
     assert s3.requests() - before == 2
 
 
-def test_listed_directories_need_no_origin(s3, key, write):
+def test_a_cached_revision_needs_no_origin(s3, key, write):
     write({"a/1": b"1", "a/2": b"2", "b": b"3"})
-    kvd.Client("s3").warm(key + "/")
+    revision = kvd.Client("s3").warm(key + "/").revision
     s3.set_faults(Failure="denied")
     before = s3.requests()
-    fs, root = fsspec.filesystem("kvd"), f"s3/{key}"
+    fs, root = fsspec.filesystem("kvd"), f"s3@{revision}/{key}"
     files = [f"{root}/a/1", f"{root}/a/2", f"{root}/b"]
     assert fs.find(root) == files
     assert fs.glob(f"{root}/**/[12]") == fs.glob(f"{root}/a/*") == fs.ls(f"{root}/a") == files[:2]
@@ -40,7 +40,8 @@ CALLS = {
     "open": lambda client, key: client.open(f"{key}-unlisted"),
     "list": lambda client, key: list(client.list(f"{key}-unlisted/")),
     "browse": lambda client, key: list(client.list(f"{key}-unlisted/", delimiter="/")),
-    "refresh": lambda client, key: client.refresh(key + "/", timeout=1),
+    "at": lambda client, key: client.at(prefix=key + "/"),
+    "warm": lambda client, key: client.warm(key + "/", timeout=1),
 }
 
 
@@ -49,7 +50,6 @@ CALLS = {
 )
 def test_timeout(s3, key, write, call, failure):
     write({"file": bytes(1000)})
-    kvd.Client("s3").refresh(key + "/")
     client = kvd.Client("s3", timeout=1)
     s3.set_faults(Failure=failure)
     start = time.monotonic()
@@ -61,4 +61,6 @@ def test_timeout(s3, key, write, call, failure):
 def test_listing_outlasts_the_timeout_while_it_makes_progress(s3, key, write):
     write({f"{i:04}": b"" for i in range(7000)})
     s3.set_faults(Latency=700_000_000)
-    assert len(list(kvd.Client("s3", timeout=3).list(key + "/"))) == 7000
+    client = kvd.Client("s3", timeout=3)
+    for reader in client, client.at(prefix=key + "/"):
+        assert len(list(reader.list(key + "/"))) == 7000

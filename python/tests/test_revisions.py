@@ -11,12 +11,10 @@ import kvd
 def versions(cache, key, write):
     """Two revisions of the prefix `key`. All objects of the first one but "cold" are cached."""
     write({"same": b"same", "changed": b"old", "removed": b"removed", "cold": b"old"})
-    old = cache.refresh(key + "/").revision
+    old = cache.at(prefix=key + "/").revision
     cache.get_many(f"{key}/{name}" for name in ("same", "changed", "removed"))
     write({"changed": b"newer", "removed": None, "cold": b"newer", "d/added": b"added"})
-    job = cache.refresh(key + "/")
-    assert (job.objects, job.added, job.changed, job.removed) == (4, 1, 2, 1)
-    return old, job.revision
+    return old, cache.at(prefix=key + "/").revision
 
 
 def test_read_at_a_revision(cache, key, versions):
@@ -28,7 +26,7 @@ def test_read_at_a_revision(cache, key, versions):
         assert names == ["/changed", "/cold", "/removed", "/same"]
         changed = f"{key}/changed"
         assert client.get(changed) == client.open(changed).read() == b"old"
-        assert cache.get(changed) == b"newer"
+        assert kvd.Client("cache").get(changed) == b"newer"
         assert client.stat(changed).size == 3
         assert client.get_many([changed, f"{key}/d/added"], None) == [b"old", None]
         with pytest.raises(kvd.ChangedError):
@@ -55,7 +53,7 @@ def test_tags(cache, key, versions, caplog):
         cache.tag("not a tag", new)
 
     current, previous, *_ = cache.revisions()
-    assert (current.id, current.is_current, previous.id, previous.tags) == (new, True, old, [tag])
+    assert (current.id, previous.id, previous.tags) == (new, old, [tag])
     assert current.prefix == key + "/"
     assert current.bytes - previous.bytes == 2
     assert timedelta(0) <= current.age <= previous.age < timedelta(hours=1)
@@ -80,27 +78,16 @@ def test_diff(cache, key, versions):
     assert [c.key for c in cache.diff(*versions, prefix=f"{key}/d/")] == [f"{key}/d/added"]
 
 
-def test_listing_is_a_snapshot(cache, key, write):
+def test_listing_of_a_revision_is_a_snapshot(cache, key, write):
     names = [f"{i:04}".ljust(250, "x") for i in range(3000)]  # several parts of a response
     write({"first": b""})
-    empty = cache.refresh(key + "/").revision
+    empty = cache.at(prefix=key + "/").revision
     write(dict.fromkeys(names, b"") | {"first": None})
-    cache.refresh(key + "/", force=True)
     assert len(list(cache.diff(empty))) == len(names) + 1
-    items = cache.list(key + "/")
+    items = cache.at(prefix=key + "/").list(key + "/")
     first = next(items)
     write({names[-1]: None})
-    cache.refresh(key + "/")
     assert [info.key for info in [first, *items]] == [f"{key}/{name}" for name in names]
-
-
-def test_mass_removal(cache, key, write):
-    write({"a": b"", "b": b"", "c": b""})
-    cache.refresh(key + "/")
-    write({"a": None, "b": None})
-    with pytest.raises(kvd.MassRemovalError, match="force=True"):
-        cache.refresh(key + "/")
-    assert cache.refresh(key + "/", force=True).removed == 2
 
 
 def test_warm(cache, key, write):
@@ -116,7 +103,7 @@ def test_warm(cache, key, write):
 
 def test_replicated_namespace(client):
     assert client.origin is None
-    for call in client.at, client.revisions, client.refresh, client.warm:
+    for call in client.at, client.revisions, client.warm:
         with pytest.raises(kvd.InvalidError, match="no origin"):
             call()
 
@@ -148,7 +135,7 @@ def test_fsspec(key, versions):
 
 def test_fsspec_does_not_take_an_unlisted_directory_for_empty(cache, key, write):
     write({"train/a": b"", "val/a": b""})
-    root = f"cache@{cache.refresh(f'{key}/train/').revision}/{key}"
+    root = f"cache@{cache.at(prefix=f'{key}/train/').revision}/{key}"
     fs = fsspec.filesystem("kvd")
     for call in fs.find, fs.du, lambda path: fs.glob(path + "/*"), lambda path: list(fs.walk(path)):
         with pytest.raises(kvd.NotListedError):

@@ -18,21 +18,12 @@ from cluster import eventually, free_port, s3_server
 from kvd._formats import index_id
 
 
-@pytest.fixture
-def no_cluster(monkeypatch, tmp_path):
-    monkeypatch.delenv("KVD_ENDPOINTS")
-    monkeypatch.setattr("kvd._client._DEFAULT_ENDPOINT", f"127.0.0.1:{free_port()}")
-    monkeypatch.setenv("KVD_CACHE_DIR", str(tmp_path / "scratch"))
-    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    yield
-    shutil.rmtree(tmp_path / "scratch", ignore_errors=True)  # which ends the cache's process
-
-
 def test_keys_are_relative_to_the_url(origin, key, write):
     write({"train/a": b"1", "train/b/c": b"2", "train2": b"3"})
     with kvd.Client(f"file://{origin}/{key}/train") as client:
         assert client.get("b/c") == b"2"
         assert [info.key for info in client.list()] == ["a", "b/c"]
+        client.at()
         assert client.revisions()[0].prefix == ""
         with pytest.raises(kvd.Error, match="writable"):
             client.put("a", b"")
@@ -55,7 +46,6 @@ def test_reader_lists_what_is_written_inside_its_url(origin, key, write):
         with kvd.Client(f"file://{origin}/{key}/runs", writable=True) as runs:
             runs.put("model", b"weights")
         assert [info.key for info in reader.list()] == ["data/a", "runs/model"]
-        assert all(info.revision for info in reader.list("data/"))
 
 
 def test_unreachable_cluster_is_an_error(origin, monkeypatch):
@@ -231,7 +221,7 @@ def test_ambiguous_tag_warns(origin, key, write, caplog):
 def test_tag_must_cover_the_url(no_cluster, origin, key, write):
     write({"a": b"", "sub/b": b""})
     with kvd.Client(f"file://{origin}/{key}") as client:
-        part = client.refresh("sub/").revision
+        part = client.at(prefix="sub/").revision
         with pytest.raises(kvd.NotListedError):
             client.tag("v1", part)
         client.tag("v1")
@@ -248,7 +238,7 @@ def test_revision_moves_between_hosts(no_cluster, monkeypatch, origin, key, writ
     file = f"{scheme}{origin}/{key}/train.rev"
     write({"data/train/a": b"a", "data/val/a": b""})
     with on_host("first") as client:
-        client.refresh()
+        client.at()
         revision = client.save_revision(file, prefix="train/")
     with on_host("second") as client:
         assert client.at(revision, prefix="train/").get("train/a") == b"a"
@@ -337,15 +327,6 @@ def has_exited(pid):
         return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
     except OSError:
         return True
-
-
-def test_each_job_lists_its_dataset_again(no_cluster, origin, key, write):
-    for size, name in enumerate("ab", start=1):
-        write({name: b""})
-        with kvd.Client(f"file://{origin}/{key}") as client:
-            assert client._open_listing(b"", client._scope)["length"] == size
-            agent = client.stats().agent_pid
-        eventually(lambda agent=agent: has_exited(agent))
 
 
 def test_fsspec_takes_urls(origin, key, write):

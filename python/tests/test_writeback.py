@@ -47,9 +47,8 @@ def test_flush_without_an_origin_returns(client, cache):
     cache.flush()
 
 
-def test_fsspec_sees_writes_on_top_of_a_revision(runs, write, origin, key):
+def test_fsspec_sees_writes_on_top_of_the_origin(runs, write, origin, key):
     write({"d/old": b"old", "d/kept": b"kept"})
-    runs.refresh()
     fs, root = fsspec.filesystem("kvd"), runs.namespace
     fs.pipe(f"{root}/d/new", b"new")
     fs.rm(f"{root}/d/old")
@@ -209,3 +208,14 @@ def test_dirty_limit(cluster, remote, writable_s3, caplog):
         for i in range(100):
             remote.put(str(i), bytes(300_000))
     assert "waiting for room" in caplog.text
+
+
+def test_new_revision_warns_of_dirty_files(remote, caplog):
+    remote.put("log", b"1")
+    remote.flush()
+    remote.at()
+    assert not caplog.text
+    with remote.open("log", "ab") as file:  # logs are uploaded late
+        file.write(b"2")
+    assert remote.at().get("log") == b"1"
+    assert "flush" in caplog.text

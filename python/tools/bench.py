@@ -274,8 +274,6 @@ def measure_start(directory):
             file.truncate(TOKEN_FILE_SIZE)
     with dev_cluster():
         url = f"file://{directory}"
-        with kvd.Client(url) as client:
-            client.refresh()
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as rank:
             samples, seconds, mib = rank.submit(first_batch, url).result()
     task = f"First batch of {samples:,} samples"

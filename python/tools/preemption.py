@@ -159,9 +159,8 @@ def main():
         for i in range(5):
             bucket.request("PUT", f"/data/{i}.tar", tar_of(labeled_images(range(i, SAMPLES, 5))))
 
-        def grow_dataset(operator, number):
+        def grow_dataset(number):
             bucket.request("PUT", f"/data/0{number}.tar", tar_of(labeled_images([number])))
-            operator.run(f"kvctl refresh {DATA}")
 
         site = Site(stack, programs)
         hosts = [site.new_host() for _ in range(3)]
@@ -179,7 +178,7 @@ def main():
         vanished.host.kill()
         preempt([notified.node])
         notified.host.kill()
-        grow_dataset(operator, 1000)
+        grow_dataset(1000)
 
         workers = train(site, RUNS[1])
         preempt([*servers, *(worker.node for worker in workers)])
@@ -190,7 +189,7 @@ def main():
         site.start_servers(hosts)
         operator = site.login(hosts[0], "certs/root.token")
         await_cluster(operator)
-        grow_dataset(operator, 1001)
+        grow_dataset(1001)
 
         workers = train(site, RUNS[2])
         workers[0].terminal.run(f"kvctl flush {CHECKPOINTS}")

@@ -32,12 +32,11 @@ def prefix(cache, key, write):
 
 
 @pytest.fixture
-def grow(cache, prefix, write):
+def grow(prefix, write):
     """A function that adds objects, which move all others to new positions."""
 
     def grow():
         write({f"a/{i}.png": b"%d" % i for i in range(12)})
-        cache.refresh(prefix)
 
     return grow
 
@@ -61,7 +60,6 @@ def test_chosen_keys_keep_their_revision(cache, prefix, write):
     dataset = Dataset(cache, [f"{prefix}b/101.png", f"{prefix}b/100.png"], number)
     state = DataLoader(dataset).state_dict()
     write({"b/100.png": b"7"})
-    cache.refresh(prefix)
     assert list(dataset) == [101, 100]
     dataset = Dataset(cache, [f"{prefix}b/101.png", f"{prefix}b/100.png"], number)
     assert list(dataset) == [101, 7]
@@ -80,28 +78,55 @@ def test_saved_revision_has_the_same_samples(cache, prefix, grow, tmp_path, chos
 
 
 def test_listed_keys_keep_their_revision(cache, prefix, grow):
-    old, revision = list(cache.list(prefix)), cache.at(prefix=prefix).revision
+    view = cache.at(prefix=prefix)
+    old, revision = list(view.list(prefix)), view.revision
     grow()  # after one rank has listed the keys, but before it creates its dataset
     dataset = Dataset(cache, old, number)
     assert (dataset.revision, list(dataset)) == (revision, OLD)
 
 
 def test_listed_keys_must_match_the_revision(cache, prefix, grow):
-    state = DataLoader(Dataset(cache, cache.list(prefix))).state_dict()
     old = cache.at(prefix=prefix)
+    state = DataLoader(Dataset(cache, old.list(prefix))).state_dict()
     grow()
+    new = cache.at(prefix=prefix)
     with pytest.raises(kvd.InvalidError, match=f"revision='{old.revision}'"):
-        DataLoader(Dataset(cache, cache.list(prefix))).load_state_dict(state)
+        DataLoader(Dataset(cache, new.list(prefix))).load_state_dict(state)
     with pytest.raises(kvd.InvalidError, match=f"client.at.'{old.revision}'"):
-        Dataset(cache, cache.list(prefix), revision=old.revision)
+        Dataset(cache, new.list(prefix), revision=old.revision)
     DataLoader(Dataset(old, old.list(prefix))).load_state_dict(state)
-    assert list(Dataset(old, cache.list(prefix + "b/"), number)) == OLD  # which has not changed
+    assert list(Dataset(old, new.list(prefix + "b/"), number)) == OLD  # which has not changed
+
+
+@pytest.mark.parametrize("writable", [False, True])
+def test_keys_of_a_live_listing_get_a_revision(origin, key, write, writable):
+    write({"a": b"1"})
+    with kvd.Client(f"file://{origin}/{key}", writable=writable) as client:
+        dataset = Dataset(client, client.list())
+        write({"a": b"22"})
+        with pytest.raises(kvd.ChangedError):
+            dataset[0]
+
+
+def test_each_dataset_takes_one_listing(s3_url, s3, write):
+    write({"train/a/1.png": b"1", "train/a/2.png": b"2", "tokens/a.bin": b"12"})
+    with kvd.Client(s3_url) as client:
+        for make in (
+            lambda: Dataset(client, "train"),
+            lambda: Dataset(client, ["train/a/1.png", "train/a/2.png"]),
+            lambda: ImageFolder(client, "train", loader=io.BytesIO.read, all_files=True),
+            lambda: kvd.torch.TokenDataset(client, "tokens/", length=1, dtype="uint8"),
+        ):
+            list(make())
+            before = s3.requests()
+            assert len(list(DataLoader(make()))) == 2
+            assert s3.requests() - before == 1
 
 
 def test_revision_must_list_the_whole_prefix(cache, key, write):
     write({"a/1.png": b"1", "b/2.png": b"2", "c/3.png": b"3"})
-    cache.refresh(f"{key}/a/")
-    revision = cache.refresh(f"{key}/b/").revision
+    cache.at(prefix=f"{key}/a/")
+    revision = cache.at(prefix=f"{key}/b/").revision
     for kind in Dataset, ImageFolder:
         with pytest.raises(kvd.NotListedError, match="list all of"):
             kind(cache, key + "/", revision=revision)
@@ -118,18 +143,17 @@ def test_keys_under_several_prefixes_keep_their_revision(cache, key, write):
     keys = [f"{key}/a/1", f"{key}/b/1"]
     dataset = Dataset(cache, keys, number)
     write({"b/1": b"33"})
-    cache.refresh(f"{key}/b/")
     assert list(dataset) == [1, 2]
 
 
 def test_overwritten_origin_is_never_mixed_in(cache, key, write):
     write({f"{i:02}": b"1" for i in range(20)})
-    assert list(Subset(Dataset(cache, key + "/", number), range(10))) == [1] * 10
+    old = Dataset(cache, key + "/", number)
+    assert list(Subset(old, range(10))) == [1] * 10
     write({f"{i:02}": b"22" for i in range(20)})
-    with pytest.raises(kvd.ChangedError):
-        cache.get_many(f"{key}/{i:02}" for i in range(20))
+    assert list(Dataset(cache, key + "/", number)) == [22] * 20
     with pytest.raises(kvd.ChangedError, match=f"{key}/10"):
-        list(Dataset(cache, key + "/", number))
+        list(old)
 
 
 @pytest.mark.parametrize("workers", [0, 1])
@@ -222,7 +246,6 @@ def test_loader_never_outgrows_the_length_that_it_reported(cache, prefix, write)
     old = Dataset(cache, prefix)
     state = DataLoader(old).state_dict()
     write({"b/100.png": None})
-    cache.refresh(prefix)
     new = Dataset(cache, prefix)
     loader = DataLoader(new)
     assert len(loader) == 100
@@ -271,7 +294,7 @@ def test_denied_origin_fails_at_once(s3, key, write):
 def test_skipped_names_are_refused(cache, origin, key, write, caplog):
     write({"train/cat/1.png": b"1", "train/dog/1.png": b"2", "val/cat/1.png": b"3"})
     (origin / key / "train/bird").symlink_to(origin.parent)
-    revision = cache.refresh(key + "/").revision
+    revision = cache.at(prefix=key + "/").revision
     assert len(Dataset(cache, key + "/val/")) == 1
     for make in Dataset, ImageFolder:
         with pytest.raises(kvd.InvalidError, match=r"train/bird.*symbolic link.*skip_invalid"):
@@ -280,7 +303,6 @@ def test_skipped_names_are_refused(cache, origin, key, write, caplog):
     assert "train/bird" in caplog.text
 
     (origin / key / "train/bird").unlink()
-    cache.refresh(key + "/")
     assert len(Dataset(cache, key + "/train/")) == 2
     with pytest.raises(kvd.InvalidError, match="train/bird"):
         Dataset(cache, key + "/train/", revision=revision)

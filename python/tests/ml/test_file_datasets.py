@@ -51,11 +51,10 @@ def index_url(origin, key):
 
 @pytest.fixture
 def indexed(files, write, index_url):
-    """A function that writes files, lists and indexes them, and returns the URL of the indexes."""
+    """A function that writes files, indexes them, and returns the URL of the indexes."""
 
     def indexed(contents):
         write(contents)
-        files.refresh()
         kvd.index.main([files.namespace, index_url, "--jobs=2"])
         return index_url
 
@@ -324,7 +323,6 @@ def test_the_type_of_tokens_must_be_that_in_megatrons_index(files, write):
 
     old = TokenDataset(files, "a.bin", length=2, dtype="int32")
     write({"a.bin": bytes(4), "a.idx": b"MMIDIDX\0\0" + struct.pack("<QB", 1, 8)})
-    files.refresh()
     assert old[0].tolist() == [7, 70000]  # the new index does not describe the cached version
 
 
@@ -352,7 +350,6 @@ def test_no_file_is_added_or_left_out_silently(files, write, caplog):
     names = "train/a.bin", "train/.old/a.bin", "train/._a.bin", "train/b.npz", "train_held/a.bin"
     write({name: bytes([number]) for number, name in enumerate(names)})
     options = {"length": 1, "dtype": "uint8"}
-    files.refresh()
     with pytest.raises(kvd.InvalidError, match="pass 'train/'"):
         TokenDataset(files, "train", **options)
     with pytest.raises(kvd.InvalidError, match=r"such as 'train/b\.npz'.*pattern='\*\.bin'"):
@@ -387,15 +384,12 @@ def test_a_missing_index_names_a_command_that_works(files, write, origin, key):
         return read_all(TarDataset(files, "train/", number_of, index=index_url, **options))
 
     write({"train/a.tar": numbered_tar([0]), "broken.tar": b"x"})
-    files.refresh()
     files.tag(tag := f"first-{os.urandom(4).hex()}")
     write({"train/b.tar": numbered_tar([1])})
-    files.refresh()
     assert run_the_advice("a.tar", revision=tag) == [0]
     assert run_the_advice("b.tar") == [0, 1]
 
     write({"train/b.tar": numbered_tar([2, 3])})
-    files.refresh()
     assert run_the_advice("b.tar") == [0, 2, 3]
 
     with kvd.Client(index_url, writable=True) as indexes:
@@ -412,7 +406,7 @@ def test_indexes_from_elsewhere_are_found(files, indexed, origin, key, is_listed
     (copy / "offsets").mkdir(parents=True)
     (copy / "offsets/README").touch()
     if is_listed:
-        kvd.Client(f"file://{copy}").refresh()
+        kvd.Client(f"file://{copy}").at()
     with pytest.raises(kvd.NotFoundError):
         JsonLinesDataset(files, index=f"file://{copy}")
     shutil.copytree(origin / f"{key}-index", copy, dirs_exist_ok=True)
@@ -426,7 +420,6 @@ def test_files_with_one_name_size_and_mtime_have_their_own_indexes(
     for directory in "ab":
         os.utime(origin / key / directory / "x.jsonl", (0, 0))
         kvd.index.main([f"{files.namespace}/{directory}/", index_url, "--jobs=1"])
-    files.refresh()
     assert read_all(JsonLinesDataset(files, index=index_url)) == [1, 2, 345]
     with kvd.Client("cache") as by_name:
         assert len(JsonLinesDataset(by_name, f"{key}/", index=index_url)) == 3
@@ -435,13 +428,11 @@ def test_files_with_one_name_size_and_mtime_have_their_own_indexes(
 def test_a_replaced_file_is_never_read(files, indexed, write):
     url = indexed({"a.jsonl": b"1\n2\n"})
     write({"b.bin": bytes(8)})
-    files.refresh()
     dataset = TokenDataset(files, length=2, dtype="uint8", pattern="*.bin")
     write({"b.bin": b"12345678"})
     with pytest.raises(kvd.ChangedError, match=r"b\.bin"):
         dataset[0]
     write({"a.jsonl": b"3\n4\n"})
-    files.refresh()
     with pytest.raises(kvd.NotFoundError, match=r"a\.jsonl"):
         JsonLinesDataset(files, index=url, pattern="*.jsonl")
 
@@ -470,6 +461,7 @@ def test_an_index_that_does_not_fit_is_an_error(files, indexed, kind):
             indexes.delete(index_key)
             index_key = f"{index_key.rpartition('-')[0]}-{len(offsets) - 1}"
             indexes.put(index_key, np.append(offsets, runs))
+            indexes.flush()
             with pytest.raises(kvd.FormatError, match=f"does not fit '{name}'"):
                 read_all(kind(files, index=indexes))
 

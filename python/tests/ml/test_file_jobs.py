@@ -86,7 +86,6 @@ def test_classifier_on_tar_files_under_the_trainer(urls, write, tmp_path, model)
 
     def add_a_file():
         write({"00.tar": tar_of(labeled_images([1000]))})
-        client.refresh()
 
     check_resumes(model, urls, tmp_path, [2], add_a_file)
 

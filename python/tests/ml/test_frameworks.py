@@ -41,7 +41,6 @@ class Data:
 
     def grow(self):
         self._write({f"-{i}": b"" for i in range(1, 30)})
-        kvd.Client(self.url).refresh()
 
     def check_resumed(self, results, steps):
         """Check each rank's list of the batches that it saw after resuming at each of `steps`."""

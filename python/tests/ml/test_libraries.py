@@ -81,10 +81,8 @@ def test_the_guides_recipe_streams_one_revision(origin, key, suffix, tmp_path, m
     add_file(0)
     add_file(1)
     with kvd.Client(f"file://{origin}/{key}") as client:
-        client.refresh()
         client.tag(suffix)
         add_file(2)
-        client.refresh()
 
     guide = (Path(__file__).parents[3] / "docs/reference/samples.md").read_text()
     (recipe,) = re.findall(r"```python\n(rows = datasets.*?)```", guide, re.DOTALL)

@@ -56,7 +56,6 @@ class Corpus:
     def grow(self):
         """Add a sample that moves all others of its dataset."""
         self._write({f"web/-{os.urandom(8).hex()}.bin": token_file([199])})
-        kvd.Client(f"{self.url}/web").refresh()
 
 
 @pytest.fixture
@@ -154,7 +153,7 @@ def test_the_last_step():
 def test_a_difference_is_an_error_on_every_rank(corpus):
     old = corpus.tokens("web")
     corpus.grow()
-    new = corpus.tokens("web")
+    new = corpus.tokens("web", revision=corpus.tokens("web").revision)
 
     def run():
         is_odd = dist.get_rank() == 1
@@ -171,6 +170,35 @@ def test_a_difference_is_an_error_on_every_rank(corpus):
                 loader.load_state_dict(loader.state_dict() | {name: int(is_odd)})
         with pytest.raises(kvd.InvalidError, match="tensor or pipeline"):
             DataLoader(**usual, local=True)
+
+    run_ranks(2, run)
+
+
+def test_ranks_of_a_cluster_move_to_one_revision(corpus):
+    old = corpus.tokens("web")
+    corpus.grow()
+    new = corpus.tokens("web")
+
+    def run():
+        dataset = [old, new][dist.get_rank()]
+        for unmovable in Subset(dataset, range(9)), [old, corpus.objects()][dist.get_rank()]:
+            with pytest.raises(kvd.RevisionMismatchError):
+                DataLoader(unmovable, group=dist.group.WORLD)
+        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD, pad=False)
+        assert dataset.revision == old.revision
+        return flatten(loader)
+
+    assert sorted(flatten(run_ranks(2, run))) == sorted(flatten(DataLoader(old, 4)))
+
+
+def test_ranks_without_a_cluster_must_list_one_revision(no_cluster, corpus):
+    old = corpus.tokens("web")
+    corpus.grow()
+    new = corpus.tokens("web")
+
+    def run():
+        with pytest.raises(kvd.RevisionMismatchError, match=new.revision):
+            DataLoader([old, new][dist.get_rank()], group=dist.group.WORLD)
 
     run_ranks(2, run)
 

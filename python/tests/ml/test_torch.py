@@ -64,7 +64,7 @@ def test_dataset_reads_the_listed_versions(cache, origin, key, monkeypatch):
     for file in files:
         file.write_bytes(b"new")
     assert dataset[0] == old
-    with pytest.raises(kvd.ChangedError, match="kvctl -n cache refresh"):
+    with pytest.raises(kvd.ChangedError, match="create the dataset again"):
         dataset[1]
 
 
