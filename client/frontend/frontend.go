@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/stack"
 )
 
@@ -63,6 +64,12 @@ func IsWritten(c *client.Client, prefix string) bool {
 // [client.Client.List] shows.
 func CheckWritten(ctx context.Context, c *client.Client, prefix string) (bool, error) {
 	return stack.Of(c).Objects.CheckWritten(ctx, c.Prefix()+prefix)
+}
+
+// WithJobTrace returns a context whose calls invoke advanced whenever a job that they wait for, such as
+// a listing of the origin, has made progress. advanced must not block.
+func WithJobTrace(ctx context.Context, advanced func()) context.Context {
+	return revision.WithJobTrace(ctx, advanced)
 }
 
 // ClusterID returns the ID of the cluster that the Client is bound to, or "" if there is none.

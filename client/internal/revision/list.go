@@ -41,7 +41,7 @@ func (s *Store) List(
 	l := &lister{store: s, prefix: prefix, asked: asked, stored: nameStored(c, prefix), progress: progress}
 	l.nextNotice = asked.Add(firstNotice)
 	snapshot, err := l.list(ctx, consistency)
-	if errors.Is(err, conn.ErrOriginUnavailable) || conn.Retryable(err) {
+	if errors.Is(err, conn.ErrOriginUnavailable) || conn.Retryable(err) || (err != nil && ctx.Err() != nil) {
 		return nil, fmt.Errorf("%w%s", err, l.remedy())
 	}
 	if err != nil {

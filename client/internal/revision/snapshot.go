@@ -195,6 +195,7 @@ func (s *Store) runJob(
 		err := owner.Call(ctx, s.cluster, op, want.Prefix, func(call *conn.CacheCall) error {
 			req.MaxAgeMs = time.Since(asked).Milliseconds()
 			_, err := call.RunJob(req, func(j *kvdv1.Job) {
+				traceJob(ctx, latest, j)
 				latest = j
 				if progress != nil {
 					progress(j)
@@ -223,6 +224,20 @@ func (s *Store) runJob(
 		return latest, fmt.Errorf("%s: %w", op, err)
 	}
 	return latest, nil
+}
+
+type jobTraceKey struct{}
+
+// WithJobTrace returns a context that reports the progress of jobs, in the manner of package httptrace.
+func WithJobTrace(ctx context.Context, advanced func()) context.Context {
+	return context.WithValue(ctx, jobTraceKey{}, advanced)
+}
+
+func traceJob(ctx context.Context, before, after *kvdv1.Job) {
+	advanced, ok := ctx.Value(jobTraceKey{}).(func())
+	if ok && after.GetProgress().GetObjects() != before.GetProgress().GetObjects() {
+		advanced()
+	}
 }
 
 // JobError returns the error that a job ended with, or nil.

@@ -3,7 +3,6 @@
 package agent
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -30,7 +29,7 @@ func (c *conn) list(ctx context.Context) error {
 		client.StartAfter(c.req.field(1)), client.Delimiter(c.req.field(2)), client.KeysOnly(),
 		client.Limit(args.Limit), client.ListConsistency(c.req.consistency), client.CountSkipped(&skipped),
 	}
-	ctx, dog := watchListing(ctx, c.backend.client, string(c.req.field(0)), c.req.timeout)
+	ctx, dog := watchListing(ctx, string(c.req.field(0)), c.req.timeout)
 	defer dog.stop()
 	for item, err := range c.client.List(ctx, c.req.field(0), opts...) {
 		if err != nil {
@@ -91,7 +90,7 @@ func (c *conn) listing(ctx context.Context) error {
 		return errMalformed
 	}
 	prefix := c.req.field(0)
-	ctx, dog := watchListing(ctx, c.backend.client, string(prefix), c.req.timeout)
+	ctx, dog := watchListing(ctx, string(prefix), c.req.timeout)
 	defer dog.stop()
 	listing, err := c.openListing(ctx, prefix)
 	if err != nil {
@@ -149,49 +148,32 @@ type watchdog struct {
 	cancel context.CancelCauseFunc
 }
 
-// watchListing returns a context that ends once neither the watchdog's items nor a job that lists
-// the prefix have advanced for one to two times the timeout. The caller must stop the watchdog.
-func watchListing(
-	ctx context.Context, c *client.Client, prefix string, timeout time.Duration,
-) (context.Context, *watchdog) {
+// watchListing returns a context that ends once neither the watchdog's items nor a job that a call with
+// that context waits for have advanced for one to two times the timeout. The caller must stop the watchdog.
+func watchListing(ctx context.Context, prefix string, timeout time.Duration) (context.Context, *watchdog) {
 	w := &watchdog{}
 	w.ctx, w.cancel = context.WithCancelCause(ctx)
 	go func() {
-		var items, listed int64
+		var last int64
 		for syncutil.Sleep(w.ctx, timeout) {
-			if n := w.items.Load(); n != items || w.paused.Load() {
-				items = n
-				continue
-			}
-			n := listedByJobs(w.ctx, c, prefix, timeout)
-			if n == 0 || n == listed {
+			items := w.items.Load()
+			if items == last && !w.paused.Load() {
 				w.cancel(fmt.Errorf("list %q: %w: no progress for %v; "+
 					"kvctl cluster health shows whether a node or the bucket is failing",
 					prefix, context.DeadlineExceeded, timeout))
 			}
-			listed = n
+			last = items
 		}
 	}()
-	return w.ctx, w
-}
-
-// listedByJobs returns the number of objects found by the jobs that are listing the prefix, or were
-// less than the timeout ago. It returns zero if that is unknown.
-func listedByJobs(ctx context.Context, c *client.Client, prefix string, timeout time.Duration) int64 {
-	ctx, cancel := context.WithTimeout(ctx, min(timeout, time.Second))
-	defer cancel()
-	jobs, _ := c.Jobs(ctx)
-	var objects int64
-	for _, job := range jobs {
-		isRecent := job.Finished.IsZero() || time.Since(job.Finished) < timeout
-		if isRecent && strings.HasPrefix(c.Prefix()+prefix, job.Prefix) {
-			objects += job.Objects + job.TotalObjects
-		}
-	}
-	return objects
+	return frontend.WithJobTrace(w.ctx, func() { w.items.Add(1) }), w
 }
 
 func (w *watchdog) stop() { w.cancel(nil) }
 
-// explain returns the reason for which the watchdog canceled the listing, or else err.
-func (w *watchdog) explain(err error) error { return cmp.Or(context.Cause(w.ctx), err) }
+// explain adds to err the reason for which the watchdog canceled the listing, if it did.
+func (w *watchdog) explain(err error) error {
+	if cause := context.Cause(w.ctx); cause != nil {
+		return fmt.Errorf("%w (%v)", cause, err)
+	}
+	return err
+}

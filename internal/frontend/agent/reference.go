@@ -97,7 +97,7 @@ func (c *conn) selectRevision(ctx context.Context) (err error) {
 // at is like from.At. It may have to list the origin, so the request's timeout applies only while that
 // makes no progress.
 func (c *conn) at(ctx context.Context, from *client.Client, name, prefix string) (*client.Client, error) {
-	ctx, dog := watchListing(ctx, c.backend.client, prefix, c.req.timeout)
+	ctx, dog := watchListing(ctx, prefix, c.req.timeout)
 	defer dog.stop()
 	view, err := from.At(ctx, name, client.ForPrefix([]byte(prefix)), client.WithConsistency(c.req.consistency))
 	if err != nil {

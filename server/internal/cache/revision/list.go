@@ -13,6 +13,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
@@ -54,15 +55,7 @@ func (s *Service) runListing(
 		return want, nil
 	}
 	if key.dryRun {
-		r := &run{ns: ns, job: want, progress: &kvdv1.JobProgress{}}
-		err := s.withListing(ctx, r, func(l listing) error {
-			want.Progress = &kvdv1.JobProgress{Revision: l.ID}
-			return nil
-		})
-		if err != nil {
-			want.Error = jobError(err)
-		}
-		return want, nil
+		return s.dryRun(ctx, ns, want, report), nil
 	}
 	j, err := s.await(ctx, ns, want, report)
 	if ctx.Err() != nil {
@@ -70,6 +63,30 @@ func (s *Service) runListing(
 		_, _ = s.cfg.Catalogs.Update(s.cfg.Life.Context(), ns.GetId(), s.cancel(want.Id))
 	}
 	return j, err
+}
+
+// dryRun performs a job of KIND_LIST outside the catalog, stores nothing, and returns the finished job.
+func (s *Service) dryRun(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, job *kvdv1.Job, report func(*kvdv1.Job),
+) *kvdv1.Job {
+	r := &run{ns: ns, job: job, progress: &kvdv1.JobProgress{}}
+	var reporter sync.WaitGroup
+	defer reporter.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	reporter.Go(func() {
+		for syncutil.Sleep(ctx, heartbeatInterval) {
+			report(&kvdv1.Job{Id: job.Id, Kind: job.Kind, Prefix: job.Prefix, Node: job.Node, Progress: r.snapshot()})
+		}
+	})
+	err := s.withListing(ctx, r, func(l listing) error {
+		job.Progress = &kvdv1.JobProgress{Revision: l.ID}
+		return nil
+	})
+	if err != nil {
+		job.Error = jobError(err)
+	}
+	return job
 }
 
 // immutableRevision returns the stored revision of an origin that cannot change, such as a commit. It
