@@ -43,7 +43,7 @@ func TestVolumes(t *testing.T) {
 	writer.run("mkdir d; printf saved > d/tmp; cp -p d/tmp d/copy; test -w d -a -O d; mv d/tmp d/model")
 	require.Equal(t, "saved", h.stored("d/model"))
 
-	// Only read-only volumes of one account and revision share a mount.
+	// Only volumes of one account and revision share a mount.
 	second := h.newPod(trainer, dataset)
 	second.renew(2 * time.Hour)
 	require.NoError(t, second.publish())
@@ -63,7 +63,6 @@ func TestVolumes(t *testing.T) {
 
 	// A pod keeps its revision when the tag moves.
 	writeFile(t, h.path("origin/train/c"), "third")
-	h.kvctl("-n", "data", "refresh")
 	h.kvctl("-n", "data", "tag", "--delete", "v1")
 	h.kvctl("-n", "data", "tag", "v1")
 	later := h.runPod(trainer, dataset)
@@ -85,8 +84,23 @@ func TestVolumes(t *testing.T) {
 	}
 	h.requireClean()
 
+	t.Run("live", func(t *testing.T) { testNewPodSeesTheOrigin(t, h) })
 	t.Run("refusals", func(t *testing.T) { testRefusals(t, h) })
 	t.Run("client", func(t *testing.T) { testClientVolume(t, h) })
+}
+
+func testNewPodSeesTheOrigin(t *testing.T, h *host) {
+	live := attributes{"namespace": "data", "prefix": "live"}
+	writeFile(t, h.path("origin/live/changed"), "old")
+	running := h.runPod(trainer, live)
+	defer running.remove()
+	require.Equal(t, "old", running.run("cat *; test ! -e added"))
+
+	writeFile(t, h.path("origin/live/changed"), "newer")
+	writeFile(t, h.path("origin/live/added"), "added")
+	later := h.runPod(trainer, live)
+	defer later.remove()
+	require.Equal(t, "addednewer", later.run("cat added changed"))
 }
 
 func testRefusals(t *testing.T, h *host) {
@@ -372,8 +386,7 @@ func TestLossOfBothGivesErrors(t *testing.T) {
 	h.mounter.kill()
 	require.Contains(t, first.fail("ls"), "not connected")
 	writeFile(t, h.path("origin/train/c"), "third")
-	h.kvctl("-n", "data", "tag", "old")
-	h.kvctl("-n", "data", "refresh")
+	h.kvctl("-n", "data", "tag", "old", "v1")
 	h.kvctl("-n", "data", "tag", "--delete", "v1")
 	h.kvctl("-n", "data", "tag", "v1")
 

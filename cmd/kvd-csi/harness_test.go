@@ -122,7 +122,6 @@ func startHost(t *testing.T, nodes int, args ...string) *host {
 		_, err = operator.CreateNamespace(ctx, spec)
 		require.NoError(t, err)
 	}
-	h.kvctl("-n", "data", "refresh")
 	h.kvctl("-n", "data", "tag", "v1")
 	h.kvctl("grant", trainer, "data:read", "runs:read,write")
 

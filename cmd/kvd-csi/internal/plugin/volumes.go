@@ -74,10 +74,10 @@ func (s *volumes) find(target string) (volume, bool) {
 	return v, ok
 }
 
-// sharesWith reports whether two volumes may use one mount. A writable one is never shared, because its
-// pods would see each other's unfinished files.
+// sharesWith reports whether two volumes may use one mount. Only mounts of a revision are shared. On a
+// live one, a new pod would see what was cached before it started, and other pods' unfinished files.
 func (v volume) sharesWith(other volume) bool {
-	return !v.Client && v.Spec.ReadOnly && v.Spec == other.Spec && v.Account == other.Account
+	return v.Spec.Revision != "" && v.Spec == other.Spec && v.Account == other.Account
 }
 
 // put records a volume, and writes the files that it needs. It returns the volume with its ID.
