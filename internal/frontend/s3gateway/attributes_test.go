@@ -59,8 +59,7 @@ func TestOriginAttributes(t *testing.T) {
 	}
 	c.objects.PutWithHeader("tagged", []byte("data"), taggedAttributes())
 	c.objects.PutWithHeader("cached", []byte("data"), taggedAttributes())
-	_, err := sdk.Refresh(ctx, nil, client.RefreshOptions{})
-	require.NoError(t, err)
+	require.Len(t, e.keys(&s3.ListObjectsV2Input{Bucket: cache}), 5) // which confirms their versions
 	// requests returns the number of requests to the origin that two of the gateway's take.
 	requests := func(method, key string, want http.Header) int64 {
 		before := c.origin.Counts().Requests()
@@ -70,7 +69,7 @@ func TestOriginAttributes(t *testing.T) {
 		return c.origin.Counts().Requests() - before
 	}
 	for _, key := range []string{"warm", "cached"} {
-		_, err = sdk.Get(ctx, []byte(key))
+		_, err := sdk.Get(ctx, []byte(key))
 		require.NoError(t, err)
 	}
 	require.EqualValues(t, 1, requests("GET", "cold", sampleAttributes()))

@@ -11,7 +11,6 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
@@ -64,7 +63,7 @@ func TestSharedGateway(t *testing.T) {
 	require.NoError(t, root.put("store", "key", value))
 	require.NoError(t, root.put("default", "key", value))
 	c.objects.Put("key", value)
-	refresh, err := c.dial(t, "cache").Refresh(ctx, nil, client.RefreshOptions{})
+	listing, err := c.dial(t, "cache").Listing(ctx, nil)
 	require.NoError(t, err)
 
 	// The credentials have the token's rights.
@@ -109,7 +108,7 @@ func TestSharedGateway(t *testing.T) {
 	require.Contains(t, body, codeElement("AccessDenied"))
 
 	// Revocation ends all access, including to what the gateway has cached.
-	view := "/cache--at-" + refresh.Revision
+	view := "/cache--at-" + listing.Revision()
 	requests := []*http.Request{link}
 	for _, path := range []string{
 		"/", "/mine", "/mine/key", "/mine?location", "/cache", "/cache/key", view, view + "/key",

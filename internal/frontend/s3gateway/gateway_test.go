@@ -298,8 +298,6 @@ func TestRevisionBuckets(t *testing.T) {
 	c.objects.Put("read", []byte("1"))
 	c.objects.Put("unread", []byte("1"))
 	require.Equal(t, []string{"read", "unread"}, e.keys(&s3.ListObjectsV2Input{Bucket: cache}))
-	_, err := sdk.Refresh(t.Context(), nil, client.RefreshOptions{})
-	require.NoError(t, err)
 	id, err := sdk.Tag(t.Context(), "v1", "")
 	require.NoError(t, err)
 	e.requireObject("cache", "read", []byte("1"))
@@ -307,8 +305,7 @@ func TestRevisionBuckets(t *testing.T) {
 	for _, key := range []string{"new", "read", "unread"} {
 		c.objects.Put(key, []byte("2"))
 	}
-	_, err = sdk.Refresh(t.Context(), nil, client.RefreshOptions{})
-	require.NoError(t, err)
+	require.Equal(t, []string{"new", "read", "unread"}, e.keys(&s3.ListObjectsV2Input{Bucket: cache}))
 	e.requireObject("cache", "read", []byte("2"))
 	for _, name := range []string{"cache--at-v1", "cache--at-" + id} {
 		require.Equal(t, []string{"read", "unread"}, e.keys(&s3.ListObjectsV2Input{Bucket: &name}))
@@ -331,9 +328,9 @@ func TestPartlyListedRevisionIsRefused(t *testing.T) {
 	e := c.serve(t, Config{})
 	c.objects.Put("cats/1", []byte("1"))
 	c.objects.Put("dogs/1", []byte("1"))
-	job, err := c.dial(t, "cache").Refresh(t.Context(), []byte("cats/"), client.RefreshOptions{})
+	listing, err := c.dial(t, "cache").Listing(t.Context(), []byte("cats/"))
 	require.NoError(t, err)
-	name := "cache--at-" + job.Revision
+	name := "cache--at-" + listing.Revision()
 
 	require.Equal(t, []string{"cats/1"}, e.keys(&s3.ListObjectsV2Input{Bucket: &name, Prefix: new("cats/")}))
 	_, err = e.get(name, "cats")
@@ -420,21 +417,20 @@ func TestClusterUnreachable(t *testing.T) {
 	requireRetryable(t, "ServiceUnavailable", err)
 }
 
-// The pages of a prefix that takes long to record come from the origin.
-func TestListSlowOrigin(t *testing.T) {
-	testutil.Slow(t)
+func TestListingsAreLive(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, false)
+	e := c.serve(t, Config{})
 	var want []string
-	for i := range 2500 {
-		want = append(want, fmt.Sprintf("%04d", i))
-		c.objects.Put(want[i], nil)
+	for range 2 {
+		for range 1100 { // more than a page
+			key := fmt.Sprintf("%04d", len(want))
+			c.objects.Put(key, nil)
+			want = append(want, key)
+		}
+		require.Equal(t, want, e.keys(&s3.ListObjectsV2Input{Bucket: cache}))
 	}
-	c.origin.SetFaults(s3test.Faults{Latency: 200 * time.Millisecond})
-	e := c.serve(t, Config{StallTimeout: 8 * time.Second})
-	page, err := e.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: cache})
+	revisions, err := c.dial(t, "cache").Revisions(t.Context())
 	require.NoError(t, err)
-	require.Len(t, page.Contents, maxDirectLimit-1)
-	require.Equal(t, want[len(page.Contents):],
-		e.keys(&s3.ListObjectsV2Input{Bucket: cache, ContinuationToken: page.NextContinuationToken}))
+	require.Empty(t, revisions)
 }

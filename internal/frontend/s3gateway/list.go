@@ -16,10 +16,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// maxDirectLimit is the largest limit for which client.List reads a prefix that has not been listed
-// straight from the origin, instead of waiting until all of it has been recorded.
-const maxDirectLimit = 999
-
 // A listQuery selects a page of a listing.
 type listQuery struct {
 	prefix, delimiter, after string
@@ -51,26 +47,8 @@ func (r *request) fetchPage(bucket string, q listQuery) (page, error) {
 	if err != nil || q.limit == 0 {
 		return page{}, err
 	}
-	if c.Writable() || c.Revision() != "" {
-		return readPage(r.ctx, c, q)
-	}
-	// Recording a large prefix takes longer than a client waits for a page. The first page starts
-	// that job and waits briefly. Until the job is done, pages come from the origin.
-	if q.after == "" {
-		ctx, cancel := context.WithTimeout(r.ctx, r.stallTimeout/16)
-		defer cancel()
-		p, err := readPage(ctx, c, q)
-		if err == nil || ctx.Err() == nil {
-			return p, err
-		}
-	}
-	q.limit = min(q.limit, maxDirectLimit-1)
-	return readPage(r.ctx, c, q)
-}
-
-func readPage(ctx context.Context, c *client.Client, q listQuery) (page, error) {
 	var p page
-	items := c.List(ctx, []byte(q.prefix), client.KeysOnly(), client.CountSkipped(&p.skipped),
+	items := c.List(r.ctx, []byte(q.prefix), client.KeysOnly(), client.CountSkipped(&p.skipped),
 		client.Delimiter([]byte(q.delimiter)), client.StartAfter([]byte(q.after)), client.Limit(q.limit+1))
 	for item, err := range items {
 		if err != nil {

@@ -106,9 +106,9 @@ func (r *request) bucket(name string) (*client.Client, error) {
 	if err != nil || !fixed {
 		return c, err
 	}
-	// A view answers some calls from its cache. Asking what is listed first makes the nodes
+	// A view answers some calls from its cache. Asking what is written first makes the nodes
 	// check the token. Neither call needs a quorum.
-	if _, err := c.Revisions(r.ctx); errors.Is(err, client.ErrDenied) || client.Retryable(err) {
+	if _, err := frontend.CheckWritten(r.ctx, c, ""); errors.Is(err, client.ErrDenied) || client.Retryable(err) {
 		return nil, err
 	}
 	return c.At(r.ctx, strings.Clone(revision), client.WithConsistency(client.Stale))
