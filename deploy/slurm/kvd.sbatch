@@ -4,17 +4,19 @@
 #   sbatch --nodes 4 kvd.sbatch s3://my-bucket/imagenet python train.py
 #
 # The command finds the cluster through its environment and the dataset in the namespace "dataset".
+# It should read the revision in $DATASET_REVISION, which is the same on all hosts and after a requeue.
 # kvd and kvctl must be on PATH, and all hosts must share the working directory. The environment
 # may set:
 #
 #   CHECKPOINTS   a URL, to which the cluster uploads what is written to the namespace "checkpoints"
 #   FLUSH_WAIT    how long the job waits for those uploads after the command has ended (30m)
 #   MOUNT         1 to mount the namespaces on $DATASET_DIR and $CHECKPOINT_DIR, which needs FUSE
+#   REVISION      a tag, ID or file for $DATASET_REVISION (a listing from the start of the job)
 #   CACHE_MEMORY  kvd's memory on each host (16GiB)
 #   CACHE_DIR     a directory on each host's own disk (/tmp)
 #   SERVERS       how many hosts run servers, 3 or 5; the others run cache nodes (5 from 32 hosts on)
-#   STATE         a URL at which the dataset's listing and tags outlive the job, for one job at a time
-#   TAGS_FROM     such a URL, from which any number of jobs copy the listing and tags
+#   STATE         a URL at which the dataset's tags outlive the job, for one job at a time
+#   TAGS_FROM     such a URL, from which any number of jobs copy the tags
 #   RESUME_JOB    the ID of a job that ended before its uploads, to take over its cluster
 #
 #SBATCH --job-name=kvd
@@ -239,9 +241,13 @@ ensure_namespace() {
 	fi
 }
 
-list_checkpoints() {
-	local output
-	output=$(kvctl --timeout 10m -n checkpoints refresh 2>&1) || die "$output"
+# choose_revision gives all hosts, and all runs of a requeued job, one revision of the dataset.
+choose_revision() {
+	local file=$state/dataset.rev
+	if [ -z "${REVISION:-}" ] && [ ! -e "$file" ]; then
+		kvctl -n dataset revisions --save "$file"
+	fi
+	export DATASET_REVISION=${REVISION:-$file}
 }
 
 # flush waits for the uploads. Once they are done, the cluster is no longer needed.
@@ -260,7 +266,7 @@ create_cluster() {
 		members=("${hosts[0]}")
 		start_cluster "probe.$SLURM_JOB_ID.$restarts"
 		ensure_namespace checkpoints "$CHECKPOINTS"
-		list_checkpoints
+		kvctl --timeout 10m -n checkpoints ls --limit 1 >/dev/null
 		stop_step node keep
 		rm "$record"
 		members=("${hosts[@]}")
@@ -271,8 +277,6 @@ create_cluster() {
 		ensure_namespace checkpoints "$CHECKPOINTS" --writable
 		# The earlier cluster has uploaded everything, or take_over has warned that it may not have.
 		kvctl --timeout 2m -n checkpoints resolve --acknowledge >/dev/null
-		# With a listing of the origin, the job can create and delete files while the origin is down.
-		list_checkpoints
 		printf '%s\n' "$cluster" "${#servers[@]}" "${members[@]}" >"$record.new"
 		mv "$record.new" "$record"
 	fi
@@ -384,10 +388,10 @@ if [ -z "${pids[node]:-}" ]; then
 	create_cluster
 fi
 serving=1
+choose_revision
 
 if [ "${MOUNT:-0}" = 1 ]; then
-	# Nothing refreshes the dataset, so all hosts get the same snapshot.
-	mount_namespace dataset --snapshot
+	mount_namespace dataset --revision "$DATASET_REVISION"
 	export DATASET_DIR=$scratch/dataset
 	if [ -n "${CHECKPOINTS:-}" ]; then
 		mount_namespace checkpoints

@@ -1,4 +1,4 @@
-# A pod that can only read from S3, and reaches kvd through kvd-s3.
+# A pod that can only read from S3, and reads the tag v1 of the namespace "imagenet" through kvd-s3.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -39,7 +39,7 @@ spec:
           import os, boto3
 
           s3 = boto3.client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"])
-          print(s3.list_objects_v2(Bucket="imagenet", MaxKeys=1)["Contents"])
+          print(s3.list_objects_v2(Bucket="imagenet--at-v1", MaxKeys=1)["Contents"])
       securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
       volumeMounts:
         - { name: kvd-s3, mountPath: /run/kvd-s3, readOnly: true }

@@ -76,7 +76,6 @@ func (s *story) startJob(t *testing.T) {
 	s.run(t, guide(t, "tag"))
 	// The job must not see what is added after the tag.
 	require.NoError(t, s.bucket.Put(t.Context(), "imagenet/train/late", nil))
-	s.run(t, "kvctl -n imagenet refresh train/")
 
 	s.run(t, "kubectl cordon host3")
 	s.run(t, guide(t, "job"))

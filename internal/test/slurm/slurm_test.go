@@ -50,13 +50,13 @@ func TestSharedTags(t *testing.T) {
 	env := slices.Clip(u.env)
 	shared := serve(t, "shared", &s3test.Memory{}).BucketURL("shared")
 	u.env = append(env, "CHECKPOINTS=", "STATE="+shared)
-	tagger := u.submit("gpu1", "sh", "-ec", "kvctl -n dataset refresh && kvctl -n dataset tag v1")
+	tagger := u.submit("gpu1", "sh", "-ec", "kvctl -n dataset tag v1")
 	require.Equal(t, "COMPLETED 0:0", tagger.awaitEnd())
 
 	u.dataset.Put("later", []byte(sample))
-	u.env = append(env, "TAGS_FROM="+shared)
+	u.env = append(env, "TAGS_FROM="+shared, "REVISION=v1")
 	j := u.submit("gpu[1-5]", "sh", "-ec", `
-		kvctl -n dataset ls --revision v1 >"listed.$SLURM_PROCID"
+		kvctl -n dataset ls --revision "$DATASET_REVISION" >"listed.$SLURM_PROCID"
 		kvctl -n checkpoints put "rank-$SLURM_PROCID" saved
 		kvctl -o json members >"members.$SLURM_PROCID"`)
 	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
@@ -73,12 +73,12 @@ func TestRequeueKeepsTheRevision(t *testing.T) {
 	u.env = append(u.env, "CHECKPOINTS=")
 	j := u.submit("gpu1", "sh", "-ec", `
 		if [ "${SLURM_RESTART_COUNT:-0}" = 0 ]; then
-			kvctl -n dataset refresh
 			kvctl -n dataset tag v1
 			touch tagged
 			exec sleep 600
 		fi
-		kvctl -n dataset ls --revision v1 >listed`)
+		kvctl -n dataset ls --revision v1 >listed
+		kvctl -n dataset ls --revision "$DATASET_REVISION" | cmp - listed`)
 	j.awaitFile("tagged")
 	j.requeue()
 	u.dataset.Put("later", []byte(sample))
