@@ -113,11 +113,16 @@ func run(ctx context.Context, s settings) (err error) {
 	defer func() { err = errors.Join(err, cluster.Kill()) }()
 
 	cfg := client.Config{Endpoints: cluster.Endpoints(), Transport: s.transport, CallTimeout: 30 * time.Second}
-	reader, err := openNamespace(ctx, cfg, admin.NamespaceSpec{Name: datasetName, Origin: "s3://" + datasetName})
+	live, err := openNamespace(ctx, cfg, admin.NamespaceSpec{Name: datasetName, Origin: "s3://" + datasetName})
 	if err != nil {
 		return err
 	}
-	defer func() { _ = reader.Close() }()
+	defer func() { _ = live.Close() }()
+	// A training job reads one revision, so that its files never change and cached ones need no request.
+	reader, err := live.At(ctx, "")
+	if err != nil {
+		return err
+	}
 	writer, err := openNamespace(ctx, cfg,
 		admin.NamespaceSpec{Name: checkpointsName, Origin: "s3://" + checkpointsName, Writable: true})
 	if err != nil {

@@ -28,7 +28,7 @@ type story struct {
 	victim *devcluster.Node // the node to kill
 
 	data   *dataset
-	reader *client.Client // caches the dataset
+	reader *client.Client // reads one revision of the dataset
 	writer *client.Client // writes back to saved
 	saved  *s3test.Memory // the bucket of the checkpoints
 }
@@ -107,13 +107,13 @@ func (s *story) print(step string, start time.Time, outcome string) {
 }
 
 func (s *story) epoch(ctx context.Context, step string, read batchReader) error {
-	gets := s.s3.Counts().Gets
+	requests := s.s3.Counts().Requests()
 	before := s.reader.Stats()
 	start := time.Now()
 	if err := s.data.epoch(ctx, read); err != nil {
 		return fmt.Errorf("%s: %w", step, err)
 	}
-	s.print(step, start, humanize.Comma(s.s3.Counts().Gets-gets)+" requests to the bucket")
+	s.print(step, start, humanize.Comma(s.s3.Counts().Requests()-requests)+" requests to the bucket")
 	if stats := s.reader.Stats().Sub(before); s.counters && stats.ChunkBytes > 0 {
 		fmt.Fprintf(s.out,
 			"      chunks: %+v\n      %d one-sided READs, %d index queries, %d of %d bytes over gRPC, retries: %v\n",

@@ -53,6 +53,7 @@ type Connect struct {
 
 	// These apply only to kvd.
 	URL       string // default: harness.BucketURL
+	Revision  string // default: a new listing
 	Transport string
 	Writable  bool
 }

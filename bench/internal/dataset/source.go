@@ -73,7 +73,8 @@ func readConcurrently(limit int, keys, values [][]byte, read func(key string, va
 	return g.Wait()
 }
 
-// kvdSource reads the bucket through a cluster. Like a Python dataset, it lists the samples first.
+// kvdSource reads the bucket through a cluster. Unless it is writable, it reads one revision and
+// lists the samples first, like a Python dataset.
 type kvdSource struct {
 	sdk    *client.Client
 	listed map[string]client.Item
@@ -89,8 +90,15 @@ func (c Connect) dialKVD(ctx context.Context) (sampleSource, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := kvdSource{sdk: sdk, listed: map[string]client.Item{}}
-	for item, err := range sdk.List(ctx, []byte(samplePrefix), client.KeysOnly()) {
+	if c.Writable {
+		return kvdSource{sdk: sdk}, nil
+	}
+	view, err := sdk.At(ctx, c.Revision)
+	if err != nil {
+		return nil, err
+	}
+	s := kvdSource{sdk: view, listed: map[string]client.Item{}}
+	for item, err := range view.List(ctx, []byte(samplePrefix), client.KeysOnly()) {
 		if err != nil {
 			return nil, err
 		}

@@ -175,7 +175,7 @@ func (b *benchmark) startSources(
 		return nil, nil, err
 	}
 	for _, nodes := range []harness.Servers{large, small} {
-		if err := harness.Warm(ctx, nodes.Addresses, harness.BucketURL); err != nil {
+		if _, err := harness.Warm(ctx, nodes.Addresses, harness.BucketURL); err != nil {
 			return nil, nil, err
 		}
 	}

@@ -112,15 +112,19 @@ func touchShards(ctx context.Context, c *devcluster.Cluster, shards int) error {
 	return nil
 }
 
-// Warm loads everything under a URL into a cluster's cache.
-func Warm(ctx context.Context, endpoints []string, url string) error {
+// Warm loads everything under a URL into a cluster's cache, and returns the ID of that revision.
+func Warm(ctx context.Context, endpoints []string, url string) (string, error) {
 	sdk, err := client.Dial(ctx, client.Config{Endpoints: endpoints, Namespace: url})
 	if err != nil {
-		return err
+		return "", err
 	}
 	defer sdk.Close()
-	_, err = sdk.Warm(ctx, nil, client.WarmOptions{})
-	return err
+	view, err := sdk.At(ctx, "")
+	if err != nil {
+		return "", err
+	}
+	_, err = view.Warm(ctx, nil, client.WarmOptions{})
+	return view.Revision(), err
 }
 
 // Install runs a script of internal/tools that installs a program if necessary and prints its

@@ -30,7 +30,8 @@ var systemNames = map[string]string{systemKVD: harness.KVD, systemS3: "direct S3
 
 // A system is the way in which ranks reach the bucket.
 type system interface {
-	// start starts the hosts' caches, and waits until they are ready and know the bucket's keys.
+	// start starts the hosts' caches, and waits until they are ready. Once ranks have connected, no
+	// system has any keys left to list.
 	start(ctx context.Context, r *harness.Run, hosts []*host) error
 	// connect returns the request that connects a host's ranks.
 	connect(h *host) dataset.Connect
@@ -137,8 +138,7 @@ func (s *kvdHosts) start(ctx context.Context, r *harness.Run, hosts []*host) err
 		return err
 	}
 	r.Cleanup(func() { _ = s.sdk.Close() })
-	_, err = s.sdk.Listing(ctx, nil)
-	return err
+	return nil
 }
 
 // startNodes starts the nodes and waits until each is serving.

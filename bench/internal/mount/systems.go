@@ -59,12 +59,13 @@ func mountWithCluster(ctx context.Context, r *harness.Run, bucket *s3test.Server
 	if err != nil {
 		return "", err
 	}
-	if err := harness.Warm(ctx, nodes.Addresses, harness.BucketURL); err != nil {
+	revision, err := harness.Warm(ctx, nodes.Addresses, harness.BucketURL)
+	if err != nil {
 		return "", err
 	}
 	dir := filepath.Join(r.Dir, "kvd")
 	return dir, mount(ctx, r, dir, r.Program("kvd"), "mount", harness.BucketURL, dir,
-		"--ttl=1h", "--endpoints="+strings.Join(nodes.Addresses, ","))
+		"--revision="+revision, "--endpoints="+strings.Join(nodes.Addresses, ","))
 }
 
 // mountWithoutCluster mounts the bucket with an empty local cache.

@@ -111,7 +111,9 @@ func (b *benchmark) startCluster(ctx context.Context) (err error) {
 		return err
 	}
 	b.reader.Addresses = b.cluster.Endpoints()[:min(harness.Nodes, b.servers)]
-	return harness.Warm(ctx, b.reader.Addresses, b.reader.URL)
+	// Listing the files must not count toward the time to connect.
+	b.reader.Revision, err = harness.Warm(ctx, b.reader.Addresses, b.reader.URL)
+	return err
 }
 
 func (b *benchmark) idle(ctx context.Context) error {
