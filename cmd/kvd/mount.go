@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
+	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
 	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
@@ -62,8 +63,8 @@ outage, and while kvd replaces the process that serves them: after a crash, or o
 On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
 until you mount again or run kvd unmount, so that a job cannot write to the local disk by mistake.
 
-Without a cluster, the mount shows changes in the bucket once --ttl has passed. With --writable, opening a file
-always asks the bucket, and closing one waits until the bucket has it.`,
+The mount shows what the bucket had when it started, and later changes within --ttl. With --writable, opening
+a file always checks for a newer version. Without a cluster, closing one waits until the bucket has it.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
   kvd mount hf://org/model /mnt/model
@@ -107,12 +108,12 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.revision, "revision", "",
 			"show this revision, by ID, tag, or path or URL of a file; the mount then never changes")
 		fs.BoolVar(&s.snapshot, "snapshot", false,
-			"like --revision with the current revision, listing the bucket first if necessary")
+			"like --revision, with a new listing of the bucket")
 		fs.BoolVar(&s.writable, "writable", false,
 			"accept writes to a URL; without a cluster, closing a file waits until the bucket has it")
 		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
 		fs.DurationVar(&s.fs.TTL, "ttl", 0,
-			"how long stat may miss a change made elsewhere (default: 1s, or 1m for a read-only cache or URL)")
+			"how long programs may miss a change made elsewhere (default: 2s, or 1m for a read-only cache or URL)")
 		fs.BoolVar(&s.fs.AllowOther, "allow-other", false,
 			"let other users read the mount, and the user in --owner write to it")
 		fs.Var(&ownerFlag{cfg: &s.fs}, "owner",
@@ -187,7 +188,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 	case s.snapshot && s.revision != "":
 		problem = "--snapshot and --revision are mutually exclusive"
 	case fs.Changed("revision") && s.revision == "":
-		problem = "--revision is empty; use --snapshot for the current revision"
+		problem = "--revision is empty; use --snapshot for a new listing of the bucket"
 	case s.writable && (s.fs.ReadOnly || s.snapshot || s.revision != ""):
 		problem = "--writable cannot be combined with --read-only, --snapshot or --revision"
 	case s.fs.TTL < 0 || s.fs.Timeout < 0 || s.fs.MaxInodes < 0:
@@ -248,6 +249,8 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	dial := b.config
 	dial.ClientName = cfg.Name
 	dial.CallTimeout = cfg.Timeout
+	ttl := cmp.Or(cfg.TTL, filesystem.DefaultTTL(s.writable))
+	dial.TTL = filesystem.SplitTTL(ttl).Long
 	dial.Logger = cfg.Logger
 	dial.Timeline = p.session.Timeline()
 	c, err := b.dial(ctx, dial)
@@ -281,7 +284,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
 	}
 	remedy := ""
-	if s.local && !s.writable && cfg.Client.Revision() == "" {
+	if client.IsURL(source) && !s.writable && cfg.Client.Revision() == "" {
 		remedy = cliflags.OutageRemedy(source)
 	}
 	m, err := p.start(ctx, point, cfg, remedy)
@@ -320,14 +323,10 @@ func warnOfSkipped(ctx context.Context, c *client.Client, prefix string, log *sl
 
 // errEmpty refuses a source that has no objects.
 func (s *mountSettings) errEmpty(source string) error {
-	switch {
-	case s.revision != "":
+	if s.revision != "" {
 		return fmt.Errorf("%s has no objects in revision %s; check the spelling", source, s.revision)
-	case s.local:
-		return fmt.Errorf("%s has no objects; check the spelling", source)
 	}
-	return fmt.Errorf("%s has no objects; check the spelling, or run %s refresh if they were added "+
-		"after the bucket was listed", source, cliflags.Kvctl(source))
+	return fmt.Errorf("%s has no objects; check the spelling", source)
 }
 
 // explainSource adds a remedy to an error in opening source. An unknown --revision of a Hub repository has its
@@ -359,8 +358,7 @@ func splitSource(source string) (namespace, prefix string) {
 	return namespace, prefix
 }
 
-// view returns the client that the mount reads. Without a cluster, a snapshot lists the origin even if it
-// has been listed before.
+// view returns the client that the mount reads.
 func (s *mountSettings) view(
 	ctx context.Context, files revisionfile.Store, c *client.Client, source, prefix string,
 ) (*client.Client, error) {

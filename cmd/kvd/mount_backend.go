@@ -1,11 +1,9 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"os"
-	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/frontend/local"
@@ -41,7 +39,7 @@ func (s *mountSettings) openLocal(
 	if err := s.adaptToLocal(point, cfg); err != nil {
 		return backend{}, err
 	}
-	opts := local.Options{User: cfg.Name, TTL: cfg.TTL, Confined: cfg.AllowOther}
+	opts := local.Options{User: cfg.Name, Confined: cfg.AllowOther}
 	var handle local.Backend
 	var err error
 	if s.writable {
@@ -63,9 +61,6 @@ func (s *mountSettings) adaptToLocal(point mount.Point, cfg *mount.Config) error
 	if dir := os.Getenv(local.DirVariable); dir != "" && point.CoversParentOf(dir+"/") {
 		return usageError{fmt.Errorf("use the local cache in %s: it is inside the mount point; %s", dir, local.DirRemedy)}
 	}
-	// The kernel caches what the client has cached, so each gets half of the time.
-	ttl := cmp.Or(cfg.TTL, mount.DefaultTTL(s.writable))
-	cfg.TTL = max(ttl/2, time.Nanosecond)
 	cfg.Direct = s.writable
 	cfg.Logger.Info(local.Notice)
 	return nil

@@ -2,7 +2,8 @@
 // while the process that serves it is replaced. docs/reference/semantics.md states the behavior that
 // programs see.
 //
-// A mount shows either the current files or a revision, which is a fixed version of a dataset.
+// A mount either is live, and follows its source within a TTL, or shows a revision, which is a fixed
+// version of a dataset.
 //
 // The mount consists of three packages, each of which imports only those after it:
 //

@@ -28,11 +28,6 @@ const NoTimeout = 10 * 365 * 24 * time.Hour
 // program is waiting yet, so an error is more useful than waiting through an outage.
 const checkTimeout = time.Minute
 
-// listingTTL is the longest time for which the client reuses a listing of the origin, such as a
-// bucket. Looking up a directory, finding its modification time and reading its entries all need
-// the same listing, and would otherwise each send a request.
-const listingTTL = time.Second
-
 // ParseFileMode parses a value of Config.FileMode, in octal.
 func ParseFileMode(text string) (uint32, error) {
 	mode, err := strconv.ParseUint(text, 8, 9)
@@ -62,15 +57,6 @@ type Config struct {
 // ErrEmpty means that a mount would show nothing, as when its source is misspelled.
 var ErrEmpty = errors.New("the source has no objects")
 
-// DefaultTTL returns the default of Config.TTL. It is shorter for a writable namespace, whose files
-// other hosts may change at any time.
-func DefaultTTL(writable bool) time.Duration {
-	if writable {
-		return filesystem.WrittenTTL
-	}
-	return time.Minute
-}
-
 // A Mount is a file system that this process serves.
 type Mount struct {
 	fs         *filesystem.FS
@@ -86,13 +72,13 @@ type Mount struct {
 func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mount, error) {
 	ctx, cancelChecks := context.WithTimeout(ctx, min(cfg.Timeout, checkTimeout))
 	defer cancelChecks()
-	cfg.TTL = cmp.Or(cfg.TTL, DefaultTTL(cfg.Client.Writable()))
+	cfg.TTL = cmp.Or(cfg.TTL, filesystem.DefaultTTL(cfg.Client.Writable()))
 	readOnly, err := isReadOnly(ctx, session, cfg)
 	if err != nil {
 		return nil, err
 	}
 	cfg.ReadOnly = readOnly
-	cfg.Client = frontend.CacheListings(cfg.Client, min(cfg.TTL, listingTTL))
+	cfg.Client = frontend.CacheListings(cfg.Client, filesystem.SplitTTL(cfg.TTL).Short)
 	fs := filesystem.New(cfg.Config, session.conn)
 	if !session.resumed {
 		if err := check(ctx, fs, point, cfg); err != nil {

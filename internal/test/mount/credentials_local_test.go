@@ -41,9 +41,9 @@ func TestMissesUseTheEnvironmentOfTheirClient(t *testing.T) {
 	}
 
 	b.server.SetFaults(s3test.Faults{AccessKey: "x1"})
-	m.run("a", first+"refresh; "+first+"tag v1; "+first+"get 1")
+	m.run("a", first+"tag v1; "+first+"get 1")
 	require.Equal(t, "set/1", m.run("a", second+"get 1 --revision=v1"), "a hit needs no rights")
-	misses := []string{"get 2", "get 3 --revision=v1", "ls", "refresh", "warm"}
+	misses := []string{"get 2", "get 3 --revision=v1", "ls", "tag v2", "warm"}
 	for _, command := range misses {
 		requireDenied(second + command)
 	}
@@ -72,7 +72,6 @@ func TestMountWaitsForRenewedKeys(t *testing.T) {
 	}
 	url := "s3://bucket?endpoint=" + b.server.URL
 	logIn("0")
-	runLocal(t, kvctlBin, "refresh", url)
 	runLocal(t, kvctlBin, "tag", url, "v1")
 	m := start(t, tempDir(t), nil, url, "--revision=v1", "--timeout=60s")
 
@@ -102,7 +101,6 @@ func TestJobKeepsItsCredentialsIfTheCacheIsKilled(t *testing.T) {
 	testutil.Slow(t)
 	b := newBucket(t)
 	b.Put("key", []byte("text"))
-	runLocal(t, kvctlBin, "refresh", b.url(""))
 	runLocal(t, kvctlBin, "tag", b.url(""), "v1")
 	gets := b.server.Counts().Gets
 	b.server.SetFaults(s3test.Faults{Failure: s3test.Stall})

@@ -151,7 +151,6 @@ func (d *differential) replaceOutside() {
 	} else {
 		d.renameReplaced(name, newer)
 	}
-	d.refresh()
 	outlastTTL()
 	d.compareBucket()
 	d.apply(operation{"walk", walk})

@@ -20,7 +20,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -38,11 +37,10 @@ type differential struct {
 
 	// mount starts the mount of a host.
 	mount func(host int) *mounted
-	// These act on the current host, and are set if there is a bucket. flush waits for the uploads, discard
-	// resolves a conflict in favor of the bucket, and refresh shows what other programs have changed there.
+	// These act on the current host, and are set if there is a bucket. flush waits for the uploads, and discard
+	// resolves a conflict in favor of the bucket.
 	flush   func() error
 	discard func(key string)
-	refresh func()
 	// separate means that the hosts share nothing but the bucket, which every call waits for.
 	separate bool
 	// disturbances change what kvd has cached, which must make no difference to programs.
@@ -89,14 +87,10 @@ func TestDifferentialCluster(t *testing.T) {
 	d.discard = func(key string) {
 		require.NoError(t, frontend.Resolve(t.Context(), ns.Client, []byte(key), frontend.Discard))
 	}
-	refresh := func(prefix string) {
-		_, err := ns.Refresh(t.Context(), []byte(prefix), client.RefreshOptions{Force: true})
-		require.NoError(t, err)
-	}
-	d.refresh = func() { refresh("") }
 	for _, prefix := range []string{"", "a/"} {
-		d.disturbances = append(d.disturbances, disturbance{"refresh " + prefix, func() {
-			refresh(prefix)
+		d.disturbances = append(d.disturbances, disturbance{"list " + prefix, func() {
+			_, err := ns.Listing(t.Context(), []byte(prefix))
+			require.NoError(t, err)
 		}}, disturbance{"evict " + prefix, func() {
 			_, err := ns.Evict(t.Context(), []byte(prefix))
 			require.NoError(t, err)
@@ -136,7 +130,6 @@ func TestDifferentialURL(t *testing.T) {
 		return d.bucket.mount("", "--writable")
 	}
 	d.flush = func() error { return nil }
-	d.refresh = outlastTTL
 	d.run()
 }
 

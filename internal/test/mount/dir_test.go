@@ -168,33 +168,21 @@ func TestSymbolicLinks(t *testing.T) {
 }
 
 func TestMarkersOfOtherTools(t *testing.T) {
-	for _, refreshed := range []bool{false, true} {
-		t.Run(fmt.Sprint("refreshed=", refreshed), func(t *testing.T) {
-			b := newBucketFixture(t, "keep", "old/", "old/empty/", "run/", "run/empty/", "run/model", "run/sub/deep/")
-			b.Put("old/", []byte("placeholder"))
-			ns := b.namespace()
-			refresh := func() {
-				if refreshed {
-					_, err := ns.Refresh(t.Context(), nil, client.RefreshOptions{})
-					require.NoError(t, err)
-				}
-			}
-			refresh()
-			const all = "keep f\nold d\nold/empty d\nrun d\nrun/empty d\nrun/model f\nrun/sub d\nrun/sub/deep d\n"
-			m := ns.mount("--ttl=1ns")
-			require.Equal(t, all, describeTree(t, m.dir))
-			readOnly := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
-			require.Equal(t, all, describeTree(t, readOnly.mount("--ttl=1ns").dir))
-			require.Equal(t, []string{"keep", "run/model"}, readOnly.keys(), "markers are not samples")
+	b := newBucketFixture(t, "keep", "old/", "old/empty/", "run/", "run/empty/", "run/model", "run/sub/deep/")
+	b.Put("old/", []byte("placeholder"))
+	ns := b.namespace()
+	const all = "keep f\nold d\nold/empty d\nrun d\nrun/empty d\nrun/model f\nrun/sub d\nrun/sub/deep d\n"
+	m := ns.mount("--ttl=1ns")
+	require.Equal(t, all, describeTree(t, m.dir))
+	readOnly := b.startCluster().namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
+	require.Equal(t, all, describeTree(t, readOnly.mount("--ttl=1ns").dir))
+	require.Equal(t, []string{"keep", "run/model"}, readOnly.keys(), "markers are not samples")
 
-			shell(t, m.dir, "rmdir run/empty; test ! -e run/empty; rm -rf run; mv old new; mkdir made")
-			require.Equal(t, []string{"keep", "made/", "new/", "new/empty/"}, b.flushed(ns))
-			refresh()
-			const rest = "keep f\nmade d\nnew d\nnew/empty d\n"
-			require.Equal(t, rest, describeTree(t, m.dir))
-			require.Equal(t, rest, describeTree(t, b.namespace().mount().dir))
-		})
-	}
+	shell(t, m.dir, "rmdir run/empty; test ! -e run/empty; rm -rf run; mv old new; mkdir made")
+	require.Equal(t, []string{"keep", "made/", "new/", "new/empty/"}, b.flushed(ns))
+	const rest = "keep f\nmade d\nnew d\nnew/empty d\n"
+	require.Equal(t, rest, describeTree(t, m.dir))
+	require.Equal(t, rest, describeTree(t, b.namespace().mount().dir))
 }
 
 func TestEmptyDirectoriesOfAFileSystem(t *testing.T) {

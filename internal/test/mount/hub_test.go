@@ -17,7 +17,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/diagnostics/health"
 	"github.com/kvd-io/kvd/internal/test/hubtest"
@@ -104,12 +103,7 @@ func TestHubThroughCluster(t *testing.T) {
 	hub.Commit("main", files)
 	c := ownCluster(t, 3, "--store=hf://")
 	ns := c.namespace(t, admin.NamespaceSpec{Origin: "hf://datasets/org/name@main"})
-	refresh := func() client.Job {
-		job, err := ns.Refresh(ctx, nil, client.RefreshOptions{})
-		require.NoError(t, err)
-		return job
-	}
-	_, err := ns.Tag(ctx, "first", refresh().Revision)
+	_, err := ns.Tag(ctx, "first", "")
 	require.NoError(t, err)
 	readTag := func(hosts int) hubtest.Stats {
 		var mounts []*mounted
@@ -135,8 +129,7 @@ func TestHubThroughCluster(t *testing.T) {
 	require.Zero(t, stats.LeakedTokens)
 
 	hub.Commit("main", map[string][]byte{"replaced": []byte(random(5*mib + 1)), "deleted": nil})
-	job := refresh()
-	require.Equal(t, []int64{0, 1, 1}, []int64{job.Added, job.Changed, job.Removed})
+	require.Equal(t, "removed  deleted\nchanged  replaced\n", ns.mustRun(t, "diff", "first"))
 	requireSame(t, string(files["kept"]), ns.stored("kept"))
 	require.Zero(t, hub.TakeStats().Bytes, "an unchanged file stays cached")
 
@@ -159,7 +152,9 @@ func TestHubThroughCluster(t *testing.T) {
 		return refuse
 	}
 	hub.SetOptions(options)
-	require.EqualValues(t, 25*mib+1+1500, refresh().Bytes, "the listing is of the commit with which it began")
+	listing, err := ns.Listing(ctx, nil)
+	require.NoError(t, err)
+	require.EqualValues(t, 25*mib+1+1500, listing.Size(), "the listing is of the commit with which it began")
 
 	require.NoError(t, c.Kill())
 	for _, n := range c.Nodes() {

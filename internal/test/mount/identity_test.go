@@ -65,7 +65,7 @@ func TestFilesKeepTheirIdentityAndAttributes(t *testing.T) {
 		require.Subset(t, obj.Header, attributes, key)
 	}
 
-	// A log stays open while it is evicted and the namespace is refreshed.
+	// A log stays open while it is evicted and the namespace is listed.
 	log, err := os.OpenFile(m.path("log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
 	require.NoError(t, err)
 	defer log.Close()
@@ -81,7 +81,7 @@ func TestFilesKeepTheirIdentityAndAttributes(t *testing.T) {
 		info, err := ns.Stat(ctx, []byte("log"))
 		return err == nil && info.Digest == [16]byte{}
 	})
-	_, err = ns.Refresh(ctx, nil, client.RefreshOptions{})
+	_, err = ns.Listing(ctx, nil)
 	require.NoError(t, err)
 	require.NoError(t, log.Close())
 	require.NoError(t, ns.Flush(ctx, nil, nil))

@@ -169,7 +169,6 @@ func TestRemediesOfTagWork(t *testing.T) {
 	require.Equal(t, "a", runLocal(t, kvctlBin, "get", b.url("/set/a"), "--revision=v1"))
 
 	b.Put("set/added", nil)
-	runLocal(t, kvctlBin, "refresh", url)
 	followRemedy() // the tag exists
 }
 
@@ -329,7 +328,7 @@ func TestNewCacheKeepsATagOfAnID(t *testing.T) {
 	stopCaches(t, syscall.SIGTERM)
 	runLocal(t, kvdBin, "clean")
 
-	// This reads no object, and makes no revision current.
+	// This reads no object.
 	runLocal(t, kvctlBin, "tag", b.url("/set"), "v1", id)
 	stopCaches(t, syscall.SIGTERM)
 	require.Contains(t, runLocal(t, kvctlBin, "-n", b.url("/set"), "get", "a", "--revision=v1"), "sample")

@@ -106,7 +106,6 @@ func newLossScenario(t *testing.T) *lossScenario {
 	s.cluster = s.startCluster()
 	s.servers = slices.Clone(s.cluster.Nodes())
 	s.dataset = s.cluster.namespace(t, admin.NamespaceSpec{Origin: "s3://samples"})
-	s.dataset.mustRun(t, "refresh")
 	s.dataset.mustRun(t, "tag", "v1")
 	s.runs = s.cluster.namespace(t, admin.NamespaceSpec{Origin: "s3://runs", Writable: true})
 	return s

@@ -48,7 +48,6 @@ func TestClusterNeedsNoOrigin(t *testing.T) {
 	c := ownCluster(t, 1, "--store=hf://", "--store="+b.url(""))
 	commit := c.namespace(t, admin.NamespaceSpec{Origin: "hf://org/model@" + id})
 	tagged := c.namespace(t, admin.NamespaceSpec{Origin: "s3://bucket"})
-	tagged.mustRun(t, "refresh")
 	tagged.mustRun(t, "tag", "v1")
 	readAllAndStop(t, commit.mount())
 	readAllAndStop(t, tagged.mount("--revision=v1"))

@@ -220,19 +220,13 @@ func TestPrefixMoveLeavesNoSkippedNameBehind(t *testing.T) {
 	shell(t, c.origin, "mkdir -p runs/run/logs; echo weights >runs/run/model; ln -s gone runs/run/logs/latest")
 	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/runs", Writable: true})
 	m := ns.mount()
-	requireRefused := func() {
-		out, err := ns.run("mv", "--prefix", "run/", "done/")
-		require.Error(t, err)
-		require.Contains(t, out, "run/logs/latest")
-		require.ErrorIs(t, syscall.Rename(m.path("run"), m.path("done")), syscall.EIO)
-		require.Equal(t, []string{"run/model"}, ns.keys())
-	}
-	requireRefused()
-	ns.mustRun(t, "refresh") // Listings now come from a revision.
-	requireRefused()
+	out, err := ns.run("mv", "--prefix", "run/", "done/")
+	require.Error(t, err)
+	require.Contains(t, out, "run/logs/latest")
+	require.ErrorIs(t, syscall.Rename(m.path("run"), m.path("done")), syscall.EIO)
+	require.Equal(t, []string{"run/model"}, ns.keys())
 
 	shell(t, c.origin, "rm -r runs/run/logs")
-	ns.mustRun(t, "refresh")
 	ns.mustRun(t, "mv", "--prefix", "run/", "done/")
 	require.Equal(t, []string{"done/model"}, ns.keys())
 }

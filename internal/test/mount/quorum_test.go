@@ -21,11 +21,9 @@ func TestFrontEndsReadWithoutQuorum(t *testing.T) {
 	c := ownCluster(t, 3)
 	writeFile(t, filepath.Join(c.origin, "data/train/1"), "tagged")
 	ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/data"})
-	ns.mustRun(t, "refresh")
 	ns.mustRun(t, "tag", "v1")
 	writeFile(t, filepath.Join(c.origin, "data/train/2"), "+current")
-	ns.mustRun(t, "refresh")
-	writeFile(t, filepath.Join(c.origin, "data/train/3"), "+unlisted")
+	ns.mustRun(t, "warm") // Without a quorum, a dataset starts only if its listing is stored.
 	want := map[string]string{"v1": "tagged", "": "tagged+current"}
 
 	// connect starts each front end at each revision, and returns what makes them read everything.
@@ -78,7 +76,7 @@ func TestFrontEndsReadWithoutQuorum(t *testing.T) {
 		require.Equal(t, contents, got)
 	}
 	require.Contains(t, ns.mustRun(t, "revisions"), "v1")
-	ns.mount().awaitLog("cannot confirm the current revision")
+	ns.mount().awaitLog("cannot confirm")
 	report, _ := exec.Command(kvctlBin, ns.endpoints(), "cluster", "health", "-o", "json").Output() // it is unhealthy
 	require.Contains(t, string(report), "read_without_quorum")
 

@@ -135,22 +135,21 @@ func TestRevision(t *testing.T) {
 	writeFile(t, origin+"/d/cached", "old")
 	writeFile(t, origin+"/d/lost", "old")
 	fixed := start(t, tempDir(t), nil, ns.name+"/"+ns.name, ns.endpoints(), "--snapshot")
-	head := start(t, tempDir(t), nil, ns.name+"/"+ns.name, ns.endpoints())
-	require.Equal(t, "old", readFile(t, head.path("d/cached")))
+	live := start(t, tempDir(t), nil, ns.name+"/"+ns.name, ns.endpoints(), "--ttl", shortTTL.String())
+	require.Equal(t, "old", readFile(t, live.path("d/cached")))
 
 	writeFile(t, origin+"/d/cached", "newer")
 	writeFile(t, origin+"/d/lost", "newer")
 	writeFile(t, origin+"/added", "newer")
-	_, err := ns.Refresh(t.Context(), []byte(ns.name+"/"), client.RefreshOptions{})
-	require.NoError(t, err)
+	outlastTTL()
 
-	require.Equal(t, "newer", readFile(t, head.path("d/cached")))
-	require.Equal(t, "newer", readFile(t, head.path("added")))
-	require.ErrorIs(t, os.WriteFile(head.path("new"), nil, 0o644), syscall.EROFS)
+	require.Equal(t, "newer", readFile(t, live.path("d/cached")))
+	require.Equal(t, "newer", readFile(t, live.path("added")))
+	require.ErrorIs(t, os.WriteFile(live.path("new"), nil, 0o644), syscall.EROFS)
 	require.Equal(t, "d\n", shell(t, fixed.dir, "ls"))
 	require.Equal(t, "old", readFile(t, fixed.path("d/cached")))
 	requireSame(t, random(3*mib), readFile(t, fixed.path("d/large")))
-	_, err = os.ReadFile(fixed.path("d/lost"))
+	_, err := os.ReadFile(fixed.path("d/lost"))
 	require.ErrorIs(t, err, syscall.ESTALE)
 
 	// A prefix that the revision does not list, or only in part, is not a smaller dataset.
@@ -218,9 +217,9 @@ func TestMemoryIsBounded(t *testing.T) {
 	origin := s3test.Start(map[string]s3test.Bucket{"b": s3test.Generated{Count: names, PerDir: 2500, Size: 10}})
 	defer origin.Close()
 	ns := ownCluster(t, 1, "--store="+origin.BucketURL("b")).namespace(t, admin.NamespaceSpec{Origin: "s3://b"})
-	_, err := ns.Listing(t.Context(), nil) // this can take longer than a mount is given to start
+	listing, err := ns.Listing(t.Context(), nil) // this can take longer than a mount is given to start
 	require.NoError(t, err)
-	m := ns.mount("--snapshot", "--max-inodes=100000")
+	m := ns.mount("--revision", listing.Revision(), "--max-inodes=100000")
 	require.Equal(t, fmt.Sprintln(names), shell(t, m.dir, "find . -type f | wc -l"))
 
 	var peakKiB int

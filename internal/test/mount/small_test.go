@@ -26,7 +26,7 @@ func (b *bucket) namespace() *namespace {
 
 func TestRequestsPerSmallFile(t *testing.T) {
 	testutil.Slow(t)
-	const files = 200
+	const files = 1000
 	source := tempDir(t)
 	for i := range files {
 		writeFile(t, filepath.Join(source, "dir", fmt.Sprint(i)), random(4096))
@@ -47,11 +47,11 @@ func TestRequestsPerSmallFile(t *testing.T) {
 		b := newBucket(t)
 		ns := b.namespace()
 		flush := func() { require.NoError(t, ns.Flush(t.Context(), nil, nil)) }
-		require.Less(t, untar(t, b, ns.mount(), flush), 1.1)
+		require.Less(t, untar(t, b, ns.mount(), flush), 1.02)
 	})
 	t.Run("URL", func(t *testing.T) {
 		b := newBucket(t)
-		require.Less(t, untar(t, b, b.mount("", "--writable", "--ttl=1h"), func() {}), 2.1)
+		require.Less(t, untar(t, b, b.mount("", "--writable", "--ttl=1h"), func() {}), 2.02)
 	})
 }
 

@@ -60,7 +60,6 @@ func TestServerTagKeepsItsBytes(t *testing.T) {
 		namespaces[reader] = ns
 	}
 	public := c.namespace(t, admin.NamespaceSpec{Origin: root + "/public"})
-	public.mustRun(t, "refresh", "train/")
 	require.Regexp(t, "may not keep its bytes.*s3:GetBucketVersioning", public.mustRun(t, "tag", "v1"))
 
 	for i := range count {

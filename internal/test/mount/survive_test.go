@@ -21,7 +21,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -608,18 +607,12 @@ func TestSnapshotKeepsItsRevision(t *testing.T) {
 		"URL":     {"file://" + origin, "--snapshot"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			refresh := func() {
-				_, err := ns.Refresh(t.Context(), []byte(ns.name+"/"), client.RefreshOptions{})
-				require.NoError(t, err)
-			}
 			writeFile(t, origin+"/read", "old")
 			writeFile(t, origin+"/unread", "old "+name)
-			refresh()
 			m := start(t, tempDir(t), nil, args[0], args[1:]...)
 			require.Equal(t, "old", readFile(t, m.path("read")))
 			writeFile(t, origin+"/unread", "overwritten")
 			writeFile(t, origin+"/"+name, "added")
-			refresh()
 			requireOld := func() {
 				require.Equal(t, "old", readFile(t, m.path("read")))
 				_, err := os.ReadFile(m.path("unread"))

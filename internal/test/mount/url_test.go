@@ -82,7 +82,7 @@ func TestURLMountInsideANamespace(t *testing.T) {
 	kvctl("namespace", "create", url+"/train")
 	kvctl("warm", url+"/train")
 	writeFile(t, c.origin+"/set/train/0", "newer")
-	require.Contains(t, kvctl("refresh", url), "also refreshed "+url+"/train/")
+	kvctl("ls", url)
 	require.Equal(t, "newer", readFile(t, start(t, tempDir(t), nil, url+"/train", "--snapshot").path("0")))
 	require.Equal(t, "old", readFile(t, start(t, tempDir(t), nil, url+"/val").path("0")))
 
@@ -130,50 +130,6 @@ func TestBackgroundMountAnnouncesTheLocalCache(t *testing.T) {
 	require.NoError(t, err, "%s", out)
 	require.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH))
 	require.Contains(t, string(out), "using the local cache")
-}
-
-func TestURLMountFollowsTheBucket(t *testing.T) {
-	b := newBucket(t)
-	for _, key := range []string{"same", "changed", "removed", "dir/removed"} {
-		b.Put(key, []byte("old"))
-	}
-	m := b.mount("")
-	require.Equal(t, "oldoldoldold", shell(t, m.dir, "cat same changed removed dir/removed; test ! -e added"))
-	out, err := m.kvctl("warm")
-	require.NoError(t, err, out) // its listing must not freeze the mount
-
-	b.Put("changed", []byte("new"))
-	b.Put("added", []byte("new"))
-	b.Delete("removed")
-	b.Delete("dir/removed")
-	outlastTTL()
-	require.Equal(t, "newnew", shell(t, m.dir, "cat changed added; test ! -e removed; test ! -e dir"))
-	require.Equal(t, "added\nchanged\nsame\n", shell(t, m.dir, "ls"))
-	require.Zero(t, m.stop(syscall.SIGTERM))
-
-	b.Put("changed", []byte("newer"))
-	m = b.mount("/", "--ttl=1h")
-	require.Equal(t, "newer", readFile(t, m.path("changed")))
-	gets := b.server.Counts().Gets
-	require.Equal(t, "old", readFile(t, m.path("same")))
-	require.Equal(t, gets, b.server.Counts().Gets, "an unchanged object stays cached")
-
-	// A listing overrides what the mount may still believe.
-	b.Put("changed", []byte("newest"))
-	time.Sleep(time.Second) // for which a read-only mount reuses a listing
-	require.Equal(t, "newest", shell(t, m.dir, "ls -l >/dev/null; cat changed"))
-}
-
-func TestURLMountDoesNotGuessDuringAnOutage(t *testing.T) {
-	b := newBucket(t)
-	b.Put("latest", []byte("1"))
-	m := b.mount("", "--timeout=500ms")
-	require.Equal(t, "latest\n1", shell(t, m.dir, "ls; cat latest"))
-	b.Put("latest", []byte("2"))
-	b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	outlastTTL()
-	_, err := os.ReadFile(m.path("latest"))
-	require.ErrorIs(t, err, syscall.EIO)
 }
 
 func TestURLMountsTakeTurns(t *testing.T) {

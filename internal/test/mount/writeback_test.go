@@ -12,7 +12,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
@@ -67,8 +66,6 @@ func TestCheckpointDuringAnOutage(t *testing.T) {
 	defer origin.Close()
 	ns := ownCluster(t, 1, "--store="+origin.BucketURL("bucket")).namespace(t,
 		admin.NamespaceSpec{Origin: "s3://bucket", Writable: true})
-	_, err := ns.Refresh(t.Context(), nil, client.RefreshOptions{})
-	require.NoError(t, err)
 	m := ns.mount("--timeout=10s")
 	var changed []string
 	bucket.Watch(func(key string) {

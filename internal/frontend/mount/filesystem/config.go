@@ -21,8 +21,8 @@ type Config struct {
 	// Direct means that Client has no cluster, and writes straight to the bucket.
 	Direct bool
 
-	// TTL is how long the kernel may answer stat from its cache. Opening a file always checks for a
-	// newer version. Package mount supplies a default for zero.
+	// TTL is how long programs may miss a change that was made elsewhere. Client must keep to its part of
+	// that time; see [TTLShares]. Package mount supplies a default for zero.
 	TTL time.Duration
 	// Timeout bounds each request to the cluster. With mount.NoTimeout, calls wait through outages.
 	Timeout time.Duration

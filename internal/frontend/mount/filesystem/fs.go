@@ -40,6 +40,7 @@ type FS struct {
 	*fileEnv
 
 	cfg        Config
+	shares     TTLShares
 	immutable  bool   // the mount shows a revision
 	baseID     uint64 // inodes with lower IDs predate the mount's latest restart
 	kernel     Kernel
@@ -66,6 +67,7 @@ func New(cfg Config, kernel Kernel) *FS {
 	fs := &FS{
 		RawFileSystem: fuse.NewDefaultRawFileSystem(),
 		cfg:           cfg,
+		shares:        SplitTTL(cfg.TTL),
 		kernel:        kernel,
 		immutable:     cfg.Client.Revision() != "",
 		logLimiter:    rate.NewLimiter(1, 100),
@@ -73,7 +75,7 @@ func New(cfg Config, kernel Kernel) *FS {
 	}
 	fs.owner.Store(&fuse.Owner{Uid: cfg.UID, Gid: cfg.GID})
 	if fs.immutable {
-		fs.cfg.TTL = forever
+		fs.shares = TTLShares{Short: forever, Long: forever}
 	}
 	fs.fileEnv = &fileEnv{
 		tree:   tree{client: cfg.Client, timeout: cfg.Timeout, direct: cfg.Direct},
@@ -254,13 +256,10 @@ func (fs *FS) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
 func (fs *FS) fillEntry(out *fuse.EntryOut, n *inode) {
 	fs.inodes.markCached(n)
 	out.NodeId = n.id
-	out.SetEntryTimeout(fs.ttl(n))
+	out.SetEntryTimeout(fs.lookupTTL(n))
 	out.SetAttrTimeout(fs.attrTTL(n))
 	fs.fillAttr(&out.Attr, n)
 }
-
-// WrittenTTL is the default TTL of a writable mount, and the longest in the written directories of any other.
-const WrittenTTL = time.Second
 
 // isWritten reports whether clients may be changing a file, or anything in a directory. An open file then grows
 // with what other hosts append.
@@ -271,9 +270,17 @@ func (fs *FS) isWritten(n *inode) bool {
 // ttl returns how long the kernel may cache what it is told about n.
 func (fs *FS) ttl(n *inode) time.Duration {
 	if !fs.cfg.Client.Writable() && fs.isWritten(n) {
-		return min(fs.cfg.TTL, WrittenTTL)
+		return fs.shares.Short
 	}
-	return fs.cfg.TTL
+	return fs.shares.Long
+}
+
+// lookupTTL is like ttl for a name that was looked up instead of listed. See [TTLShares].
+func (fs *FS) lookupTTL(n *inode) time.Duration {
+	if !fs.cfg.Client.Writable() && !fs.inodes.copyOf(n).isDir {
+		return fs.shares.Short
+	}
+	return fs.ttl(n)
 }
 
 // absentTTL returns how long the kernel may remember that a name does not exist in a directory.
@@ -281,7 +288,7 @@ func (fs *FS) absentTTL(dir *inode) time.Duration {
 	if fs.isWritten(dir) {
 		return 0
 	}
-	return fs.cfg.TTL
+	return fs.shares.Long
 }
 
 // attrTTL returns how much longer the kernel may cache the attributes of an inode. The attributes

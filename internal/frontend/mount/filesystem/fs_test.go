@@ -9,8 +9,6 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"github.com/stretchr/testify/require"
-
-	"github.com/kvd-io/kvd/client"
 )
 
 func TestOpenFileKeepsItsVersion(t *testing.T) {
@@ -118,8 +116,6 @@ func TestSnapshotShowsOneRevision(t *testing.T) {
 	b.Put("cached", []byte(old))
 	b.Put("uncached", []byte("old"))
 	s := b.cached()
-	refresh := func() { require.NoError(t, failure(s.client.Refresh(t.Context(), nil, client.RefreshOptions{}))) }
-	refresh()
 	revision, err := s.client.At(t.Context(), "")
 	require.NoError(t, err)
 	snapshot := s.mount(readOnly, func(cfg *Config) { cfg.Client = revision })
@@ -130,7 +126,6 @@ func TestSnapshotShowsOneRevision(t *testing.T) {
 	for key, value := range changed {
 		b.Put(key, []byte(value))
 	}
-	refresh()
 	require.Equal(t, changed, current.walk())
 	requireSame(t, old, snapshot.mustReadFile("cached"))
 	require.ErrorIs(t, failure(snapshot.readFile("uncached")), syscall.ESTALE)
@@ -142,20 +137,22 @@ func TestSnapshotShowsOneRevision(t *testing.T) {
 }
 
 func TestHowLongTheKernelMayCache(t *testing.T) {
-	const ttl = time.Hour
+	const ttl, short, long = time.Hour, time.Second, time.Hour - time.Second
 	for _, test := range []struct {
-		name                    string
-		source                  func(*bucket) *source
-		attributes, missingName time.Duration
+		name                          string
+		source                        func(*bucket) *source
+		file, attributes, missingName time.Duration
 	}{
-		{name: "read-only", source: (*bucket).cached, attributes: forever, missingName: ttl},
-		{name: "writable", source: (*bucket).writeBack, attributes: ttl, missingName: 0},
+		{name: "read-only", source: (*bucket).cached, file: short, attributes: forever, missingName: long},
+		{name: "writable", source: (*bucket).writeBack, file: long, attributes: long, missingName: 0},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			b := startBucket(t)
 			b.Put("f", nil)
+			b.Put("dir/f", nil)
 			m := test.source(b).mount(withTTL(ttl))
-			require.Equal(t, ttl, m.mustLookup("f").EntryTimeout())
+			require.Equal(t, long, m.mustLookup("dir").EntryTimeout())
+			require.Equal(t, test.file, m.mustLookup("f").EntryTimeout())
 			require.Equal(t, test.attributes, m.mustLookup("f").AttrTimeout())
 			missing, err := m.lookup("missing")
 			require.ErrorIs(t, err, syscall.ENOENT)

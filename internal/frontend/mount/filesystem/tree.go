@@ -412,8 +412,8 @@ func (t tree) renameDirInOrder(from, to string) error {
 		return err
 	}
 	if skipped.Count > 0 {
-		return fmt.Errorf("%d names in the directory cannot be moved, such as %s; fix them in the bucket and run "+
-			"kvctl refresh on its URL, or rename the directory there", skipped.Count, skipped.Example)
+		return fmt.Errorf("%d names in the directory cannot be moved, such as %s; fix them in the bucket, "+
+			"or rename the directory there", skipped.Count, skipped.Example)
 	}
 	if len(items) == 0 {
 		return client.ErrNotFound // Another host has removed or renamed the directory.
