@@ -241,6 +241,11 @@ ensure_namespace() {
 	fi
 }
 
+# await_origin waits until the origin of the checkpoints can be listed.
+await_origin() {
+	kvctl --timeout 10m -n checkpoints ls --limit 1 >/dev/null
+}
+
 # choose_revision gives all hosts, and all runs of a requeued job, one revision of the dataset.
 choose_revision() {
 	local file=$state/dataset.rev
@@ -266,7 +271,7 @@ create_cluster() {
 		members=("${hosts[0]}")
 		start_cluster "probe.$SLURM_JOB_ID.$restarts"
 		ensure_namespace checkpoints "$CHECKPOINTS"
-		kvctl --timeout 10m -n checkpoints ls --limit 1 >/dev/null
+		await_origin
 		stop_step node keep
 		rm "$record"
 		members=("${hosts[@]}")
@@ -394,6 +399,7 @@ if [ "${MOUNT:-0}" = 1 ]; then
 	mount_namespace dataset --revision "$DATASET_REVISION"
 	export DATASET_DIR=$scratch/dataset
 	if [ -n "${CHECKPOINTS:-}" ]; then
+		await_origin # a new mount needs it too, but gives up sooner
 		mount_namespace checkpoints
 		export CHECKPOINT_DIR=$scratch/checkpoints
 	fi

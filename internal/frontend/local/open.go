@@ -1,7 +1,6 @@
 package local
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -27,8 +26,6 @@ const (
 	// Endpoint stands for the address of a node that has only a Unix socket.
 	Endpoint = tuning.LocalEndpoint
 
-	// DefaultTTL is how long a client that chooses no TTL may miss a change in the origin.
-	DefaultTTL = time.Minute
 	// StartTimeout limits the start of a node.
 	StartTimeout = 20 * time.Second
 	// answerTimeout limits the wait for a cache, which may have to stop and start first.
@@ -48,8 +45,6 @@ var (
 type Options struct {
 	// User names the caller in the cache's status.
 	User string
-	// TTL is how long reads may miss a change in the origin. The default is [DefaultTTL].
-	TTL time.Duration
 	// Confined keeps symbolic links from leading out of a directory. Set it if other users see what is read.
 	Confined bool
 	// CheckWritable makes [Direct.Dial] write a test object, so that a job fails before its first save.
@@ -60,7 +55,6 @@ type Options struct {
 type Handle struct {
 	namespace string
 	requester string
-	ttl       time.Duration
 	dial      func(context.Context, string) (net.Conn, error)
 	release   func()
 	lost      context.Context
@@ -74,7 +68,6 @@ func (h *Handle) Configure(cfg client.Config) client.Config {
 	cfg.Dialer = h.dial
 	cfg.Namespace = h.namespace
 	tuning.Of(&cfg).Requester = h.requester
-	cfg.TTL = cmp.Or(cfg.TTL, h.ttl)
 	tuning.Of(&cfg).Invalidations = h.invalidations
 	return cfg
 }
@@ -139,11 +132,9 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 		u.close()
 		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", u.path, err, DirRemedy))
 	}
-	ttl := cmp.Or(opts.TTL, DefaultTTL)
 	return &Handle{
 		namespace: withoutQuery(rawURL),
 		requester: u.request.ID,
-		ttl:       ttl,
 		dial:      u.dial,
 		release:   u.close,
 		lost:      lost,

@@ -15,6 +15,7 @@ import (
 	"github.com/versity/versitygw/s3err"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // revisionSeparator joins a namespace and a revision into a bucket name. Clients reject the more

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -194,23 +195,28 @@ func TestReaderKeepsWhatItSawDuringAnOutage(t *testing.T) {
 func TestResumeDuringAnOutage(t *testing.T) {
 	testutil.Slow(t)
 	s := newBucket(t).inCluster()
-	mount := func() *mounted { return s.mount("/run", "--writable", "--timeout=15s") }
-	save := func(m *mounted, step string) {
+	m := s.mount("/run", "--writable", "--timeout=15s")
+	save := func(step string) {
 		shell(t, m.dir, "s="+step+"; mkdir -p steps/$s; echo $s >steps/$s/model; echo $s >tmp; mv tmp latest")
 	}
 	const resume = "ls steps; cat steps/$(cat latest)/model"
-	running := mount()
-	save(running, "1")
+	save("1")
 	s.flush("/run")
 
 	s.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
-	require.Equal(t, "1\n1\n", shell(t, running.dir, resume))
-	save(running, "2")
-	restarted := mount()
-	require.Equal(t, "1\n2\n2\n", shell(t, restarted.dir, resume))
-	save(restarted, "3")
+	time.Sleep(2 * time.Second) // the TTL
+	require.Equal(t, "1\n1\n", shell(t, m.dir, resume))
+	save("2")
+	require.Equal(t, "1\n2\n2\n", shell(t, m.dir, resume))
+
+	// A new client can read what the cluster has by name, but cannot know what else the bucket has.
+	s.kvctl("get", "/run/steps/1/model")
+	args := slices.Concat([]string{"mount"}, s.source("/run"), []string{tempDir(t), "--writable", "--timeout=2s"})
+	out, err := kvdCommand(args...).CombinedOutput()
+	require.Error(t, err)
+	require.Contains(t, string(out), "read s3://bucket/run")
 
 	s.server.SetFaults(s3test.Faults{})
 	s.flush("/run")
-	require.Equal(t, "3\n", s.objects()["run/latest"])
+	require.Equal(t, "2\n", s.objects()["run/latest"])
 }

@@ -53,10 +53,10 @@ func TestWriterInvalidatesItsKey(t *testing.T) {
 	}
 	runLocal(t, kvctlBin, "warm", b.url(""))                     // gives the reader a prefix
 	t.Setenv("PATH", filepath.Dir(kvdBin)+":"+os.Getenv("PATH")) // the reader restarts the cache
-	handle, err := local.Open(t.Context(), b.url("/p"), local.Options{TTL: time.Hour})
+	handle, err := local.Open(t.Context(), b.url("/p"), local.Options{})
 	require.NoError(t, err)
 	defer handle.Close()
-	c, err := handle.Dial(t.Context(), client.Config{})
+	c, err := handle.Dial(t.Context(), client.Config{TTL: time.Hour})
 	require.NoError(t, err)
 	defer func() { _ = c.Close() }()
 	reader := frontend.CacheListings(c, time.Hour)

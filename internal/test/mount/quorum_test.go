@@ -76,7 +76,7 @@ func TestFrontEndsReadWithoutQuorum(t *testing.T) {
 		require.Equal(t, contents, got)
 	}
 	require.Contains(t, ns.mustRun(t, "revisions"), "v1")
-	ns.mount().awaitLog("cannot confirm")
+	ns.mount().awaitLog("cannot reach a quorum")
 	report, _ := exec.Command(kvctlBin, ns.endpoints(), "cluster", "health", "-o", "json").Output() // it is unhealthy
 	require.Contains(t, string(report), "read_without_quorum")
 

@@ -3,6 +3,8 @@ package filesystem
 import (
 	"fmt"
 	"maps"
+	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"syscall"
@@ -14,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 func namesOf(entries []fuse.DirEntry) (names []string) {
@@ -226,10 +229,19 @@ func TestDirectoryWithASkippedNameIsNotRenamed(t *testing.T) {
 func TestDirectoryRenameReportsAReplacedObjectAsEIO(t *testing.T) {
 	b := startBucket(t)
 	b.Put("dir/f", []byte("listed"))
-	s := b.writeBack()
-	_, err := s.client.Refresh(t.Context(), nil, client.RefreshOptions{})
+	// This endpoint describes the object, but refuses to serve that version.
+	inconsistent := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodGet && strings.HasSuffix(r.URL.Path, "dir/f") {
+			r.Header.Set("If-Match", `"replaced"`)
+		}
+		b.server.ServeHTTP(w, r)
+	}))
+	t.Cleanup(inconsistent.Close)
+	var err error
+	b.store, err = cloud.NewStore(strings.Replace(b.server.BucketURL("bucket"), b.server.URL, inconsistent.URL, 1))
 	require.NoError(t, err)
-	b.Put("dir/f", []byte("replaced outside"))
+	s := b.writeBack()
+	require.ErrorIs(t, s.mount().rename("dir/f", "file"), syscall.ESTALE)
 	require.ErrorIs(t, s.mount().rename("dir", "moved"), syscall.EIO)
 }
 
