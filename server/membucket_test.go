@@ -76,6 +76,31 @@ func (b *MemBucket) Add(key string, data []byte) error {
 	return err
 }
 
+// Set creates or replaces an object, as another program would.
+func (b *MemBucket) Set(key string, data []byte) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	delete(b.objects, key)
+	_, err := b.putLocked(key, origin.Write{}, data)
+	return err
+}
+
+// Remove deletes an object, as another program would.
+func (b *MemBucket) Remove(key string) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.deleteLocked(key)
+	return nil
+}
+
+func (b *MemBucket) deleteLocked(name string) {
+	delete(b.objects, name)
+	if b.versioned {
+		b.objects[name] = nil
+	}
+	b.onChange(name, nil, false)
+}
+
 // Contents returns the data of an object, or nil if there is none.
 func (b *MemBucket) Contents(key string) []byte {
 	b.mu.Lock()
@@ -227,11 +252,7 @@ func (d memDriver) Delete(ctx context.Context, key, version string) error {
 		if o != nil && version != "" && version != o.Version {
 			return origin.ErrChanged
 		}
-		delete(d.objects, name)
-		if d.versioned {
-			d.objects[name] = nil
-		}
-		d.onChange(name, nil, false)
+		d.deleteLocked(name)
 		return nil
 	})
 }

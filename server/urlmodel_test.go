@@ -16,7 +16,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/urlmodel"
+	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 var urlSeeds = flag.Uint64("urlmodel.seeds", 6, "the number of seeds that TestURLModel runs")
@@ -32,6 +34,7 @@ func TestURLModel(t *testing.T) {
 }
 
 func runURLModel(t *testing.T, seed uint64) {
+	server.VirtualNetwork().BufferBytes = 8 << 10 // There are many short connections.
 	nodes := 1
 	if seed%5 == 0 {
 		nodes = 3
@@ -47,14 +50,45 @@ func runURLModel(t *testing.T, seed uint64) {
 	bucket := server.NewMemBucket(false, func(string, []byte, bool) {})
 	store := bucket.Store("lab", route)
 	urlmodel.Run(t, urlmodel.Config{
-		Seed:     seed,
-		Steps:    100,
-		Bucket:   bucket,
-		URL:      store.URL,
-		Operator: server.StartWithStore(t, nodes, store),
-		Open:     urlmodel.OpenSDK,
-		MaxPause: 30 * time.Second,
+		Seed:      seed,
+		Steps:     100,
+		Bucket:    bucket,
+		URL:       store.URL,
+		Operator:  server.StartWithStore(t, nodes, store),
+		Open:      urlmodel.OpenSDK,
+		OpenLocal: startLocalCache(t, store).open,
+		TTLs:      []time.Duration{200 * time.Millisecond, 5 * time.Second, time.Minute},
+		MaxPause:  70 * time.Second,
 	})
+}
+
+// A localCache stands for package local, whose processes and sockets cannot run in virtual time. As there,
+// readers use a node of their own, and writers send their changes to the bucket.
+type localCache struct {
+	store origin.Store
+	node  client.Config
+}
+
+func startLocalCache(t *testing.T, store origin.Store) localCache {
+	return localCache{store: store, node: server.StartWithStore(t, 1, store)}
+}
+
+func (l localCache) open(ctx context.Context, cfg client.Config) (urlmodel.Session, error) {
+	reader := l.node
+	reader.Namespace = cfg.Namespace
+	reader.TTL = cfg.TTL
+	if !cfg.Writable {
+		return urlmodel.OpenSDK(ctx, reader)
+	}
+	url := strings.TrimSuffix(cfg.Namespace, "/") + "/"
+	dir := strings.TrimSuffix(strings.TrimPrefix(url, l.store.URL), "/")
+	writer := client.Config{Namespace: url, TTL: cfg.TTL}
+	tuning.Of(&writer).Direct = &tuning.Direct{
+		Store:     origin.Store{URL: url, Open: func(string) (origin.Driver, error) { return l.store.Open(dir) }},
+		DialCache: func(ctx context.Context) (any, error) { return client.Dial(ctx, reader) },
+		Changed:   func(string) {},
+	}
+	return urlmodel.OpenSDK(ctx, writer)
 }
 
 // TestWriterCostsACachedEpochNothing counts an epoch's requests before and after its team has begun to write.

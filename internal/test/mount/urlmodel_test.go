@@ -21,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/test/urlmodel"
 )
@@ -31,6 +32,8 @@ func TestURLModel(t *testing.T) {
 	c := ownCluster(t, 1)
 	require.NoError(t, os.Remove(c.origin+"/README"))
 	t.Setenv("KVD_ENDPOINTS", c.Endpoints()[0])
+	newHost(t)
+	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache
 	opened := 0
 	open := func(ctx context.Context, cfg client.Config) (urlmodel.Session, error) {
 		sdk, err := urlmodel.OpenSDK(ctx, cfg)
@@ -49,26 +52,64 @@ func TestURLModel(t *testing.T) {
 		}
 	}
 	urlmodel.Run(t, urlmodel.Config{
-		Seed:     testutil.Seed(t),
-		Steps:    150,
-		Bucket:   dirBucket(c.origin),
-		URL:      "file://" + c.origin + "/",
-		Operator: c.config(),
-		Open:     open,
-		MaxPause: time.Second,
+		Seed:      testutil.Seed(t),
+		Steps:     150,
+		Bucket:    dirBucket(c.origin),
+		URL:       "file://" + c.origin + "/",
+		Operator:  c.config(),
+		Open:      open,
+		OpenLocal: openLocal,
+		TTLs:      []time.Duration{time.Minute}, // the default, which Python and kvctl have
+		MaxPause:  time.Second,
 	})
+}
+
+// A localURL is a URL that is open without a cluster.
+type localURL interface {
+	Dial(context.Context, client.Config) (*client.Client, error)
+	Close()
+}
+
+type localSession struct {
+	urlmodel.Session
+	url localURL
+}
+
+func openLocal(ctx context.Context, cfg client.Config) (_ urlmodel.Session, err error) {
+	var url localURL
+	if cfg.Writable {
+		url, err = local.OpenDirect(cfg.Namespace, local.Options{})
+	} else {
+		url, err = local.Open(ctx, cfg.Namespace, local.Options{})
+	}
+	if err != nil {
+		return nil, err
+	}
+	c, err := url.Dial(ctx, client.Config{TTL: cfg.TTL})
+	if err != nil {
+		url.Close()
+		return nil, err
+	}
+	return localSession{Session: urlmodel.NewSession(c), url: url}, nil
+}
+
+func (s localSession) Close() error {
+	defer s.url.Close()
+	return s.Session.Close()
 }
 
 // A dirBucket is the path of a directory.
 type dirBucket string
 
-func (b dirBucket) Add(key string, data []byte) error {
+func (b dirBucket) Set(key string, data []byte) error {
 	path := filepath.Join(string(b), key)
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
 	return os.WriteFile(path, data, 0o644)
 }
+
+func (b dirBucket) Remove(key string) error { return os.Remove(filepath.Join(string(b), key)) }
 
 func (b dirBucket) Contents(key string) []byte {
 	data, _ := os.ReadFile(filepath.Join(string(b), key))
@@ -147,8 +188,6 @@ func (s kvctlSession) Delete(ctx context.Context, key string) error {
 }
 
 func (s kvctlSession) Flush(ctx context.Context) error { return s.do(ctx, "flush", "") }
-
-func (s kvctlSession) Refresh(ctx context.Context) error { return s.do(ctx, "refresh", "", "--force") }
 
 func (s kvctlSession) Tag(ctx context.Context, name string) (string, error) {
 	out, err := s.run(ctx, "tag", "", name, "--output=json")
@@ -304,7 +343,6 @@ func (s pythonSession) Put(_ context.Context, key, value string) error {
 
 func (s pythonSession) Delete(_ context.Context, key string) error { return s.call(nil, "delete", key) }
 func (s pythonSession) Flush(context.Context) error                { return s.call(nil, "flush") }
-func (s pythonSession) Refresh(context.Context) error              { return s.call(nil, "refresh") }
 
 func (s pythonSession) Tag(_ context.Context, name string) (id string, err error) {
 	err = s.call(&id, "tag", name)

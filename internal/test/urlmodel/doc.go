@@ -1,17 +1,23 @@
 // Package urlmodel checks that what a user sees at a URL depends only on that URL, the user's rights
 // and the data, and not on who came first.
 //
-// A seed chooses users with equal, nested and separate grants. They open, list, read, write, tag,
-// refresh and flush nested URLs, one step at a time, while grants are added and revoked and another
-// program adds objects to the bucket. Each result is compared with a model: a map of objects and a
-// list of tags, which knows no namespaces. Users with grants on the same URL are a team. Operators
-// share the caches of the tenants whose URLs they open, so each of their sessions is a team of its
-// own, unless the cluster has no tenants. The model allows only these differences from one map:
+// A seed chooses users with equal, nested and separate grants. They open, list, read, write, tag and
+// flush nested URLs, one step at a time, while grants are added and revoked and time passes. Another
+// program adds, replaces and deletes objects in the bucket, and jobs move between the cluster, a
+// local cache and the plain bucket. Nobody tells the cluster about that. Only a key with a dirty
+// change is left alone, so no upload may meet a conflict.
 //
-//   - A team may see older versions of what another team has written, until a flush.
-//   - A team may miss an object that another program has added, until it refreshes.
+// Each result is compared with a model: a map of objects and a list of tags, which knows no
+// namespaces. Users with grants on the same URL are a team. Operators share the caches of the tenants
+// whose URLs they open, so each of their sessions is a team of its own, unless the cluster has no
+// tenants. The model allows only these differences from one map:
+//
+//   - Until a flush, a change in the cluster may be missed by other teams, by sessions without the
+//     cluster, and by new revisions.
+//   - A session may miss what has reached the bucket by another way since it opened, for at most its
+//     TTL. If it is writable, only its listings may.
 //   - A writer may be refused, and a flush may fail, while another team writes an overlapping URL.
-//   - A tag may lose the bytes of an object that was replaced, because the bucket has no versioning.
+//   - A revision may lose the bytes of an object that was replaced, because the bucket has no versioning.
 //
 // No listing, tag or error may reveal anything outside a user's grant, and no error may mention a
 // namespace.

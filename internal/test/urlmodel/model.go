@@ -1,9 +1,11 @@
 package urlmodel
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/kvd-io/kvd/internal/objecturl"
 )
@@ -14,23 +16,64 @@ type version = int
 // absent is the version of an object that does not exist.
 const absent version = 0
 
-func valueOf(v version) string { return strings.Repeat(string(rune('a'+v%26)), v) }
+// noTeam is the team of everyone who does not use the cluster.
+const noTeam = ""
 
-// An object is the history of one key.
-type object struct {
-	versions []version // the oldest first
-	// oldest is the position of the oldest version that anyone may still see. oldestFor raises it for a team.
-	oldest    int
-	oldestFor map[string]int
-	foreign   bool // another program has added it
+// A state is the result of a write or delete.
+type state struct {
+	version version
+	team    string    // of the writer
+	stored  time.Time // since when the bucket is known to have had it, or zero while it may be dirty
 }
 
-func (o *object) last() int       { return len(o.versions) - 1 }
-func (o *object) latest() version { return o.versions[o.last()] }
+func (s state) dirty() bool { return s.stored.IsZero() }
 
-// visibleTo returns the versions that a team may see.
-func (o *object) visibleTo(team string) []version {
-	return o.versions[max(o.oldest, o.oldestFor[team]):]
+// A viewpoint determines which states a read must not miss.
+type viewpoint struct {
+	team  string
+	since time.Time // the read sees the bucket as it was at this time or later
+}
+
+func (p viewpoint) mustSee(s state) bool {
+	if p.team != noTeam && s.team != noTeam {
+		return s.team == p.team || !s.dirty()
+	}
+	return !s.dirty() && !s.stored.After(p.since)
+}
+
+// An object is the history of one key, the oldest state first. The key was absent before that.
+type object []state
+
+func (o object) latest() version {
+	if len(o) == 0 {
+		return absent
+	}
+	return o[len(o)-1].version
+}
+
+func (o object) dirty() bool { return slices.ContainsFunc(o, state.dirty) }
+
+func (o object) hasHad(v version) bool {
+	return slices.ContainsFunc(o, func(s state) bool { return s.version == v })
+}
+
+// visibleFrom returns the versions that a read may see.
+func (o object) visibleFrom(p viewpoint) []version {
+	var versions []version
+	for _, s := range slices.Backward(o) {
+		versions = append(versions, s.version)
+		if p.mustSee(s) {
+			return versions
+		}
+	}
+	return append(versions, absent)
+}
+
+func (s state) String() string {
+	if s.team == noTeam {
+		return fmt.Sprintf("%d (bucket)", s.version)
+	}
+	return fmt.Sprintf("%d (cluster)", s.version)
 }
 
 // A change is a write or delete that no flush has covered.
@@ -49,22 +92,22 @@ type tag struct {
 // A model is what the users were promised. Its keys and directories are relative to the bucket. A
 // directory is empty or ends in a slash.
 type model struct {
-	objects     map[string]*object
-	changes     []change
-	tags        []tag
-	lastVersion version
+	objects map[string]object
+	changes []change
+	tags    []tag
+	values  []string // by version
 }
 
-func (m *model) newVersion() version {
-	m.lastVersion++
-	return m.lastVersion
+func newModel() model {
+	return model{objects: map[string]object{}, values: []string{absent: ""}}
 }
 
-func (m *model) object(key string) *object {
-	if m.objects[key] == nil {
-		m.objects[key] = &object{versions: []version{absent}, oldestFor: map[string]int{}}
-	}
-	return m.objects[key]
+// newVersion returns a new version whose value begins with that of base.
+func (m *model) newVersion(base version) version {
+	v := len(m.values)
+	letter := string(rune('a' + v%26))
+	m.values = append(m.values, m.values[base]+strings.Repeat(letter, v-base))
+	return v
 }
 
 // keys returns the known keys under dir in order, including those that are absent.
@@ -87,26 +130,24 @@ func (m *model) latest(dir string) map[string]version {
 	return objects
 }
 
+// store records a change that went straight to the bucket.
+func (m *model) store(key string, v version) {
+	m.objects[key] = append(m.objects[key], state{version: v, team: noTeam, stored: time.Now()})
+}
+
+// write records a change in the cluster.
 func (m *model) write(c change, v version) {
-	o := m.object(c.key)
-	o.versions = append(o.versions, v)
-	o.oldestFor[c.team] = o.last()
+	m.objects[c.key] = append(m.objects[c.key], state{version: v, team: c.team})
 	m.changes = append(m.changes, c)
 }
 
 func (m *model) flush(dir string) {
 	m.changes = slices.DeleteFunc(m.changes, func(c change) bool { return strings.HasPrefix(c.key, dir) })
 	for _, o := range under(m.objects, dir) {
-		if !o.foreign {
-			o.oldest = o.last()
-		}
-	}
-}
-
-func (m *model) refresh(team, dir string) {
-	for _, o := range under(m.objects, dir) {
-		if o.foreign {
-			o.oldestFor[team] = o.last()
+		for i := range o {
+			if o[i].dirty() {
+				o[i].stored = time.Now()
+			}
 		}
 	}
 }

@@ -39,8 +39,10 @@ var dirs = []string{
 
 // A Bucket gives access to an origin behind the cluster's back.
 type Bucket interface {
-	// Add creates an object.
-	Add(key string, data []byte) error
+	// Set creates or replaces an object.
+	Set(key string, data []byte) error
+	// Remove deletes an object.
+	Remove(key string) error
 	// Contents returns the data of an object, or nil if there is none.
 	Contents(key string) []byte
 }
@@ -56,6 +58,10 @@ type Config struct {
 	Operator client.Config
 	// Open opens a session, as [OpenSDK] does.
 	Open func(context.Context, client.Config) (Session, error)
+	// OpenLocal opens a session without the cluster. Its argument has only Namespace, Writable and TTL.
+	OpenLocal func(context.Context, client.Config) (Session, error)
+	// TTLs are those from which each session chooses one.
+	TTLs []time.Duration
 	// MaxPause is the longest time for which all users are idle.
 	MaxPause time.Duration
 }
@@ -76,6 +82,29 @@ type handle struct {
 	team     string
 	dir      string
 	writable bool
+	opened   time.Time
+	ttl      time.Duration
+}
+
+func (h *handle) inCluster() bool { return h.team != noTeam }
+
+// relative returns h's name for a key of the bucket.
+func (h *handle) relative(key string) string { return strings.TrimPrefix(key, h.dir) }
+
+// listsFrom returns the viewpoint of a listing that begins now.
+func (h *handle) listsFrom() viewpoint {
+	if time.Since(h.opened) < h.ttl {
+		return viewpoint{team: h.team, since: h.opened}
+	}
+	return viewpoint{team: h.team, since: time.Now().Add(-h.ttl)}
+}
+
+// readsFrom returns the viewpoint of a read that begins now.
+func (h *handle) readsFrom() viewpoint {
+	if h.writable {
+		return viewpoint{team: h.team, since: time.Now()}
+	}
+	return h.listsFrom()
 }
 
 func (h *handle) String() string { return fmt.Sprintf("#%d (%s at /%s)", h.id, h.user.name, h.dir) }
@@ -91,6 +120,8 @@ type run struct {
 	serial  int
 	granted map[string]bool   // the directories that have ever had a grant
 	ids     map[string]string // of revisions, by directory and objects
+	written []string          // the key of each change, the oldest first
+	began   time.Time
 	history []string
 
 	hasTenants bool
@@ -106,10 +137,11 @@ func Run(t *testing.T, cfg Config) {
 		t:       t,
 		rand:    rand.New(rand.NewPCG(cfg.Seed, 0)),
 		admin:   operator,
-		model:   model{objects: map[string]*object{}},
+		model:   newModel(),
 		users:   []*user{{name: "operator", token: cfg.Operator.Token, mayWrite: true}},
 		granted: map[string]bool{"": true},
 		ids:     map[string]string{},
+		began:   time.Now(),
 	}
 	defer r.stop()
 	r.fillBucket()
@@ -138,9 +170,9 @@ func (r *run) stop() {
 func (r *run) fillBucket() {
 	for _, dir := range dirs {
 		for _, name := range []string{"fixed", writtenNames[0]} {
-			v := r.model.newVersion()
-			r.model.object(dir + name).versions = []version{v}
-			require.NoError(r.t, r.cfg.Bucket.Add(dir+name, []byte(valueOf(v))))
+			v := r.model.newVersion(absent)
+			require.NoError(r.t, r.cfg.Bucket.Set(dir+name, []byte(r.model.values[v])))
+			r.model.store(dir+name, v)
 		}
 	}
 }
@@ -157,6 +189,7 @@ func (r *run) finish(ctx context.Context) {
 	r.tryFlush(ctx, r.tryOpen(ctx, r.users[0], "", false))
 	for len(r.handles) > 0 {
 		r.list(ctx, r.handles[0])
+		r.getAll(ctx, r.handles[0])
 		r.close(ctx, r.handles[0])
 	}
 	namespaces, err := r.admin.Namespaces(ctx)
@@ -177,13 +210,28 @@ func (r *run) pickDir(dir string) string {
 	return pick(r, append(inside, dir))
 }
 
+// pickKey returns a key under dir that may be written. It prefers those that have just changed, because
+// the cluster has records of them.
+func (r *run) pickKey(dir string) string {
+	for _, key := range slices.Backward(r.written) {
+		if r.oneIn(4) {
+			break
+		}
+		if strings.HasPrefix(key, dir) && r.oneIn(2) {
+			return key
+		}
+	}
+	return r.pickDir(dir) + pick(r, writtenNames)
+}
+
 func (r *run) nextSerial() int {
 	r.serial++
 	return r.serial
 }
 
 func (r *run) logf(format string, args ...any) {
-	r.history = append(r.history, fmt.Sprintf(format, args...))
+	elapsed := fmt.Sprintf("%8.3f ", time.Since(r.began).Seconds())
+	r.history = append(r.history, elapsed+fmt.Sprintf(format, args...))
 }
 
 // namespaceMention matches the word, and a generated name such as runs-ccf2a456.

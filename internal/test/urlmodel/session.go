@@ -21,11 +21,12 @@ type Session interface {
 	Put(ctx context.Context, key, value string) error
 	Delete(ctx context.Context, key string) error
 	Flush(ctx context.Context) error
-	Refresh(ctx context.Context) error
-	// Tag names the current revision, and returns its ID.
+	// Tag names a new revision, and returns its ID.
 	Tag(ctx context.Context, name string) (string, error)
 	DeleteTag(ctx context.Context, name string) error
 	Tags(ctx context.Context) ([]string, error)
+	// SDK returns a client of the same user and URL, for the calls that not every front end has.
+	SDK() *client.Client
 	Close() error
 }
 
@@ -35,8 +36,11 @@ func OpenSDK(ctx context.Context, cfg client.Config) (Session, error) {
 	if err != nil {
 		return nil, err
 	}
-	return sdkSession{c}, nil
+	return NewSession(c), nil
 }
+
+// NewSession returns a Session that uses c, and closes it.
+func NewSession(c *client.Client) Session { return sdkSession{c} }
 
 type sdkSession struct{ *client.Client }
 
@@ -103,10 +107,7 @@ func (s sdkSession) Delete(ctx context.Context, key string) error {
 
 func (s sdkSession) Flush(ctx context.Context) error { return s.Client.Flush(ctx, nil, nil) }
 
-func (s sdkSession) Refresh(ctx context.Context) error {
-	_, err := s.Client.Listing(ctx, nil)
-	return err
-}
+func (s sdkSession) SDK() *client.Client { return s.Client }
 
 func (s sdkSession) Tag(ctx context.Context, name string) (string, error) {
 	return s.Client.Tag(ctx, name, "")

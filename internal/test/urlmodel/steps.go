@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"path"
 	"slices"
 	"strings"
 	"time"
@@ -20,7 +21,7 @@ const maxHandles = 6
 
 // There are few names, so that users often choose the same.
 var (
-	writtenNames = []string{"a", "b"}
+	writtenNames = []string{"a", "b", "c"}
 	tagNames     = []string{"v1", "v2", "v3"}
 )
 
@@ -35,7 +36,7 @@ func (r *run) chooseSteps() []step {
 	}
 	anyone := func(*handle) bool { return true }
 	writers := func(h *handle) bool { return h.writable }
-	taggers := func(h *handle) bool { return h.user.mayWrite }
+	taggers := func(h *handle) bool { return h.inCluster() && h.user.mayWrite }
 	readers := func(h *handle) bool { return !h.user.mayWrite }
 	if r.hasTenants {
 		add(3, r.grant)
@@ -44,16 +45,19 @@ func (r *run) chooseSteps() []step {
 	}
 	add(8, r.open)
 	add(2, r.probe)
-	add(1, r.addForeign)
+	add(2, r.openLocal)
+	add(3, r.runJob)
+	add(8, func(ctx context.Context) { r.changeBucket(ctx, r.pickKey("")) })
 	add(2, r.pause)
 	add(3, r.by(anyone, r.close))
 	add(8, r.by(anyone, r.get))
+	add(3, r.by(anyone, r.getAll))
 	add(8, r.by(anyone, r.list))
-	add(6, r.by(anyone, r.readTag))
-	add(2, r.by(anyone, r.listTags))
-	add(3, r.by(anyone, func(ctx context.Context, h *handle) { r.tryFlush(ctx, h) }))
-	add(8, r.by(writers, r.write))
-	add(2, r.by(taggers, r.refresh))
+	add(3, r.by(anyone, r.readNewRevision))
+	add(6, r.by((*handle).inCluster, r.readTag))
+	add(2, r.by((*handle).inCluster, r.listTags))
+	add(3, r.by((*handle).inCluster, func(ctx context.Context, h *handle) { r.tryFlush(ctx, h) }))
+	add(14, r.by(writers, r.write))
 	add(3, r.by(taggers, r.tag))
 	add(1, r.by(taggers, r.deleteTag))
 	return steps
@@ -99,30 +103,54 @@ func (r *run) revoke(ctx context.Context) {
 	r.logf("%s is revoked", u.name)
 	require.NoError(r.t, r.admin.RevokeToken(ctx, u.tokenID))
 	r.users = slices.DeleteFunc(r.users, func(other *user) bool { return other == u })
-	h := &handle{user: u, dir: u.dir}
+	h := &handle{user: u, team: r.cfg.URL + u.dir, dir: u.dir}
 	r.requireFailure(h, r.connect(ctx, h), client.ErrUnauthenticated)
 }
 
 func (r *run) connect(ctx context.Context, h *handle) (err error) {
-	cfg := r.cfg.Operator
-	cfg.Endpoints = []string{pick(r, cfg.Endpoints)}
-	cfg.Token = h.user.token
+	var cfg client.Config
+	open := r.cfg.OpenLocal
+	if h.inCluster() {
+		open = r.cfg.Open
+		cfg = r.cfg.Operator
+		cfg.Endpoints = []string{pick(r, cfg.Endpoints)}
+		cfg.Token = h.user.token
+	}
+	cfg.TTL = h.ttl
 	cfg.Writable = h.writable
 	cfg.Namespace = r.cfg.URL + h.dir
 	if r.oneIn(2) {
 		cfg.Namespace = strings.TrimSuffix(cfg.Namespace, "/")
 	}
-	h.Session, err = r.cfg.Open(ctx, cfg)
+	h.opened = time.Now()
+	h.Session, err = open(ctx, cfg)
 	if err == nil {
 		r.handles = append(r.handles, h)
 	}
 	return err
 }
 
-func (r *run) open(ctx context.Context) {
+func (r *run) limitHandles(ctx context.Context) {
 	if len(r.handles) >= maxHandles {
 		r.close(ctx, pick(r, r.handles))
 	}
+}
+
+func (r *run) openLocal(ctx context.Context) {
+	r.limitHandles(ctx)
+	r.connectLocal(ctx, pick(r, dirs), r.oneIn(2))
+}
+
+func (r *run) connectLocal(ctx context.Context, dir string, writable bool) *handle {
+	u := &user{name: "local", mayWrite: true}
+	h := &handle{id: r.nextSerial(), user: u, team: noTeam, dir: dir, writable: writable, ttl: pick(r, r.cfg.TTLs)}
+	r.logf("%v opens (writable: %t, TTL: %v)", h, writable, h.ttl)
+	require.NoError(r.t, r.connect(ctx, h))
+	return h
+}
+
+func (r *run) open(ctx context.Context) {
+	r.limitHandles(ctx)
 	u := pick(r, r.users)
 	if r.oneIn(8) {
 		r.tryOpen(ctx, u, pick(r, dirs), r.oneIn(2))
@@ -133,12 +161,12 @@ func (r *run) open(ctx context.Context) {
 
 // tryOpen returns nil if the user is refused with good reason.
 func (r *run) tryOpen(ctx context.Context, u *user, dir string, writable bool) *handle {
-	h := &handle{id: r.nextSerial(), user: u, dir: dir, writable: writable}
+	h := &handle{id: r.nextSerial(), user: u, dir: dir, writable: writable, ttl: pick(r, r.cfg.TTLs)}
 	h.team = r.cfg.URL + u.dir
 	if u == r.users[0] && r.hasTenants {
 		h.team = h.String()
 	}
-	r.logf("%v opens (writable: %t)", h, writable)
+	r.logf("%v opens (writable: %t, TTL: %v)", h, writable, h.ttl)
 	err := r.connect(ctx, h)
 	switch {
 	case !strings.HasPrefix(dir, u.dir), writable && !u.mayWrite:
@@ -155,7 +183,7 @@ func (r *run) tryOpen(ctx context.Context, u *user, dir string, writable bool) *
 // writtenByOthers reports whether another team has writers or changes that overlap h.
 func (r *run) writtenByOthers(h *handle) bool {
 	return r.model.changedByOthers(h.team, h.dir) || slices.ContainsFunc(r.handles, func(other *handle) bool {
-		return other.writable && other.team != h.team && objecturl.Overlap(other.dir, h.dir)
+		return other.writable && other.inCluster() && other.team != h.team && objecturl.Overlap(other.dir, h.dir)
 	})
 }
 
@@ -173,14 +201,30 @@ func (r *run) probe(ctx context.Context) {
 	r.close(ctx, h)
 }
 
-func (r *run) addForeign(context.Context) {
-	v := r.model.newVersion()
-	key := fmt.Sprint(pick(r, dirs), "foreign", v)
-	r.logf("another program adds /%s", key)
-	require.NoError(r.t, r.cfg.Bucket.Add(key, []byte(valueOf(v))))
-	o := r.model.object(key)
-	o.versions = append(o.versions, v)
-	o.foreign = true
+// runJob resumes and saves in a directory that has probably been written before. The job runs in the
+// cluster, with the local cache, or on the plain bucket.
+func (r *run) runJob(ctx context.Context) {
+	u := pick(r, r.users)
+	dir, _ := path.Split(r.pickKey(u.dir))
+	var h *handle
+	switch r.rand.IntN(4) {
+	case 0:
+		for _, name := range writtenNames {
+			r.changeBucket(ctx, dir+name)
+		}
+	case 1:
+		h = r.connectLocal(ctx, dir, true)
+	default:
+		h = r.tryOpen(ctx, u, dir, true)
+	}
+	if h == nil {
+		return
+	}
+	r.list(ctx, h)
+	r.getAll(ctx, h)
+	r.write(ctx, h)
+	r.write(ctx, h)
+	r.close(ctx, h)
 }
 
 func (r *run) pause(context.Context) {
@@ -192,7 +236,12 @@ func (r *run) pause(context.Context) {
 // read returns the version of a key that h sees.
 func (r *run) read(ctx context.Context, h *handle, tag, key string) (version, error) {
 	r.logf("%v gets /%s %s", h, key, tag)
-	value, err := h.Get(ctx, tag, strings.TrimPrefix(key, h.dir))
+	value, err := h.Get(ctx, tag, h.relative(key))
+	return r.identify(h, value, err)
+}
+
+// identify returns the version that a read has returned.
+func (r *run) identify(h *handle, value string, err error) (version, error) {
 	if errors.Is(err, client.ErrNotFound) {
 		r.requireFailure(h, err, client.ErrNotFound)
 		return absent, nil
@@ -201,18 +250,41 @@ func (r *run) read(ctx context.Context, h *handle, tag, key string) (version, er
 		return absent, err
 	}
 	require.NotEmpty(r.t, value)
-	require.Equal(r.t, valueOf(len(value)), value)
+	require.Contains(r.t, r.model.values, value, "nobody has written this value")
 	return len(value), nil
 }
 
+func (r *run) requireVisible(from viewpoint, key string, got version) {
+	r.t.Helper()
+	o := r.model.objects[key]
+	require.Contains(r.t, o.visibleFrom(from), got, "the version of /%s, which has had %v", key, o)
+}
+
 func (r *run) get(ctx context.Context, h *handle) {
-	key := pick(r, r.model.keys(h.dir))
-	if r.oneIn(2) {
-		key = r.pickDir(h.dir) + pick(r, writtenNames)
+	key := r.pickKey(h.dir)
+	if r.oneIn(3) {
+		key = pick(r, r.model.keys(h.dir))
 	}
+	from := h.readsFrom()
 	got, err := r.read(ctx, h, "", key)
 	require.NoError(r.t, err)
-	require.Contains(r.t, r.model.object(key).visibleTo(h.team), got, "the version of /%s", key)
+	r.requireVisible(from, key, got)
+}
+
+// getAll reads all keys of a directory in one batch.
+func (r *run) getAll(ctx context.Context, h *handle) {
+	dir, _ := path.Split(r.pickKey(h.dir))
+	r.logf("%v gets all of /%s", h, dir)
+	var items []client.Item
+	for _, name := range writtenNames {
+		items = append(items, client.Item{Key: []byte(h.relative(dir + name))})
+	}
+	from := h.readsFrom()
+	for i, result := range h.SDK().GetMany(ctx, items, nil) {
+		got, err := r.identify(h, string(result.Value.Data), result.Err)
+		require.NoError(r.t, err)
+		r.requireVisible(from, dir+writtenNames[i], got)
+	}
 }
 
 // inBucket returns the objects in a listing of h by their keys in the bucket.
@@ -225,6 +297,7 @@ func inBucket(h *handle, sizes map[string]int) map[string]version {
 }
 
 func (r *run) list(ctx context.Context, h *handle) {
+	from := h.listsFrom()
 	var sizes map[string]int
 	var err error
 	if r.oneIn(2) {
@@ -235,27 +308,49 @@ func (r *run) list(ctx context.Context, h *handle) {
 		sizes, err = h.List(ctx, "")
 	}
 	require.NoError(r.t, err)
-	listed := inBucket(h, sizes)
-	for _, key := range r.model.keys(h.dir) {
-		require.Contains(r.t, r.model.object(key).visibleTo(h.team), listed[key], "the version of /%s", key)
-		delete(listed, key)
-	}
-	require.Empty(r.t, listed, "nobody has written these objects")
+	r.requireListing(from, h.dir, inBucket(h, sizes))
 }
 
-func (r *run) write(ctx context.Context, h *handle) {
-	key := r.pickDir(h.dir) + pick(r, writtenNames)
-	relative := strings.TrimPrefix(key, h.dir)
-	v := absent
-	if r.model.object(key).latest() != absent && r.oneIn(3) {
-		r.logf("%v deletes /%s", h, key)
-		require.NoError(r.t, h.Delete(ctx, relative))
-	} else {
-		v = r.model.newVersion()
-		r.logf("%v puts version %d of /%s", h, v, key)
-		require.NoError(r.t, h.Put(ctx, relative, valueOf(v)))
+func (r *run) requireListing(from viewpoint, dir string, listed map[string]version) {
+	r.t.Helper()
+	for _, key := range r.model.keys(dir) {
+		r.requireVisible(from, key, listed[key])
 	}
-	r.model.write(change{team: h.team, dir: h.dir, key: key}, v)
+	for key := range listed {
+		require.NotEmpty(r.t, r.model.objects[key], "nobody has written /%s", key)
+	}
+}
+
+// readNewRevision opens a dataset that names no revision, and reads an object that may have changed since.
+func (r *run) readNewRevision(ctx context.Context, h *handle) {
+	r.logf("%v lists a new revision", h)
+	from := viewpoint{team: noTeam, since: time.Now()}
+	view, err := h.SDK().At(ctx, "")
+	require.NoError(r.t, err)
+	sizes, err := list(ctx, view, client.KeysOnly())
+	require.NoError(r.t, err)
+	listed := inBucket(h, sizes)
+	r.requireListing(from, h.dir, listed)
+
+	key := r.pickKey(h.dir)
+	if r.oneIn(3) {
+		r.changeBucket(ctx, key)
+	}
+	r.logf("%v gets /%s at that revision", h, key)
+	value, err := view.Get(ctx, []byte(h.relative(key)))
+	got, err := r.identify(h, string(value.Data), err)
+	r.requireListed(h, key, listed[key], got, err)
+}
+
+// requireListed checks the result of a read at a revision.
+func (r *run) requireListed(h *handle, key string, listed, got version, err error) {
+	r.t.Helper()
+	if err != nil && listed != absent && listed != r.model.objects[key].latest() {
+		r.requireFailure(h, err, client.ErrChanged)
+		return
+	}
+	require.NoError(r.t, err)
+	require.Equal(r.t, listed, got, "the version of /%s", key)
 }
 
 // exceedGrant tries to change something with a grant that only permits reading.
@@ -278,24 +373,17 @@ func (r *run) tryFlush(ctx context.Context, h *handle) bool {
 	require.NoError(r.t, err)
 	r.model.flush(h.dir)
 	for _, key := range r.model.keys(h.dir) {
-		want := valueOf(r.model.object(key).latest())
+		want := r.model.values[r.model.objects[key].latest()]
 		require.Equal(r.t, want, string(r.cfg.Bucket.Contents(key)), "/%s in the bucket", key)
 	}
 	return true
 }
 
-func (r *run) refresh(ctx context.Context, h *handle) {
-	r.logf("%v refreshes", h)
-	require.NoError(r.t, h.Refresh(ctx))
-	r.model.refresh(h.team, h.dir)
-}
-
-// tag first flushes and refreshes, so that the model knows what the revision has.
+// tag first flushes, so that the model knows what the revision has.
 func (r *run) tag(ctx context.Context, h *handle) {
 	if !r.tryFlush(ctx, h) {
 		return
 	}
-	r.refresh(ctx, h)
 	created := tag{name: pick(r, tagNames), dir: h.dir, objects: r.model.latest(h.dir)}
 	r.logf("%v tags %s", h, created.name)
 	id, err := h.Tag(ctx, created.name)
@@ -350,12 +438,7 @@ func (r *run) readTag(ctx context.Context, h *handle) {
 
 	key := pick(r, r.model.keys(h.dir))
 	got, err := r.read(ctx, h, name, key)
-	if err != nil && tagged[key] != absent && tagged[key] != r.model.object(key).latest() {
-		r.requireFailure(h, err, client.ErrChanged)
-		return
-	}
-	require.NoError(r.t, err)
-	require.Equal(r.t, tagged[key], got, "the version of /%s", key)
+	r.requireListed(h, key, tagged[key], got, err)
 }
 
 // listTags expects the tags of h's URL, and none of a URL that is apart from it.

@@ -16,17 +16,12 @@ def put(key, value):
     client.put(key, value.encode())
 
 
-def refresh():
-    client.refresh(force=True)
-
-
 CALLS = {
     "get": lambda tag, key: at(tag).get(key).decode(),
     "list": lambda tag: {info.key: info.size for info in at(tag).list()},
     "put": put,
     "delete": client.delete,
     "flush": client.flush,
-    "refresh": refresh,
     "tag": client.tag,
     "delete_tag": client.delete_tag,
 }

@@ -1,0 +1,144 @@
+package urlmodel
+
+import (
+	"context"
+	"errors"
+	"path"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// awaitUpload has an operator flush a key that may be dirty, so that changing it in the bucket causes no conflict.
+func (r *run) awaitUpload(ctx context.Context, key string) {
+	if !r.model.objects[key].dirty() {
+		return
+	}
+	dir, _ := path.Split(key)
+	h := r.tryOpen(ctx, r.users[0], dir, false)
+	r.tryFlush(ctx, h)
+	r.close(ctx, h)
+}
+
+// changeBucket adds, replaces or deletes an object without kvd.
+func (r *run) changeBucket(ctx context.Context, key string) {
+	r.awaitUpload(ctx, key)
+	v := absent
+	if r.model.objects[key].latest() != absent && r.oneIn(3) {
+		r.logf("another program deletes /%s", key)
+		require.NoError(r.t, r.cfg.Bucket.Remove(key))
+	} else {
+		v = r.model.newVersion(absent)
+		r.logf("another program puts version %d of /%s", v, key)
+		require.NoError(r.t, r.cfg.Bucket.Set(key, []byte(r.model.values[v])))
+	}
+	r.model.store(key, v)
+	r.written = append(r.written, key)
+}
+
+// write changes a key in some way. Every way must act on the key's latest version, whoever wrote that.
+func (r *run) write(ctx context.Context, h *handle) {
+	ways := []func(context.Context, *handle, string){r.put, r.put, r.delete, r.create, r.swap, r.append, r.rename}
+	pick(r, ways)(ctx, h, r.pickKeyToWrite(ctx, h))
+}
+
+func (r *run) pickKeyToWrite(ctx context.Context, h *handle) string {
+	key := r.pickKey(h.dir)
+	if !h.inCluster() {
+		r.awaitUpload(ctx, key)
+	}
+	return key
+}
+
+// record tells the model of a change that was acknowledged to h.
+func (r *run) record(h *handle, key string, v version) {
+	if h.inCluster() {
+		r.model.write(change{team: h.team, dir: h.dir, key: key}, v)
+	} else {
+		r.model.store(key, v)
+	}
+	r.written = append(r.written, key)
+}
+
+func (r *run) put(ctx context.Context, h *handle, key string) {
+	v := r.model.newVersion(absent)
+	r.logf("%v puts version %d of /%s", h, v, key)
+	require.NoError(r.t, h.Put(ctx, h.relative(key), r.model.values[v]))
+	r.record(h, key, v)
+}
+
+func (r *run) delete(ctx context.Context, h *handle, key string) {
+	r.logf("%v deletes /%s", h, key)
+	if r.model.objects[key].latest() == absent {
+		_, err := h.SDK().Delete(ctx, []byte(h.relative(key)))
+		r.requireFailure(h, err, client.ErrNotFound)
+		return
+	}
+	require.NoError(r.t, h.Delete(ctx, h.relative(key)))
+	r.record(h, key, absent)
+}
+
+func (r *run) create(ctx context.Context, h *handle, key string) {
+	v := r.model.newVersion(absent)
+	r.logf("%v puts version %d of /%s if that is absent", h, v, key)
+	_, err := h.SDK().Put(ctx, []byte(h.relative(key)), []byte(r.model.values[v]), client.IfAbsent())
+	if r.model.objects[key].latest() != absent {
+		r.requireFailure(h, err, client.ErrConflict)
+		return
+	}
+	require.NoError(r.t, err)
+	r.record(h, key, v)
+}
+
+// swap replaces the version that it has just seen, unless another program is faster.
+func (r *run) swap(ctx context.Context, h *handle, key string) {
+	r.logf("%v describes /%s", h, key)
+	name := []byte(h.relative(key))
+	seen, err := h.SDK().Stat(ctx, name)
+	if !errors.Is(err, client.ErrNotFound) {
+		require.NoError(r.t, err)
+	}
+	require.EqualValues(r.t, r.model.objects[key].latest(), seen.Size, "the version of /%s", key)
+	overtaken := r.oneIn(3)
+	if overtaken {
+		r.changeBucket(ctx, key)
+	}
+	v := r.model.newVersion(absent)
+	r.logf("%v puts version %d of /%s if that is as described", h, v, key)
+	_, err = h.SDK().Put(ctx, name, []byte(r.model.values[v]), client.IfVersion(seen.Version))
+	if overtaken {
+		r.requireFailure(h, err, client.ErrConflict)
+		return
+	}
+	require.NoError(r.t, err)
+	r.record(h, key, v)
+}
+
+func (r *run) append(ctx context.Context, h *handle, key string) {
+	base := r.model.objects[key].latest()
+	v := r.model.newVersion(base)
+	r.logf("%v appends to version %d of /%s, which gives %d", h, base, key, v)
+	info, err := h.SDK().Append(ctx, []byte(h.relative(key)), []byte(r.model.values[v][base:]))
+	require.NoError(r.t, err)
+	require.EqualValues(r.t, v, info.Size, "the version of /%s", key)
+	r.record(h, key, v)
+}
+
+func (r *run) rename(ctx context.Context, h *handle, src string) {
+	dst := r.pickKeyToWrite(ctx, h)
+	v := r.model.objects[src].latest()
+	// Origins differ in whether a value that returns to a key is the same version as before.
+	if dst == src || (v != absent && r.model.objects[dst].hasHad(v)) {
+		return
+	}
+	r.logf("%v renames version %d of /%s to /%s", h, v, src, dst)
+	_, err := h.SDK().Rename(ctx, []byte(h.relative(src)), []byte(h.relative(dst)))
+	if v == absent {
+		r.requireFailure(h, err, client.ErrNotFound)
+		return
+	}
+	require.NoError(r.t, err)
+	r.record(h, dst, v)
+	r.record(h, src, absent)
+}
