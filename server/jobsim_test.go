@@ -49,7 +49,10 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-var simulateFor = flag.Duration("jobsim.time", 0, "how long TestJobSimulation goes on with further seeds")
+var (
+	minSeeds    = flag.Uint64("jobsim.seeds", 1, "the least number of seeds that TestJobSimulation runs")
+	simulateFor = flag.Duration("jobsim.time", 0, "how long TestJobSimulation goes on with further seeds")
+)
 
 // TestJobSimulation runs consecutive seeds, starting at $KVD_SEED or a random one.
 func TestJobSimulation(t *testing.T) {
@@ -57,7 +60,7 @@ func TestJobSimulation(t *testing.T) {
 	deadline := time.Now().Add(*simulateFor)
 	first := testutil.Seed(t)
 	seed := first
-	for ; seed == first || time.Now().Before(deadline); seed++ {
+	for ; seed-first < *minSeeds || time.Now().Before(deadline); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			command := fmt.Sprintf("KVD_SEED=%d go test ./server -run 'TestJobSimulation$'", seed)
 			simulateRounds(t, newScenario(seed), roundsPerSeed, command)
@@ -161,7 +164,7 @@ func (s *simulation) createNamespaces() {
 		if s.listed {
 			c, err := s.dialKvctl(s.t.Context(), name)
 			require.NoError(s.t, err)
-			_, err = c.Listing(s.t.Context(), nil)
+			_, err = c.At(s.t.Context(), "")
 			require.NoError(s.t, errors.Join(err, c.Close()))
 		}
 	}
