@@ -20,7 +20,7 @@ import (
 // essential lists the operations that must succeed at least once in each workload.
 var essential = map[string][]string{
 	"set": {"add", "list"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
-	"compose": {"append", "copy", "rename"}, "cache": {"refresh", "epoch", "unmount"},
+	"compose": {"append", "copy", "rename"}, "cache": {"snapshot", "epoch", "browse", "unmount"},
 	"checkpoint": {"save", "move", "flush", "load", "survey", "arrive"},
 	"coordinate": {"increment", "count", "lock"},
 }
@@ -39,7 +39,7 @@ func coverage(h *history.History) func(*check.Report) []string {
 			switch what {
 			case "put", "add", "swap", "append", "copy", "rename", "rewrite", "save", "move", "increment":
 				stored += n
-			case "del", "drop", "unmount", "erase", "flush", "relist", "arrive", "lock":
+			case "del", "drop", "unmount", "erase", "flush", "arrive", "lock":
 			default:
 				read += n
 			}
@@ -76,7 +76,7 @@ func succeeded(h *history.History) (done map[string]int, completed int) {
 	done = map[string]int{}
 	for _, op := range h.Ops {
 		shown := func(it history.Item) bool { return it.Got != 0 || it.Corruption != "" }
-		hasItems := op.Kind == history.Many || op.Kind == history.List || op.Kind == history.Epoch
+		hasItems := op.Kind == history.Many || op.Kind == history.List || op.Kind.ReadsFiles()
 		empty := hasItems && !slices.ContainsFunc(op.Items, shown)
 		if op.Outcome == history.OK && !empty {
 			done[strings.TrimSpace(op.Consistency+" "+string(op.Kind))]++

@@ -4,6 +4,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/kvd-io/kvd/jepsen/history"
 )
@@ -11,11 +12,12 @@ import (
 // The readers of a cache namespace are promised that:
 //
 //  1. All readers of a revision see the same listing.
-//  2. A listing describes each file as it was at some time. For a refresh, that time is after its
-//     call. For a reader of the current revision, it is after the call of every completed refresh,
-//     or at the default consistency, of every refresh that the same client has completed.
-//  3. A read returns the listed value, or finds no key if none is listed.
-//  4. A read reports ErrChanged only if the listed value was replaced or deleted in the origin.
+//  2. A revision describes each file as it was at some time. If the reader has named no revision, that
+//     time is after its call.
+//  3. A read at a revision returns the listed value, or finds no key if none is listed.
+//  4. It reports ErrChanged only if the listed value was replaced or deleted in the origin.
+//  5. A live listing or read shows each file as it was at some time after the client opened, and at most
+//     a TTL before the call. While the origin is down, it may show an older state.
 
 // A span is the period in which the origin may have held one value of a file.
 type span struct {
@@ -44,17 +46,17 @@ func spansOf(rewrites []*history.Op) []span {
 	return spans
 }
 
-// checkRevisions checks the operations on a cache namespace, and returns the number of its files.
-func (x *keyedHistory) checkRevisions(ops []*history.Op) int {
+// checkCache checks the operations on a cache namespace, and returns the number of its files.
+func (x *keyedHistory) checkCache(ops []*history.Op, faults []*history.Fault) int {
 	rewrites := map[string][]*history.Op{}
-	var refreshes []*history.Op
+	reopens := map[string][]*history.Op{} // by client
 	for _, op := range ops {
 		switch {
 		case op.Outcome != history.OK:
 		case op.Kind == history.Rewrite:
 			rewrites[op.Key] = append(rewrites[op.Key], op)
-		case op.Kind == history.Refresh:
-			refreshes = append(refreshes, op)
+		case op.Reopens:
+			reopens[op.Client] = append(reopens[op.Client], op)
 		}
 	}
 	files := map[string][]span{}
@@ -67,6 +69,9 @@ func (x *keyedHistory) checkRevisions(ops []*history.Op) int {
 		if op.Kind.Cached() && !op.Kind.WritesBack() && op.Corruption != "" {
 			x.report(KindTorn, op, op.Opened, "operation %d found corruption: %s", op.ID, op.Corruption)
 		}
+		if op.Kind == history.Browse && op.Listing != nil {
+			x.checkLive(op, files, liveSince(op, reopens[op.Client], faults))
+		}
 		if op.Opened == "" {
 			continue
 		}
@@ -78,7 +83,11 @@ func (x *keyedHistory) checkRevisions(ops []*history.Op) int {
 		} else if !maps.Equal(first.Listing, op.Listing) {
 			x.report(KindRevision, op, op.Opened, "operations %d and %d found different listings", first.ID, op.ID)
 		}
-		x.checkListing(op, files, notBefore(op, refreshes))
+		earliest := int64(math.MinInt64)
+		if op.Kind == history.Snapshot {
+			earliest = op.Call
+		}
+		x.checkListing(op, files, earliest)
 		for _, it := range op.Items {
 			x.checkSample(op, it, files[it.Key])
 		}
@@ -86,34 +95,62 @@ func (x *keyedHistory) checkRevisions(ops []*history.Op) int {
 	return len(files)
 }
 
-// notBefore returns the earliest time whose state of the origin op may list.
-func notBefore(op *history.Op, refreshes []*history.Op) int64 {
-	if op.Kind == history.Refresh {
+// liveSince returns the earliest time whose state of the origin a live reader may see, given the
+// operations that have reopened its client.
+func liveSince(op *history.Op, reopens []*history.Op, faults []*history.Fault) int64 {
+	isOutage := func(f *history.Fault) bool { return f.OriginDown && f.Start <= op.Return && f.End >= op.Call }
+	if slices.ContainsFunc(faults, isOutage) {
+		return math.MinInt64
+	}
+	if op.Reopens {
 		return op.Call
 	}
-	earliest := int64(math.MinInt64)
-	for _, r := range refreshes {
-		mustSee := op.Consistency != history.DefaultLevel || r.Client == op.Client
-		if op.Revision == "" && mustSee && r.Return < op.Call {
+	earliest := op.Call - int64(history.TTL)
+	for _, r := range reopens {
+		if r.Return < op.Call {
 			earliest = max(earliest, r.Call)
 		}
 	}
 	return earliest
 }
 
+// mayHaveHad reports whether a file may have had a value at some time between from and until.
+func mayHaveHad(spans []span, value uint64, from, until int64) bool {
+	if len(spans) == 0 {
+		return value == 0
+	}
+	return slices.ContainsFunc(spans, func(s span) bool { return s.value == value && s.from <= until && s.until >= from })
+}
+
 func (x *keyedHistory) checkListing(op *history.Op, files map[string][]span, earliest int64) {
 	for _, key := range slices.Sorted(maps.Keys(op.Listing)) {
 		if files[key] == nil {
-			x.report(KindPhantom, op, key, "revision %s lists a file that was never written", op.Opened)
+			x.report(KindPhantom, op, key, "%s %d listed a file that was never written", op.Kind, op.ID)
 		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(files)) {
 		listed := op.Listing[key]
-		possible := func(s span) bool { return s.value == listed && s.from <= op.Return && s.until >= earliest }
-		if !slices.ContainsFunc(files[key], possible) {
-			x.report(KindRevision, op, key,
-				"%s %d found value %d (0 is none) in revision %s, which the origin did not have at the time",
-				op.Kind, op.ID, listed, op.Opened)
+		if strings.HasPrefix(key, op.Key) && !mayHaveHad(files[key], listed, earliest, op.Return) {
+			x.report(KindFreshness, op, key, "%s %d listed value %d (0 is none), which the origin did not have at the time",
+				op.Kind, op.ID, listed)
+		}
+	}
+}
+
+func (x *keyedHistory) checkLive(op *history.Op, files map[string][]span, earliest int64) {
+	x.checkListing(op, files, earliest)
+	replacedMeanwhile := func(s span) bool { return s.replaced <= op.Return && s.until >= op.Call }
+	for _, it := range op.Items {
+		switch {
+		case it.Failed:
+		case it.Corruption != "":
+			x.report(KindTorn, op, it.Key, "operation %d read a corrupted value: %s", op.ID, it.Corruption)
+		case it.Changed && !slices.ContainsFunc(files[it.Key], replacedMeanwhile):
+			x.report(KindFreshness, op, it.Key, "operation %d was told that the file had changed meanwhile, but it had not",
+				op.ID)
+		case !it.Changed && !mayHaveHad(files[it.Key], it.Got, earliest, op.Return):
+			x.report(KindFreshness, op, it.Key,
+				"operation %d read value %d (0 is none), which the origin did not have at the time", op.ID, it.Got)
 		}
 	}
 }

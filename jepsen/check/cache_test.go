@@ -8,30 +8,32 @@ import (
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
-func TestRevisions(t *testing.T) {
+func TestCacheReaders(t *testing.T) {
 	type listing = map[string]uint64
 	rewrite := func(key string, value uint64) history.Op {
 		return history.Op{Kind: history.Rewrite, Key: key, Value: value}
 	}
-	refresh := func(id string, l listing) history.Op {
-		return history.Op{Kind: history.Refresh, Opened: id, Listing: l}
-	}
-	current := func(id string, l listing, items ...history.Item) history.Op {
-		return history.Op{Kind: history.Epoch, Opened: id, Listing: l, Items: items}
+	snapshot := func(id string, l listing, items ...history.Item) history.Op {
+		return history.Op{Kind: history.Snapshot, Opened: id, Listing: l, Items: items}
 	}
 	at := func(id string, l listing, items ...history.Item) history.Op {
-		op := current(id, l, items...)
-		op.Revision = id
-		return op
+		return history.Op{Kind: history.Epoch, Revision: id, Opened: id, Listing: l, Items: items}
+	}
+	live := func(l listing, items ...history.Item) history.Op {
+		return history.Op{Kind: history.Browse, Listing: l, Items: items}
 	}
 	// Operations follow one another, unless they begin with the history.
 	early := func(op history.Op) history.Op {
 		op.Call = 1
 		return op
 	}
-	byDefault := func(client string, op history.Op) history.Op {
+	reopened := func(client string, op history.Op) history.Op {
 		op.Client = client
-		op.Consistency = history.DefaultLevel
+		op.Reopens = true
+		return op
+	}
+	afterTTL := func(op history.Op) history.Op {
+		op.Return = int64(history.TTL) + 1000
 		return op
 	}
 	got := func(key string, value uint64) history.Item { return history.Item{Key: key, Got: value} }
@@ -44,20 +46,19 @@ func TestRevisions(t *testing.T) {
 		ops  []history.Op // these follow the listing of revision "old"
 		want string       // part of the only finding
 	}{
-		"old revision after a refresh": {ops: []history.Op{
-			replace, refresh(
-				"new", fresh,
-			), at("old", old, got("a", 1), changed, got("c", 0)), current("new", fresh, got("a", 3)),
+		"old revision after a new one": {ops: []history.Op{
+			replace, snapshot("new", fresh, got("a", 3)), at("old", old, got("a", 1), changed, got("c", 0)),
 		}},
-		"current revision before a refresh": {ops: []history.Op{replace, current("old", old, changed)}},
-		"refresh during a rewrite": {
-			ops: []history.Op{early(replace), current("old", old), early(refresh("old", old))},
-		},
+		"snapshot during a rewrite": {ops: []history.Op{early(replace), early(snapshot("old", old))}},
 		"deletion": {
-			ops: []history.Op{rewrite("a", 0), refresh("new", listing{"b": 2}), at("old", old, changed)},
+			ops: []history.Op{rewrite("a", 0), snapshot("new", listing{"b": 2}), at("old", old, changed)},
 		},
-		"another client lags by default": {
-			ops: []history.Op{replace, refresh("new", fresh), byDefault("other", current("old", old))},
+		"live within the TTL":    {ops: []history.Op{replace, live(old, got("a", 1), got("a", 3), got("c", 0))}},
+		"live after the TTL":     {ops: []history.Op{replace, afterTTL(live(fresh, got("a", 3)))}},
+		"another client reopens": {ops: []history.Op{replace, reopened("other", live(fresh)), live(old)}},
+		"live listing fails":     {ops: []history.Op{afterTTL(live(nil))}},
+		"live listing of a prefix": {
+			ops: []history.Op{afterTTL(history.Op{Kind: history.Browse, Key: "b", Listing: listing{"b": 2}})},
 		},
 		"origin error": {ops: []history.Op{at("old", old, history.Item{Key: "a", Failed: true})}},
 
@@ -67,26 +68,31 @@ func TestRevisions(t *testing.T) {
 		"listed key is absent": {[]history.Op{rewrite("a", 0), at("old", old, got("a", 0))}, "read value 0"},
 		"unlisted key":         {[]history.Op{rewrite("c", 3), at("old", old, got("c", 3))}, "read value 3"},
 		"needless ErrChanged":  {[]history.Op{at("old", old, changed), replace}, "but it had not"},
-		"refresh misses one":   {[]history.Op{replace, refresh("old", old)}, "did not have"},
-		"refresh loses a key":  {[]history.Op{refresh("new", listing{"a": 1})}, "did not have"},
-		"head moves back":      {[]history.Op{replace, refresh("new", fresh), current("old", old)}, "did not have"},
-		"value of the future":  {[]history.Op{refresh("new", fresh), replace}, "did not have"},
-		"phantom":              {[]history.Op{refresh("new", listing{"a": 1, "b": 2, "c": 9})}, "never written"},
+		"snapshot misses one":  {[]history.Op{replace, snapshot("old", old)}, "did not have"},
+		"snapshot loses a key": {[]history.Op{snapshot("new", listing{"a": 1})}, "did not have"},
+		"value of the future":  {[]history.Op{snapshot("new", fresh), replace}, "did not have"},
+		"phantom":              {[]history.Op{snapshot("new", listing{"a": 1, "b": 2, "c": 9})}, "never written"},
 		"mixed chunks": {[]history.Op{at("old", old, history.Item{Key: "a", Got: 1, Corruption: "differs"})},
 			"corrupted"},
-		"a client misses its own refresh": {
-			[]history.Op{replace, refresh("new", fresh), byDefault("", current("old", old))}, "did not have",
+		"listing outlasts the TTL":  {[]history.Op{replace, afterTTL(live(old))}, "listed value 1"},
+		"version outlasts the TTL":  {[]history.Op{replace, afterTTL(live(fresh, got("a", 1)))}, "read value 1"},
+		"absence outlasts the TTL":  {[]history.Op{afterTTL(live(old, got("a", 0)))}, "read value 0"},
+		"empty live listing":        {[]history.Op{rewrite("a", 0), afterTTL(live(listing{}))}, "listed value 0"},
+		"new client lists the past": {[]history.Op{replace, reopened("", live(old))}, "listed value 1"},
+		"new client reads the past": {
+			[]history.Op{replace, reopened("", live(fresh)), live(fresh, got("a", 1))}, "read value 1",
 		},
-		"damaged index": {[]history.Op{{Kind: history.Epoch, Corruption: "damaged"}}, "corruption"},
+		"live ErrChanged": {[]history.Op{replace, live(old, changed)}, "but it had not"},
+		"damaged index":   {[]history.Op{{Kind: history.Epoch, Corruption: "damaged"}}, "corruption"},
 		"another revision": {[]history.Op{{Kind: history.Epoch, Revision: "new", Opened: "old", Listing: old}},
 			"instead"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := &history.History{End: &history.End{}}
-			for i, op := range append([]history.Op{rewrite("a", 1), rewrite("b", 2), refresh("old", old)}, c.ops...) {
+			for i, op := range append([]history.Op{rewrite("a", 1), rewrite("b", 2), snapshot("old", old)}, c.ops...) {
 				op.ID = uint64(i + 1)
 				op.Outcome = history.OK
-				op.Return = int64(10*i + 15)
+				op.Return += int64(10*i + 15)
 				if op.Call == 0 {
 					op.Call = op.Return - 5
 				}
@@ -102,4 +108,19 @@ func TestRevisions(t *testing.T) {
 			require.Contains(t, r.Findings[0].Text, c.want)
 		})
 	}
+}
+
+func TestOnlyAnOutageExcusesAStaleListing(t *testing.T) {
+	ops := []*history.Op{
+		{ID: 1, Kind: history.Rewrite, Key: "a", Value: 1, Call: 10, Return: 20, Outcome: history.OK},
+		{ID: 2, Kind: history.Browse, Reopens: true, Listing: map[string]uint64{}, Call: 50, Return: 60, Outcome: history.OK},
+	}
+	findings := func(f history.Fault) int {
+		h := &history.History{Ops: ops, Faults: []*history.Fault{&f}, End: &history.End{}}
+		return len(Analyze(h, Options{}).Findings)
+	}
+	require.Zero(t, findings(history.Fault{OriginDown: true, Start: 30, End: 55}))
+	require.Equal(t, 1, findings(history.Fault{OriginDown: true, Start: 30, End: 40}))
+	require.Equal(t, 1, findings(history.Fault{OriginDown: true, Start: 70, End: 80}))
+	require.Equal(t, 1, findings(history.Fault{Kind: "kill", Start: 30, End: 70}))
 }

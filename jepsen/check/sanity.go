@@ -25,6 +25,7 @@ const (
 	KindCheckpoint   = "checkpoint"  // the origin showed an incomplete checkpoint
 	KindLeak         = "leak"        // chunks that no value uses
 	KindRevision     = "revision"    // a reader did not get exactly its revision
+	KindFreshness    = "freshness"   // a reader saw what the origin did not have recently enough
 	KindHealth       = "health"      // the health report did not match a fault
 )
 

@@ -37,10 +37,11 @@ const (
 	Lock      Kind = "lock"      // take a lock, keep it for Duration or until it is lost, and release it
 
 	// These concern a cache namespace and its origin.
-	Rewrite Kind = "rewrite" // replace the origin's file Key by Value, or delete it if Value is 0
-	Unmount Kind = "unmount" // hide the origin from Node for a moment
-	Refresh Kind = "refresh" // list the origin, and then the resulting Revision
-	Epoch   Kind = "epoch"   // list Revision, or the current one if that is empty, and read Keys from it
+	Rewrite  Kind = "rewrite"  // replace the origin's file Key by Value, or delete it if Value is 0
+	Unmount  Kind = "unmount"  // hide the origin from Node for a moment
+	Snapshot Kind = "snapshot" // take a new revision, list it, and read Keys from it
+	Epoch    Kind = "epoch"    // list Revision, and read Keys from it
+	Browse   Kind = "browse"   // list the prefix Key, and read Keys, with a live client
 
 	// These concern a namespace that writes back to its origin.
 	Save   Kind = "save"
@@ -49,7 +50,6 @@ const (
 	Flush  Kind = "flush" // wait for the origin to have the keys with the prefix Key
 	Load   Kind = "load"
 	Survey Kind = "survey" // list the Keys with the prefix Key
-	Relist Kind = "relist" // refresh, after which reads of uploaded keys can go through the revision
 	Arrive Kind = "arrive" // recorded by the origin: it now has Got at Key, or nothing if that is 0
 )
 
@@ -61,12 +61,15 @@ const OriginPrefix = "train/"
 
 // Cached reports whether the operation concerns a cache namespace or its origin.
 func (k Kind) Cached() bool {
-	return k == Rewrite || k == Unmount || k == Refresh || k == Epoch || k.WritesBack()
+	return k == Rewrite || k == Unmount || k.ReadsFiles() || k.WritesBack()
 }
+
+// ReadsFiles reports whether the operation lists the origin's files and reads some of them.
+func (k Kind) ReadsFiles() bool { return k == Snapshot || k == Epoch || k == Browse }
 
 // WritesBack reports whether the operation concerns a writable cache namespace or its origin.
 func (k Kind) WritesBack() bool {
-	return k == Save || k == Move || k == Erase || k == Flush || k == Load || k == Survey || k == Relist || k == Arrive
+	return k == Save || k == Move || k == Erase || k == Flush || k == Load || k == Survey || k == Arrive
 }
 
 // Coordinates reports whether the operation concerns a counter or a leased lock.
@@ -96,19 +99,19 @@ const (
 	Unknown  Outcome = "unknown"  // a write that may be applied at any time after its call
 )
 
-// Item is the result for one key of a List, Many or Epoch.
+// Item is the result for one key of a List, a Many or an operation that reads files.
 type Item struct {
 	Key        string `json:"key"`
 	Got        uint64 `json:"got,omitempty"` // value ID; 0 if absent (not in a List)
 	Version    uint64 `json:"version,omitempty"`
 	Shard      uint32 `json:"shard,omitempty"`
 	Failed     bool   `json:"failed,omitempty"`  // reading this key failed (not in a List)
-	Changed    bool   `json:"changed,omitempty"` // the listed version is gone (Epoch only)
+	Changed    bool   `json:"changed,omitempty"` // the listed version is gone (when reading files)
 	Corruption string `json:"corruption,omitempty"`
 }
 
-// DefaultLevel is the Op.Consistency of an Epoch that, like a job, needs no quorum.
-const DefaultLevel = "default"
+// TTL is that of the clients. It is short, so that a run has many expiries.
+const TTL = 500 * time.Millisecond
 
 // Op is one operation. Times are nanoseconds of the host's monotonic clock, which all
 // processes of a run share.
@@ -125,17 +128,18 @@ type Op struct {
 	Size        int    `json:"size,omitempty"`
 	Expect      uint64 `json:"expect,omitempty"`
 
-	Keys  []string `json:"keys,omitempty"`  // Many and Epoch: keys to read; Survey: keys found
+	Keys  []string `json:"keys,omitempty"`  // the keys to read, or those that a Survey has found
 	After string   `json:"after,omitempty"` // List: start after this key
 	Limit int      `json:"limit,omitempty"` // List: maximum number of keys, or 0 for all
 	Page  int      `json:"page,omitempty"`  // List: keys per page
 
 	Node     uint64 `json:"node,omitempty"`     // Unmount
 	Revision string `json:"revision,omitempty"` // Epoch: the ID to open
-	// Opened is the ID of the revision that a Refresh or Epoch has listed, and Listing the value ID
-	// of each of its keys.
+	Reopens  bool   `json:"reopens,omitempty"`  // Browse: the client counts as opened at the call
+	// Opened is the ID of the revision that a Snapshot or Epoch has listed. Listing has the value ID
+	// of each key that they or a Browse have listed.
 	Opened  string            `json:"opened,omitempty"`
-	Listing map[string]uint64 `json:"listing,omitempty"`
+	Listing map[string]uint64 `json:"listing,omitzero"` // nil if the listing failed
 
 	Sum int64 `json:"sum,omitempty"` // Increment and Count
 	// A Lock got the fencing token Token, and was said to be held from HeldFrom to HeldUntil.
@@ -178,6 +182,7 @@ type Fault struct {
 	Seen        bool     `json:"seen"`                  // the fault's effect was observed
 	Interrupted bool     `json:"interrupted,omitempty"` // the run ended before the effect was observed
 	Detail      string   `json:"detail,omitempty"`
+	OriginDown  bool     `json:"origin_down,omitempty"` // some node could not use the origin
 	// WrongHealth describes how the health report failed to match the fault, if it did.
 	WrongHealth string `json:"wrong_health,omitempty"`
 	// Gets counts, by transport, the gets that were served for a paused leader's shards before a
@@ -339,11 +344,11 @@ func (h *History) add(l line, first bool, ids map[uint64]bool) error {
 
 var (
 	kinds = []Kind{
-		Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Refresh, Epoch,
-		Save, Move, Erase, Flush, Load, Survey, Relist, Arrive, Increment, Count, Lock,
+		Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Snapshot, Epoch, Browse,
+		Save, Move, Erase, Flush, Load, Survey, Arrive, Increment, Count, Lock,
 	}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
-	levels   = []string{"", "stale", DefaultLevel} // empty means linearizable
+	levels   = []string{"", "stale"} // empty means linearizable
 )
 
 // validate checks that op is well formed. Whether its result is correct is left to package check.
@@ -358,7 +363,7 @@ func (op *Op) validate() error {
 		return fmt.Errorf("invalid consistency %q: want one of %q", op.Consistency, levels)
 	case !op.Kind.Writes() && (op.Outcome == Conflict || op.Outcome == Unknown):
 		return fmt.Errorf("%s with outcome %q: only writes can have this outcome", op.Kind, op.Outcome)
-	case op.Consistency == "stale" && op.Kind != Get, op.Consistency == DefaultLevel && op.Kind != Epoch:
+	case op.Consistency == "stale" && op.Kind != Get:
 		return fmt.Errorf("%s with consistency %q: that level is for another kind of operation", op.Kind, op.Consistency)
 	case op.Return < op.Call:
 		return fmt.Errorf("return time %d is before call time %d", op.Return, op.Call)

@@ -51,7 +51,7 @@ func (r *Runner) loseMost(ctx context.Context, e Event, f *history.Fault) error 
 }
 
 // loseAll replaces the cluster by one that has only its state. In one variant, the cache nodes survive. It
-// counts once a client of the old cluster has refreshed the namespace in the new one, and all nodes
+// counts once a client of the old cluster has taken a revision in the new one, and all nodes
 // have joined that.
 func (r *Runner) loseAll(ctx context.Context, e Event, f *history.Fault) error {
 	victims := r.Env.Nodes
@@ -66,7 +66,7 @@ func (r *Runner) loseAll(ctx context.Context, e Event, f *history.Fault) error {
 		return err
 	}
 	for !f.Seen && time.Since(began) < successorTimeout && pause(ctx, pollInterval) {
-		if r.Succeeded(history.Refresh, restarted) {
+		if r.Succeeded(history.Snapshot, restarted) {
 			members, _ := r.Ctl.Members()
 			f.Seen = len(members) == len(r.Env.Nodes)
 		}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
@@ -115,10 +116,10 @@ func (o Origin) run(ctx context.Context, c *client.Client, op *history.Op) {
 		err = o.rewrite(op)
 	case history.Unmount:
 		err = o.unmountBriefly(ctx, op.Node)
-	case history.Refresh:
-		err = refresh(ctx, c, op)
+	case history.Browse:
+		err = browse(ctx, c, op)
 	default:
-		err = epoch(ctx, c, op.Revision, op)
+		err = epoch(ctx, c, op)
 	}
 	op.Return = Now()
 	op.Outcome = history.OK
@@ -131,21 +132,24 @@ func (o Origin) run(ctx context.Context, c *client.Client, op *history.Op) {
 	}
 }
 
-func refresh(ctx context.Context, c *client.Client, op *history.Op) error {
-	listing, err := c.Listing(ctx, []byte(history.OriginPrefix))
-	if err != nil {
-		return err
+// browse lists the prefix op.Key and reads op.Keys without a revision.
+func browse(ctx context.Context, c *client.Client, op *history.Op) error {
+	if op.Reopens {
+		frontend.Reopen(c)
 	}
-	return epoch(ctx, c, listing.Revision(), op)
+	var listed []client.Item
+	for item, err := range c.List(ctx, []byte(op.Key), client.KeysOnly()) {
+		if err != nil {
+			return err
+		}
+		listed = append(listed, item)
+	}
+	return readFiles(ctx, c, listed, op)
 }
 
-// epoch lists a revision and reads op.Keys from it.
-func epoch(ctx context.Context, c *client.Client, revision string, op *history.Op) error {
-	level := client.Linearizable
-	if op.Consistency == history.DefaultLevel {
-		level = client.DefaultConsistency
-	}
-	view, err := c.At(ctx, revision, client.ForPrefix([]byte(history.OriginPrefix)), client.WithConsistency(level))
+// epoch lists op.Revision, or a new revision if that is empty, and reads op.Keys from it.
+func epoch(ctx context.Context, c *client.Client, op *history.Op) error {
+	view, err := c.At(ctx, op.Revision, client.ForPrefix([]byte(history.OriginPrefix)))
 	if err != nil {
 		return err
 	}
@@ -154,6 +158,11 @@ func epoch(ctx context.Context, c *client.Client, revision string, op *history.O
 		return err
 	}
 	op.Opened = view.Revision()
+	return readFiles(ctx, view, listed, op)
+}
+
+// readFiles records a listing in op, and reads op.Keys.
+func readFiles(ctx context.Context, c *client.Client, listed []client.Item, op *history.Op) error {
 	op.Listing = map[string]uint64{}
 	byKey := map[string]client.Item{}
 	last := ""
@@ -176,7 +185,7 @@ func epoch(ctx context.Context, c *client.Client, revision string, op *history.O
 		items[i].Key = []byte(key)
 	}
 	var failures []error
-	for i, r := range view.GetMany(ctx, items, nil) {
+	for i, r := range c.GetMany(ctx, items, nil) {
 		it := history.Item{Key: op.Keys[i]}
 		switch {
 		case r.Err == nil:

@@ -31,8 +31,6 @@ func runWriteBack(ctx context.Context, c *client.Client, op *history.Op) {
 		}
 	case history.Flush:
 		err = c.Flush(ctx, key, nil)
-	case history.Relist:
-		_, err = c.Listing(ctx, []byte(history.CheckpointPrefix))
 	case history.Load:
 		err = get(ctx, sdkStore{c}, op)
 	case history.Survey:

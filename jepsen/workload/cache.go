@@ -2,26 +2,34 @@ package workload
 
 import (
 	"fmt"
+	"path"
 	"sync"
 
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
 const (
-	// epochKeys is the number of keys that an epoch reads.
-	epochKeys = 4
+	// filesPerRead is the number of files that an operation reads.
+	filesPerRead = 4
 	// recentRevisions is the number of revisions that epochs return to.
 	recentRevisions = 16
 	// unmountEvery is the number of a process's operations from one unmount to the next, if each node has a mount.
 	unmountEvery = 10
+	// One in so many operations is a rewrite. One in so many live reads reopens its client, which is rare
+	// enough that answers also expire.
+	rewriteEvery = 8
+	reopenEvery  = 32
+	// One in so many live reads lists a directory, and the others one file. A listing confirms the versions
+	// that it shows, so larger ones would leave nothing to look up.
+	directoryEvery = 8
 	// One in so many rewrites deletes its file, and one in so many writes a file of several chunks.
 	deleteEvery  = 8
 	chunkedEvery = 32
 )
 
-var cacheMix = []choice{{83, history.Epoch}, {12, history.Rewrite}, {5, history.Refresh}}
+var fileReadMix = []choice{{55, history.Epoch}, {35, history.Browse}, {10, history.Snapshot}}
 
-// revisions holds the IDs that refreshes have returned last.
+// revisions holds the IDs that snapshots have returned last.
 type revisions struct {
 	sync.Mutex
 	ids []string
@@ -46,11 +54,8 @@ func (w *Workload) cache(p *Process) *history.Op {
 	if p.ID == 0 && p.ops%(unmountEvery*set.Nodes/mounts) == 1 {
 		return &history.Op{Kind: history.Unmount, Node: uint64(1 + p.Rng.IntN(mounts))}
 	}
-	switch choose(p.Rng, cacheMix) {
-	case history.Epoch:
-		return w.epoch(p)
-	case history.Refresh:
-		return &history.Op{Kind: history.Refresh}
+	if p.Rng.IntN(rewriteEvery) != 0 {
+		return w.readFiles(p)
 	}
 	key := file(p.Rng.IntN(set.Keys))
 	if p.Rng.IntN(deleteEvery) == 0 {
@@ -65,25 +70,31 @@ func (w *Workload) cache(p *Process) *history.Op {
 	return op
 }
 
-// epoch reads some keys of the current revision or of a recent one.
-func (w *Workload) epoch(p *Process) *history.Op {
-	op := &history.Op{Kind: history.Epoch}
-	if p.Rng.IntN(2) == 0 {
-		op.Consistency = history.DefaultLevel
-	}
-	for range epochKeys {
+// readFiles reads some files at a recent revision, at a new one, or live.
+func (w *Workload) readFiles(p *Process) *history.Op {
+	op := &history.Op{Kind: choose(p.Rng, fileReadMix)}
+	for range filesPerRead {
 		op.Keys = append(op.Keys, file(p.Rng.IntN(w.pool.set.Keys)))
 	}
 	w.revisions.Lock()
 	defer w.revisions.Unlock()
-	if i := p.Rng.IntN(2 * recentRevisions); i < len(w.revisions.ids) {
-		op.Revision = w.revisions.ids[i]
+	switch ids := w.revisions.ids; {
+	case op.Kind == history.Browse:
+		op.Key = file(p.Rng.IntN(w.pool.set.Keys))
+		if p.Rng.IntN(directoryEvery) == 0 {
+			op.Key, _ = path.Split(op.Key)
+		}
+		op.Reopens = p.Rng.IntN(reopenEvery) == 0
+	case len(ids) == 0:
+		op.Kind = history.Snapshot
+	case op.Kind == history.Epoch:
+		op.Revision = ids[p.Rng.IntN(len(ids))]
 	}
 	return op
 }
 
 func (w *Workload) observeRevision(_ *Process, op *history.Op) {
-	if op.Kind != history.Refresh || op.Opened == "" {
+	if op.Kind != history.Snapshot || op.Opened == "" {
 		return
 	}
 	w.revisions.Lock()
@@ -92,11 +103,11 @@ func (w *Workload) observeRevision(_ *Process, op *history.Op) {
 	w.revisions.ids = ids[max(len(ids)-recentRevisions, 0):]
 }
 
-// finalEpoch lists the origin in its final state and reads every file.
-func (w *Workload) finalEpoch() []*history.Op {
-	epoch := &history.Op{Kind: history.Epoch}
+// finalFileReads reads every file in its final state, at a revision and live.
+func (w *Workload) finalFileReads() []*history.Op {
+	var keys []string
 	for n := range w.pool.set.Keys {
-		epoch.Keys = append(epoch.Keys, file(n))
+		keys = append(keys, file(n))
 	}
-	return []*history.Op{{Kind: history.Refresh}, epoch}
+	return []*history.Op{{Kind: history.Snapshot, Keys: keys}, {Kind: history.Browse, Keys: keys, Reopens: true}}
 }

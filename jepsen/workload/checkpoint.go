@@ -17,9 +17,8 @@ const (
 	// steps ahead of the origin.
 	flushEvery   = 4
 	maxUnflushed = 12
-	// One in so many reads is a listing, or a refresh.
+	// One in so many reads is a listing.
 	surveyEvery = 8
-	relistEvery = 128
 	recentKeys  = 64
 )
 
@@ -129,16 +128,13 @@ func (s *savedKeys) add(key string) {
 	s.keys = s.keys[max(len(s.keys)-recentKeys, 0):]
 }
 
-// restore reads a key that has changed recently, lists its job, or refreshes the namespace.
+// restore reads a key that has changed recently, or lists its job.
 func (w *Workload) restore(p *Process) *history.Op {
 	w.saved.Lock()
 	defer w.saved.Unlock()
 	key := history.JobDir(0) + history.Latest
 	if len(w.saved.keys) > 0 {
 		key = w.saved.keys[p.Rng.IntN(len(w.saved.keys))]
-	}
-	if p.Rng.IntN(relistEvery) == 0 {
-		return &history.Op{Kind: history.Relist}
 	}
 	if p.Rng.IntN(surveyEvery) == 0 {
 		return &history.Op{Kind: history.Survey, Key: history.JobDirOf(key)}

@@ -126,7 +126,7 @@ func (w *Workload) read(p *Process) *history.Op {
 	case "stale":
 		return w.atStale(p, history.Get)
 	case "cache":
-		return w.epoch(p)
+		return w.readFiles(p)
 	case "checkpoint":
 		return w.restore(p)
 	case "coordinate":
@@ -158,7 +158,7 @@ func (w *Workload) Final(readers int) [][]*history.Op {
 	ops := make([][]*history.Op, readers)
 	if w.Name == "cache" {
 		for r := range readers {
-			ops[r] = w.finalEpoch()
+			ops[r] = w.finalFileReads()
 		}
 		return ops
 	}

@@ -161,7 +161,7 @@ func TestReadOnlyProcesses(t *testing.T) {
 				p, wrote := process(id+7*processes, 1), false
 				for i := range 50 {
 					op := w.Next(p)
-					wrote = wrote || op.Kind.Writes() || op.Kind == history.Rewrite || op.Kind == history.Refresh
+					wrote = wrote || op.Kind.Writes() || op.Kind == history.Rewrite
 					op.Outcome, op.Version = history.OK, uint64(i+1)
 					w.Done(p, op)
 				}
