@@ -422,6 +422,7 @@ func (n *Node) openCheckpoint() *checkpoint.Components {
 		Drives:           n.drives,
 		Copies:           n.cfg.Copies,
 		PieceChunks:      n.cfg.PieceChunks,
+		EagerPruning:     n.cfg.EagerPruning,
 		WriteBufferBytes: n.cfg.WriteBufferBytes,
 		UploadBytes:      n.cfg.Memory.OriginWrites(),
 		FlushTimeout:     n.cfg.FlushTimeout,

@@ -170,6 +170,9 @@ type Config struct {
 	// node's request has timed out. The node waits that long before it sends the key's next write,
 	// which the delayed request could otherwise overwrite. The default is one minute.
 	OriginRequestLifetime time.Duration
+	// EagerPruning makes the node remove the records of uploaded deletes within a second, instead of
+	// in large batches. It is for tests, few of which delete enough for a batch.
+	EagerPruning bool
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can
 	// be. All nodes must have the same URLs, and the same data under them.

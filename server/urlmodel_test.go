@@ -49,12 +49,13 @@ func runURLModel(t *testing.T, seed uint64) {
 	}
 	bucket := server.NewMemBucket(false, func(string, []byte, bool) {})
 	store := bucket.Store("lab", route)
+	prune := func(cfg *server.Config) { cfg.EagerPruning = seed%4 != 0 }
 	urlmodel.Run(t, urlmodel.Config{
 		Seed:      seed,
 		Steps:     100,
 		Bucket:    bucket,
 		URL:       store.URL,
-		Operator:  server.StartWithStore(t, nodes, store),
+		Operator:  server.StartWithStore(t, nodes, store, prune),
 		Open:      urlmodel.OpenSDK,
 		OpenLocal: startLocalCache(t, store).open,
 		TTLs:      []time.Duration{200 * time.Millisecond, 5 * time.Second, time.Minute},

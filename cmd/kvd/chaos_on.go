@@ -37,6 +37,7 @@ func (s *chaosSettings) setup(cfg *server.Config) (stop func(), err error) {
 	}
 	cfg.Logger.Warn("this binary has fault injection enabled; use it for testing only",
 		"broken", s.broken, "socket", s.socket)
+	cfg.EagerPruning = true // so that faults meet it
 	if s.socket == "" {
 		return func() {}, nil
 	}

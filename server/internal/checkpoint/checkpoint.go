@@ -49,9 +49,10 @@ type Config struct {
 	WriteBufferBytes uint64
 	// UploadBytes limits the memory for data that this node is uploading to origins.
 	UploadBytes uint64
-	// FlushTimeout and RequestLifetime set the fields of the same names in [writeback.Config].
+	// These set the fields of the same names in [writeback.Config].
 	FlushTimeout    time.Duration
 	RequestLifetime time.Duration
+	EagerPruning    bool
 
 	FS      vfs.FS
 	DataDir string
@@ -162,6 +163,7 @@ func (c *Components) openWriteBack() {
 		NodeID:          members.NodeID(),
 		HashSeed:        members.Spec().GetHashSeed(),
 		RequestLifetime: cfg.RequestLifetime,
+		EagerPruning:    cfg.EagerPruning,
 		MemoryBytes:     cfg.UploadBytes,
 		FlushTimeout:    cfg.FlushTimeout,
 		IsServer:        !cfg.Cluster.IsCacheNode(),

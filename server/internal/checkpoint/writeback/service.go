@@ -158,6 +158,8 @@ type Config struct {
 	// RequestLifetime is how long after its sender has given up an origin may still apply a
 	// request.
 	RequestLifetime time.Duration
+	// EagerPruning removes each record as soon as it is due.
+	EagerPruning bool
 	// MemoryBytes limits the data on its way to origins. One origin can use half of it.
 	MemoryBytes uint64
 

@@ -67,7 +67,7 @@ func (l *leader) reclaimSpace(ctx context.Context) {
 		}
 		usage := l.replica.Usage(ns.GetId())
 		err := l.evict(ctx, l.cfg.Members.WriteLimits(ns).Dirty-usage.DirtyBytes-usage.OpenBytes)
-		if err == nil && time.Since(pruned) >= pruneInterval {
+		if err == nil && (l.cfg.EagerPruning || time.Since(pruned) >= pruneInterval) {
 			pruned = time.Now()
 			last, err = l.pruneIfChanged(ctx, last)
 		}
@@ -218,7 +218,8 @@ func (l *leader) prune(ctx context.Context, watermarks layout.Watermarks) error 
 		return nil
 	})
 	due := tombstones + max(len(stubs)-keptStubs, 0)
-	if err != nil || due < minPruned {
+	enough := due >= minPruned || (l.cfg.EagerPruning && due > 0)
+	if err != nil || !enough {
 		return err
 	}
 	if err := l.invalidateAnswers(ctx); err != nil {
