@@ -210,9 +210,9 @@ func TestRemediesForTheBucket(t *testing.T) {
 		requireUploaded()
 	}
 
-	// A refresh keeps deletes working in an outage.
-	s.bucket.Put("runs/run-42/old", []byte("weights"))
-	team.follow(guide, `kvctl refresh URL`)
+	// A file that was saved through the cluster can be deleted in an outage.
+	team.save("old")
+	team.follow(guide, `kvctl flush URL`)
 	s.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	team.run("kvctl -n " + jobURL + " del old")
 

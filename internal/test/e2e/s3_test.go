@@ -145,8 +145,7 @@ func (f *s3Fixture) testReplaced(t *testing.T) {
 
 	next := f.upload(t, "replaced", 10)
 	wantObject(t, c, "replaced", current)
-	f.mustRun(t, "-n", "images", "refresh", "replaced")
-	wantObject(t, c, "replaced", next)
+	wantObject(t, f.open(t, "images"), "replaced", next)
 }
 
 func (f *s3Fixture) testBadRequests(t *testing.T) {
@@ -160,10 +159,6 @@ func (f *s3Fixture) testBadRequests(t *testing.T) {
 		require.ErrorIs(t, err, want, key)
 	}
 	added := f.upload(t, "missing", 10)
-	require.Eventually(t, func() bool {
-		_, err := c.Stat(t.Context(), []byte("missing"))
-		return err == nil
-	}, 20*time.Second, 100*time.Millisecond, "nodes remember an absence for only a few seconds")
 	wantObject(t, c, "missing", added)
 
 	for url, want := range map[string]string{lockedURL: "access denied", "s3://none": "misconfigured"} {

@@ -9,10 +9,15 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -74,6 +79,28 @@ func (b realBucket) requireHolds(t *testing.T, want map[string][]byte) {
 	})
 }
 
+// behindProxy returns the bucket at another endpoint. Uploads to that wait while delayUploads runs its argument.
+func (b realBucket) behindProxy(t *testing.T) (_ realBucket, delayUploads func(func())) {
+	target, err := url.Parse(b.endpoint)
+	require.NoError(t, err)
+	forward := httputil.NewSingleHostReverseProxy(target)
+	var uploads sync.RWMutex
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPut {
+			uploads.RLock()
+			defer uploads.RUnlock()
+		}
+		forward.ServeHTTP(w, r)
+	}))
+	t.Cleanup(proxy.Close)
+	b.endpoint = proxy.URL
+	return b, func(f func()) {
+		uploads.Lock()
+		defer uploads.Unlock()
+		f()
+	}
+}
+
 // startCluster starts a cluster that can write to the bucket. For the directory "denied", it has the
 // given URL parameter in place of those credentials.
 func (b realBucket) startCluster(t *testing.T, reader string) *cluster {
@@ -118,7 +145,8 @@ func TestS3WriteBackToMinIO(t *testing.T) {
 
 // testWriteBack follows a job's checkpoints to the loss of its cluster. setQuota may be nil.
 func testWriteBack(t *testing.T, bucket realBucket, reader string, setQuota func(size int64)) {
-	c := bucket.startCluster(t, reader)
+	proxied, delayUploads := bucket.behindProxy(t)
+	c := proxied.startCluster(t, reader)
 	c.kvctl(t, "namespace", "create", "s3://"+bucket.name+"/denied", "--writable").failed(t, 6, "access denied")
 	run := func(args ...string) {
 		r := c.kvctl(t, append([]string{"-n", "runs"}, args...)...)
@@ -157,13 +185,18 @@ func testWriteBack(t *testing.T, bucket realBucket, reader string, setQuota func
 	bucket.requireHolds(t, want)
 
 	bucket.put(t, "lock", []byte("theirs"))
-	run("refresh")
 	run("del", "lock")
 	run("flush")
 	theirs := maps.Clone(want)
 	theirs["lock"] = []byte("theirs")
 	bucket.put(t, "lock", theirs["lock"])
-	run("put", "lock", "ours", "--if-absent")
+	c.kvctl(t, "-n", "runs", "put", "lock", "ours", "--if-absent").failed(t, 4)
+	run("del", "lock")
+	run("flush")
+	delayUploads(func() {
+		run("put", "lock", "ours", "--if-absent")
+		bucket.put(t, "lock", theirs["lock"])
+	})
 	c.kvctl(t, "-n", "runs", "flush").failed(t, 4, "lock", "resolve")
 	bucket.requireHolds(t, theirs)
 	run("resolve", "lock", "--overwrite")

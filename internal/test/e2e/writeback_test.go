@@ -63,8 +63,10 @@ func TestKvctlWriteBack(t *testing.T) {
 	} {
 		version := strings.TrimSpace(run("put", key, "first"))
 		run("flush")
-		bucket.Put("runs/"+key, []byte("theirs"))
+		origin.SetFaults(s3test.Faults{ReadOnly: true})
 		run("put", key, "ours", "--if-version", version)
+		bucket.Put("runs/"+key, []byte("theirs"))
+		origin.SetFaults(s3test.Faults{})
 		try("flush").failed(t, 4, "resolve")
 		try("resolve", key).failed(t, 2, "--overwrite")
 		run("resolve", key, resolution.flag)
@@ -94,7 +96,7 @@ func TestKvctlWriteBack(t *testing.T) {
 	origin.SetFaults(s3test.Faults{Latency: 4 * time.Second})
 	run("put", "slow", "x")
 	try("flush", "--wait=1s").failed(t, 5, "s3://bucket/runs/", "1 change")
-	try("refresh", "--timeout=3s").failed(t, 5, "the job continues")
+	try("warm", "--timeout=3s").failed(t, 5, "the job continues")
 	origin.SetFaults(s3test.Faults{})
 	run("flush")
 
