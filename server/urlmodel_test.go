@@ -39,6 +39,11 @@ func runURLModel(t *testing.T, seed uint64) {
 	if seed%5 == 0 {
 		nodes = 3
 	}
+	// Even idle nodes use the CPU, so only some seeds outlast the longest TTL.
+	maxPause := 10 * time.Second
+	if seed%7 == 0 {
+		maxPause = 70 * time.Second
+	}
 	// Uploads take much longer than other requests, so that changes stay dirty for several steps.
 	route := func(_ context.Context, _ string, size int, serve func() error) error {
 		time.Sleep(time.Millisecond)
@@ -59,7 +64,7 @@ func runURLModel(t *testing.T, seed uint64) {
 		Open:      urlmodel.OpenSDK,
 		OpenLocal: startLocalCache(t, store).open,
 		TTLs:      []time.Duration{200 * time.Millisecond, 5 * time.Second, time.Minute},
-		MaxPause:  70 * time.Second,
+		MaxPause:  maxPause,
 	})
 }
 
