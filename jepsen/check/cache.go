@@ -47,7 +47,7 @@ func spansOf(rewrites []*history.Op) []span {
 }
 
 // checkCache checks the operations on a cache namespace, and returns the number of its files.
-func (x *keyedHistory) checkCache(ops []*history.Op, faults []*history.Fault) int {
+func (x *keyedHistory) checkCache(ops []*history.Op, faults []history.Fault) int {
 	rewrites := map[string][]*history.Op{}
 	reopens := map[string][]*history.Op{} // by client
 	for _, op := range ops {
@@ -97,8 +97,8 @@ func (x *keyedHistory) checkCache(ops []*history.Op, faults []*history.Fault) in
 
 // liveSince returns the earliest time whose state of the origin a live reader may see, given the
 // operations that have reopened its client.
-func liveSince(op *history.Op, reopens []*history.Op, faults []*history.Fault) int64 {
-	isOutage := func(f *history.Fault) bool { return f.OriginDown && f.Start <= op.Return && f.End >= op.Call }
+func liveSince(op *history.Op, reopens []*history.Op, faults []history.Fault) int64 {
+	isOutage := func(f history.Fault) bool { return f.OriginDown && f.Start <= op.Return && f.End >= op.Call }
 	if slices.ContainsFunc(faults, isOutage) {
 		return math.MinInt64
 	}

@@ -116,7 +116,7 @@ func TestOnlyAnOutageExcusesAStaleListing(t *testing.T) {
 		{ID: 2, Kind: history.Browse, Reopens: true, Listing: map[string]uint64{}, Call: 50, Return: 60, Outcome: history.OK},
 	}
 	findings := func(f history.Fault) int {
-		h := &history.History{Ops: ops, Faults: []*history.Fault{&f}, End: &history.End{}}
+		h := &history.History{Ops: ops, Faults: []history.Fault{f}, End: &history.End{}}
 		return len(Analyze(h, Options{}).Findings)
 	}
 	require.Zero(t, findings(history.Fault{OriginDown: true, Start: 30, End: 55}))
