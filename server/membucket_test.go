@@ -234,7 +234,18 @@ func (b *MemBucket) putLocked(name string, w origin.Write, data []byte) (version
 	return version, nil
 }
 
+// redate gives the ID of a direct write the current time. The times in a process's IDs never go back,
+// but each virtual test starts its clock anew, so they would otherwise be in its future.
+func redate(writeID string) string {
+	written, isDirect := origin.DirectWriteTime(writeID)
+	if !isDirect {
+		return writeID
+	}
+	return strings.Replace(writeID, fmt.Sprint(written.UnixNano()), fmt.Sprint(time.Now().UnixNano()), 1)
+}
+
 func (d memDriver) Put(ctx context.Context, w origin.Write, payload *origin.Payload) (version string, err error) {
+	w.ID = redate(w.ID)
 	data, err := io.ReadAll(payload.Open())
 	if err != nil {
 		return "", err
@@ -309,6 +320,7 @@ func (d memDriver) CopyParts(
 func (d memDriver) Complete(
 	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
 ) (version string, err error) {
+	w.ID = redate(w.ID)
 	err = d.withParts(ctx, u, 0, func(stored map[int][]byte) (err error) {
 		var data []byte
 		for _, p := range parts {

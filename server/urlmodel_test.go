@@ -76,7 +76,8 @@ type localCache struct {
 }
 
 func startLocalCache(t *testing.T, store origin.Store) localCache {
-	return localCache{store: store, node: server.StartWithStore(t, 1, store)}
+	oneShard := func(cfg *server.Config) { cfg.Shards = 1 }
+	return localCache{store: store, node: server.StartWithStore(t, 1, store, oneShard)}
 }
 
 func (l localCache) open(ctx context.Context, cfg client.Config) (urlmodel.Session, error) {
