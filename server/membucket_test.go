@@ -76,6 +76,31 @@ func (b *MemBucket) Add(key string, data []byte) error {
 	return err
 }
 
+// Set creates or replaces an object, as another program would.
+func (b *MemBucket) Set(key string, data []byte) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	delete(b.objects, key)
+	_, err := b.putLocked(key, origin.Write{}, data)
+	return err
+}
+
+// Remove deletes an object, as another program would.
+func (b *MemBucket) Remove(key string) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.deleteLocked(key)
+	return nil
+}
+
+func (b *MemBucket) deleteLocked(name string) {
+	delete(b.objects, name)
+	if b.versioned {
+		b.objects[name] = nil
+	}
+	b.onChange(name, nil, false)
+}
+
 // Contents returns the data of an object, or nil if there is none.
 func (b *MemBucket) Contents(key string) []byte {
 	b.mu.Lock()
@@ -209,7 +234,18 @@ func (b *MemBucket) putLocked(name string, w origin.Write, data []byte) (version
 	return version, nil
 }
 
+// redate gives the ID of a direct write the current time. The times in a process's IDs never go back,
+// but each virtual test starts its clock anew, so they would otherwise be in its future.
+func redate(writeID string) string {
+	written, isDirect := origin.DirectWriteTime(writeID)
+	if !isDirect {
+		return writeID
+	}
+	return strings.Replace(writeID, fmt.Sprint(written.UnixNano()), fmt.Sprint(time.Now().UnixNano()), 1)
+}
+
 func (d memDriver) Put(ctx context.Context, w origin.Write, payload *origin.Payload) (version string, err error) {
+	w.ID = redate(w.ID)
 	data, err := io.ReadAll(payload.Open())
 	if err != nil {
 		return "", err
@@ -227,11 +263,7 @@ func (d memDriver) Delete(ctx context.Context, key, version string) error {
 		if o != nil && version != "" && version != o.Version {
 			return origin.ErrChanged
 		}
-		delete(d.objects, name)
-		if d.versioned {
-			d.objects[name] = nil
-		}
-		d.onChange(name, nil, false)
+		d.deleteLocked(name)
 		return nil
 	})
 }
@@ -288,6 +320,7 @@ func (d memDriver) CopyParts(
 func (d memDriver) Complete(
 	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
 ) (version string, err error) {
+	w.ID = redate(w.ID)
 	err = d.withParts(ctx, u, 0, func(stored map[int][]byte) (err error) {
 		var data []byte
 		for _, p := range parts {
