@@ -51,7 +51,7 @@ func (o *Origin) request(ctx context.Context, key string, call func(context.Cont
 		}
 		return err
 	}
-	err := o.retry(ctx, operation{call, stallTimeout}, operation{probe, stallTimeout})
+	err := o.retry(ctx, key, operation{call, stallTimeout}, operation{probe, stallTimeout})
 	if err == nil {
 		o.served.Store(&key)
 	}
@@ -70,7 +70,9 @@ func (o *Origin) readStart(ctx context.Context, key string) error {
 }
 
 // requestPage requests a page of a listing.
-func (o *Origin) requestPage(ctx context.Context, fetch func(context.Context) (Page, error)) (Page, error) {
+func (o *Origin) requestPage(
+	ctx context.Context, prefix string, fetch func(context.Context) (Page, error),
+) (Page, error) {
 	var page Page
 	call := func(attemptCtx context.Context) (err error) {
 		doublings := min(o.listStalls.Load(), maxListDoublings)
@@ -85,7 +87,7 @@ func (o *Origin) requestPage(ctx context.Context, fetch func(context.Context) (P
 		_, err := fetch(ctx)
 		return err
 	}
-	err := o.retry(ctx, operation{call, stallTimeout}, operation{probe, stallTimeout << maxListDoublings})
+	err := o.retry(ctx, prefix, operation{call, stallTimeout}, operation{probe, stallTimeout << maxListDoublings})
 	return page, err
 }
 
@@ -100,9 +102,9 @@ func WithRetryPolicy(ctx context.Context, wait func(failing time.Duration, err e
 
 // retry repeats op while the origin is briefly unavailable. The probe tests whether op would succeed,
 // and may run after retry has returned.
-func (o *Origin) retry(ctx context.Context, op, probe operation) error {
-	attempt := func() error { return o.attempt(ctx, op, probe) }
-	return repeat(ctx, attempt, func() bool { return o.monitor.outage(probe) != nil })
+func (o *Origin) retry(ctx context.Context, key string, op, probe operation) error {
+	attempt := func() error { return o.attempt(ctx, key, op, probe) }
+	return repeat(ctx, attempt, func() bool { return o.outage(key, probe) != nil })
 }
 
 // jitter returns a number in [0, 1). It is seeded with the time, whose nanoseconds differ between callers
@@ -139,25 +141,25 @@ func repeat(ctx context.Context, attempt func() error, inOutage func() bool) err
 }
 
 // attempt waits for its turn, runs op once, and reports the outcome to the throttle and the monitor.
-func (o *Origin) attempt(ctx context.Context, op, probe operation) error {
-	if err := o.monitor.outage(probe); err != nil {
+func (o *Origin) attempt(ctx context.Context, key string, op, probe operation) error {
+	if err := o.outage(key, probe); err != nil {
 		return err
 	}
-	ticket, err := o.throttle.acquire(ctx)
+	ticket, err := o.partitions.acquire(ctx, readRequest, key)
 	if err != nil {
 		return err
 	}
 	// An outage may have begun in the meantime. This check empties the queue.
-	if err := o.monitor.outage(probe); err != nil {
-		o.throttle.release(ticket, context.Canceled, timing{})
+	if err := o.outage(key, probe); err != nil {
+		o.partitions.release(ticket, context.Canceled, timing{})
 		return err
 	}
 	o.monitor.begin()
-	took, err := op.run(o.throttle.connections.attach(ctx), o.monitor.progress)
+	took, err := op.run(o.partitions.connections.attach(ctx), o.monitor.progress)
 	if o.monitor.end(err, probe) {
-		o.throttle.reset()
+		o.partitions.reset()
 	}
-	o.throttle.release(ticket, err, took)
+	o.partitions.release(ticket, err, took)
 	return err
 }
 

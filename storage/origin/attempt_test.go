@@ -2,6 +2,7 @@ package origin
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"strings"
 	"sync"
@@ -84,7 +85,7 @@ func TestOutage(t *testing.T) {
 		time.AfterFunc(time.Minute, func() { d.fail(nil) })
 		require.NoError(t, read(WithRetryPolicy(t.Context(), func(time.Duration, error) bool { return true }), o, "a"))
 		require.Nil(t, o.Fault())
-		require.GreaterOrEqual(t, o.Limits().Concurrency, initialConcurrency)
+		require.GreaterOrEqual(t, o.partitions.find("a").throttles[readRequest].limit, initialConcurrency)
 	})
 }
 
@@ -153,7 +154,7 @@ func TestDeniedKeyIsNoFault(t *testing.T) {
 func TestPatientListingOutlastsSlowPage(t *testing.T) {
 	withScripted(t, func(t *testing.T, _ *scripted, o *Origin) {
 		ctx := WithRetryPolicy(t.Context(), func(failing time.Duration, _ error) bool { return failing < 10*time.Minute })
-		_, err := o.requestPage(ctx, func(ctx context.Context) (Page, error) {
+		_, err := o.requestPage(ctx, "", func(ctx context.Context) (Page, error) {
 			syncutil.Sleep(ctx, 3*stallTimeout)
 			return Page{}, ctx.Err()
 		})
@@ -224,8 +225,8 @@ func simulate(t *testing.T, n int64, refuse func() bool) (perSecond, refused flo
 		var started atomic.Int64
 		for range 256 {
 			readers.Go(func() {
-				for started.Add(1) <= n {
-					for read(t.Context(), o, "a") != nil {
+				for i := started.Add(1); i <= n; i = started.Add(1) {
+					for read(t.Context(), o, fmt.Sprintf("%d/%d", i%100, i)) != nil {
 						time.Sleep(time.Second)
 					}
 				}
@@ -294,6 +295,6 @@ func TestTransferTimeIsNotTakenForQueueing(t *testing.T) {
 		for range parts {
 			require.NoError(t, <-errs)
 		}
-		require.Equal(t, maxConcurrency, o.writeThrottle.limits().Concurrency)
+		require.Equal(t, maxConcurrency, o.partitions.base.throttles[writeRequest].limit)
 	})
 }

@@ -43,8 +43,7 @@ func NewConnections(limit int) *Connections {
 
 // LimitConnections counts the origin's connections against c. Call it before the first request.
 func (o *Origin) LimitConnections(c *Connections) {
-	o.throttle.connections = c
-	o.writeThrottle.connections = c
+	o.partitions = newPartitions(o.partitions.memory, c)
 }
 
 // admits reports whether a throttle with the given number of requests in flight may send another.

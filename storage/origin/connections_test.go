@@ -31,9 +31,9 @@ func TestConnectionsAreSharedWithHungOrigins(t *testing.T) {
 		for range origins {
 			o := open()
 			for range callers {
-				go func() { _ = o.attempt(t.Context(), hang, hang) }()
+				go func() { _ = o.attempt(t.Context(), "key", hang, hang) }()
 				synctest.Wait()
-				go func() { _ = o.attemptWrite(t.Context(), hang) }()
+				go func() { _ = o.attemptWrite(t.Context(), "key", hang) }()
 				synctest.Wait()
 			}
 		}

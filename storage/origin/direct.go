@@ -84,7 +84,7 @@ func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
 		dir.direct = true
 	}
 	// The window limits the uploads. A wait for the throttle would count as a lack of progress.
-	o.writeThrottle.limit = maxConcurrency
+	o.partitions.base.throttles[writeRequest].limit = maxConcurrency
 	d := &Direct{cfg: cfg, origin: o, memory: memory}
 	d.waitWarning.Interval = time.Minute
 	return d, nil

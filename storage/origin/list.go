@@ -79,7 +79,7 @@ func (o *Origin) listFrom(ctx context.Context, q Query) (objects []Object, sorte
 	last := q.After
 	next := func(ctx context.Context) (Page, error) { return o.driver.List(ctx, q) }
 	for next != nil {
-		page, err := o.requestPage(ctx, next)
+		page, err := o.requestPage(ctx, q.Prefix, next)
 		if err != nil {
 			return nil, false, err
 		}
@@ -166,7 +166,7 @@ func (o *Origin) pages(ctx context.Context, q Query) pageSeq {
 			return page, err
 		}
 		for next != nil {
-			page, err := o.requestPage(ctx, next)
+			page, err := o.requestPage(ctx, q.Prefix, next)
 			if err != nil {
 				yield(nil, err)
 				return

@@ -4,7 +4,9 @@
 // affecting anything else. Around a [Driver], which makes single attempts, it puts
 //
 //   - a share of the node's memory for data in flight (memory.go) and of its connections (connections.go),
-//   - a limit on requests that follows what the origin can take (throttle.go),
+//   - a limit on requests that follows what the origin can take (throttle.go), for each part of it
+//     that the store throttles (partition.go),
+//   - a second request for a read that is far later than others (straggler.go),
 //   - a timeout for each attempt, and retries for a few seconds (attempt.go), and
 //   - a monitor that fails requests at once during an outage, and detects its end (monitor.go).
 //
@@ -34,17 +36,16 @@ import (
 // Origin is a bucket, prefix or directory in a store. It is safe for concurrent use. Its methods
 // never use a caller's buffer after they have returned.
 type Origin struct {
-	url      string
-	location Location
-	driver   Driver
-	memory   *share
-	throttle *throttle
-	monitor  *monitor
+	url        string
+	location   Location
+	driver     Driver
+	partitions *partitions
+	stragglers stragglers
+	monitor    *monitor
 
-	writeThrottle *throttle // apart, so that long uploads do not keep reads waiting
-	mayBeEmpty    bool
-	mark          mark
-	awaitPermit   func(context.Context) error // nil if none is required
+	mayBeEmpty  bool
+	mark        mark
+	awaitPermit func(context.Context) error // nil if none is required
 
 	listStalls atomic.Int64           // see maxListDoublings
 	order      atomic.Int32           // see orderUnknown
@@ -63,13 +64,11 @@ func Open(stores []Store, url string, memory *Memory) (*Origin, error) {
 
 func newOrigin(url string, location Location, driver Driver, memory *Memory) *Origin {
 	return &Origin{
-		url:           url,
-		location:      location,
-		driver:        driver,
-		memory:        newShare(memory),
-		throttle:      newThrottle(),
-		writeThrottle: newThrottle(),
-		monitor:       newMonitor(),
+		url:        url,
+		location:   location,
+		driver:     driver,
+		partitions: newPartitions(memory, nil),
+		monitor:    newMonitor(),
 	}
 }
 
@@ -101,17 +100,26 @@ func (o *Origin) Close() error {
 	return o.driver.Close()
 }
 
-// Reserve waits until the origin may have n more bytes of data in flight. Call it before allocating
-// the buffers for a read, and call release once when they are free.
-func (o *Origin) Reserve(ctx context.Context, n int) (release func(), err error) {
-	return o.memory.reserve(ctx, int64(n))
+// Reserve waits until the origin may have n more bytes of data in flight for a key, or for the listing
+// of a prefix. Call it before allocating the buffers for a read, and call release once when they are
+// free.
+func (o *Origin) Reserve(ctx context.Context, key string, n int) (release func(), err error) {
+	return o.partitions.reserve(ctx, key, int64(n))
 }
 
 // Fault returns the reason why this node cannot use the origin at present, or nil.
 func (o *Origin) Fault() *Fault { return o.monitor.fault() }
 
-// Limits returns the current limits on requests.
-func (o *Origin) Limits() Limits { return o.throttle.limits() }
+// outage returns the cause of an outage that concerns a key, or nil. A store that refuses all that
+// it is asked for may still serve other prefixes, unless it has said that a quota is used up.
+func (o *Origin) outage(key string, probe operation) error {
+	err := o.monitor.outage(probe)
+	perPrefix := errors.Is(err, ErrOverloaded) && !errors.Is(err, ErrRateLimited)
+	if perPrefix && !o.partitions.isThrottled(key) {
+		return nil
+	}
+	return err
+}
 
 // Stat returns the current version of the object at key.
 func (o *Origin) Stat(ctx context.Context, key string) (Object, error) {
@@ -144,7 +152,9 @@ func (o *Origin) ReadRange(ctx context.Context, obj Object, off int64, n int, al
 		return nil
 	}
 	t := &transfer{object: obj, offset: off, missing: n, alloc: alloc}
-	err := o.request(ctx, obj.Key, func(ctx context.Context) error { return t.resume(ctx, o.driver) })
+	err := o.requestData(ctx, obj.Key, func(ctx context.Context, received func(int)) error {
+		return t.resume(ctx, o.driver, received)
+	})
 	return o.wrap("read", obj.Key, err)
 }
 
@@ -160,9 +170,9 @@ func (o *Origin) ReadFirst(
 	}
 	var t *transfer
 	var data []byte
-	err := o.request(ctx, key, func(ctx context.Context) error {
+	err := o.requestData(ctx, key, func(ctx context.Context, received func(int)) error {
 		if t != nil {
-			return t.resume(ctx, o.driver)
+			return t.resume(ctx, o.driver, received)
 		}
 		obj, body, err := o.driver.Read(ctx, Range{Key: key, Length: int64(n)})
 		if err != nil {
@@ -173,12 +183,25 @@ func (o *Origin) ReadFirst(
 			data = alloc(size)[:size]
 		}
 		t = &transfer{object: obj, missing: len(data), buf: data}
-		return t.fill(ctx, body)
+		return t.fill(body, received)
 	})
 	if err != nil {
 		return Object{}, nil, o.wrap("read", key, err)
 	}
 	return t.object, data, nil
+}
+
+// requestData is like request for the bytes of an object. Only a bucket's stragglers are sent again:
+// a file system call cannot be canceled, and the Hub has a quota of requests.
+func (o *Origin) requestData(ctx context.Context, key string, read readFunc) error {
+	isThrottled := func() bool { return o.partitions.isThrottled(key) }
+	return o.request(ctx, key, func(ctx context.Context) error {
+		received := watchdogOf(ctx).received
+		if o.location.Bucket == "" {
+			return read(ctx, received)
+		}
+		return o.stragglers.run(ctx, read, received, isThrottled)
+	})
 }
 
 // A transfer is the state of a read that lasts across attempts.
@@ -191,7 +214,7 @@ type transfer struct {
 }
 
 // resume requests the bytes that are still missing.
-func (t *transfer) resume(ctx context.Context, driver Driver) error {
+func (t *transfer) resume(ctx context.Context, driver Driver, received func(int)) error {
 	obj, body, err := driver.Read(ctx, Range{
 		Key:       t.object.Key,
 		Version:   t.object.Version,
@@ -213,18 +236,17 @@ func (t *transfer) resume(ctx context.Context, driver Driver) error {
 	if t.buf == nil {
 		t.buf = t.alloc(obj)
 	}
-	return t.fill(ctx, body)
+	return t.fill(body, received)
 }
 
 var errTruncated = fmt.Errorf("%w: the response was truncated", ErrUnavailable)
 
-func (t *transfer) fill(ctx context.Context, body io.Reader) error {
-	watchdog := watchdogOf(ctx)
+func (t *transfer) fill(body io.Reader, received func(int)) error {
 	for t.missing > 0 {
 		n, err := body.Read(t.buf[len(t.buf)-t.missing:])
 		t.missing -= n
 		t.offset += int64(n)
-		watchdog.received(n)
+		received(n)
 		switch {
 		case t.missing == 0:
 		case errors.Is(err, io.EOF):

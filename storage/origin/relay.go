@@ -29,7 +29,7 @@ func (o *Origin) relayPart(ctx context.Context, u Upload, source Object, p Part,
 	if err := ctx.Err(); err != nil {
 		return Part{}, err
 	}
-	release, err := o.Reserve(ctx, size)
+	release, err := o.Reserve(ctx, u.Key, size)
 	if err != nil {
 		return Part{}, err
 	}

@@ -90,9 +90,9 @@ func (o *Origin) For(ctx context.Context) *Origin {
 		if err != nil {
 			driver = failingDriver{err: fmt.Errorf("%w: %w", ErrMisconfigured, err)}
 		}
-		own := newOrigin(o.url, o.location, driver, o.memory.pool)
+		own := newOrigin(o.url, o.location, driver, o.partitions.memory)
 		own.mayBeEmpty = o.mayBeEmpty
-		own.LimitConnections(o.throttle.connections)
+		own.LimitConnections(o.partitions.connections)
 		r.origins[o.url] = own
 	}
 	return r.origins[o.url]

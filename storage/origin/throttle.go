@@ -20,13 +20,7 @@ const (
 	latencySlack = 10 * time.Millisecond
 )
 
-// Limits are the limits on a node's requests to an origin.
-type Limits struct {
-	Concurrency int
-	PerSecond   float64 // +Inf unless the origin has recently refused requests
-}
-
-// A throttle limits the requests to an origin to what it can take.
+// A throttle limits the requests for a partition to what the origin can take.
 //
 // The number of requests in flight doubles with each round trip for as long as callers are waiting
 // and latency holds. It is halved when the origin refuses a request or does not answer. That alone
@@ -69,35 +63,18 @@ func (b *baseline) observe(latency time.Duration, now time.Time) bool {
 	return latency <= 2*b.lowest+latencySlack
 }
 
-// A ticket is the time at which a request was sent.
-type ticket time.Time
-
-func newThrottle() *throttle {
-	t := &throttle{limit: initialConcurrency}
+func newThrottle(connections *Connections) *throttle {
+	t := &throttle{limit: initialConcurrency, connections: connections}
 	t.take = t.takeLocked
 	return t
 }
 
-func (t *throttle) limits() Limits {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.pacer.rate == 0 {
-		return Limits{t.limit, math.Inf(1)}
-	}
-	return Limits{t.limit, t.pacer.rate}
-}
-
-// reset forgets the cuts made during an outage, which say nothing about the origin's capacity.
+// reset undoes all cuts.
 func (t *throttle) reset() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.limit = max(t.limit, initialConcurrency)
 	t.pacer = pacer{}
-}
-
-func (t *throttle) acquire(ctx context.Context) (ticket, error) {
-	err := t.queue.acquire(ctx, 1)
-	return ticket(time.Now()), err
 }
 
 func (t *throttle) takeLocked(int64) bool {
@@ -121,7 +98,7 @@ func (t *throttle) takeLocked(int64) bool {
 }
 
 // release records the outcome of a request.
-func (t *throttle) release(sent ticket, err error, took timing) {
+func (t *throttle) release(sent time.Time, err error, took timing) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := time.Now()
@@ -129,7 +106,7 @@ func (t *throttle) release(sent ticket, err error, took timing) {
 	switch {
 	case refused || errors.Is(err, errStalled):
 		// The requests that were already in flight at the last cut do not show its effect.
-		if !time.Time(sent).Before(t.cut) {
+		if !sent.Before(t.cut) {
 			t.limit = max(t.limit/2, minConcurrency)
 			t.cut = now
 		}
@@ -142,7 +119,7 @@ func (t *throttle) release(sent ticket, err error, took timing) {
 		}
 	}
 	if refused || err == nil || errors.Is(err, ErrNotFound) {
-		t.pacer.record(time.Time(sent), now, refused)
+		t.pacer.record(sent, now, refused)
 	}
 	t.inFlight--
 	t.connections.addRequests(-1)

@@ -348,7 +348,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		current, writeID, err := inspect()
 		if errors.Is(err, ErrNotFound) && (c.deletes || c.Replaces != "") {
 			// S3 answers the same if the whole bucket is missing, except in a listing.
-			_, err = o.requestPage(ctx, func(ctx context.Context) (Page, error) {
+			_, err = o.requestPage(ctx, c.Key, func(ctx context.Context) (Page, error) {
 				return o.driver.List(ctx, Query{Prefix: c.Key, Shallow: true})
 			})
 		}
@@ -380,7 +380,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 // send sends a change once, and tells an unknown outcome from a failure.
 func (o *Origin) send(ctx context.Context, c change) (version string, err error) {
 	sent := false
-	err = o.attemptWrite(ctx, operation{timeout: c.timeout, call: func(ctx context.Context) (err error) {
+	err = o.attemptWrite(ctx, c.Key, operation{timeout: c.timeout, call: func(ctx context.Context) (err error) {
 		if err := expired(ctx); err != nil {
 			return err
 		}
@@ -413,19 +413,19 @@ func expired(ctx context.Context) error {
 
 // attemptWrite waits for its turn and runs op once. It does not tell the monitor, because an origin
 // that rejects writes may still serve reads.
-func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
-	ticket, err := o.writeThrottle.acquire(ctx)
+func (o *Origin) attemptWrite(ctx context.Context, key string, op operation) error {
+	ticket, err := o.partitions.acquire(ctx, writeRequest, key)
 	if err != nil {
 		return err
 	}
 	if o.awaitPermit != nil {
 		if err := o.awaitPermit(ctx); err != nil {
-			o.writeThrottle.release(ticket, context.Canceled, timing{})
+			o.partitions.release(ticket, context.Canceled, timing{})
 			return err
 		}
 	}
-	took, err := op.run(o.writeThrottle.connections.attach(ctx), func() {})
-	o.writeThrottle.release(ticket, err, took)
+	took, err := op.run(o.partitions.connections.attach(ctx), func() {})
+	o.partitions.release(ticket, err, took)
 	return err
 }
 
@@ -434,7 +434,8 @@ func (o *Origin) invisibleWrite(ctx context.Context, key string, call func(conte
 	if err := o.checkMark(ctx, key); err != nil {
 		return err
 	}
-	return repeat(ctx, func() error { return o.attemptWrite(ctx, operation{call, writeTimeout}) }, o.monitor.inOutage)
+	attempt := func() error { return o.attemptWrite(ctx, key, operation{call, writeTimeout}) }
+	return repeat(ctx, attempt, o.monitor.inOutage)
 }
 
 // CreateUpload starts an upload for w, whose condition is checked only by Complete. End it with
@@ -475,7 +476,7 @@ func (o *Origin) PutPartFrom(ctx context.Context, u Upload, p Part, size int64, 
 	if size > maxBufferedPart {
 		return o.streamPart(ctx, u, p, size, load)
 	}
-	release, err := o.Reserve(ctx, int(size))
+	release, err := o.Reserve(ctx, u.Key, int(size))
 	if err != nil {
 		return p, err
 	}
@@ -489,7 +490,7 @@ func (o *Origin) PutPartFrom(ctx context.Context, u Upload, p Part, size int64, 
 }
 
 func (o *Origin) streamPart(ctx context.Context, u Upload, p Part, size int64, load Loader) (Part, error) {
-	release, err := o.Reserve(ctx, streamBytes)
+	release, err := o.Reserve(ctx, u.Key, streamBytes)
 	if err != nil {
 		return p, err
 	}

@@ -50,7 +50,7 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 		// memory limit instead of the node-wide one, so that a slow origin cannot use up the memory
 		// that unrelated requests need.
 		var release func()
-		if release, err = st.origin.reserve(ctx, 2*browseBytes); err == nil {
+		if release, err = st.origin.reserve(ctx, string(req.GetPrefix()), 2*browseBytes); err == nil {
 			defer release()
 			err = browse(ctx, st.origin, req, shared.Send)
 		}

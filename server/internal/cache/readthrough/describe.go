@@ -266,7 +266,7 @@ func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Obje
 	if !read {
 		return st.origin.stat(ctx, key)
 	}
-	release, err := st.origin.reserve(ctx, st.firstChunks.estimate())
+	release, err := st.origin.reserve(ctx, key, st.firstChunks.estimate())
 	if err != nil {
 		return origin.Object{}, err
 	}

@@ -43,10 +43,10 @@ type meteredOrigin struct {
 	log    *slog.Logger
 }
 
-// reserve waits until the origin may have n more bytes in flight.
-func (s *meteredOrigin) reserve(ctx context.Context, n int) (release func(), err error) {
+// reserve waits until the origin may have n more bytes in flight for a key or a prefix.
+func (s *meteredOrigin) reserve(ctx context.Context, key string, n int) (release func(), err error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	return s.raw.For(ctx).Reserve(ctx, n)
+	return s.raw.For(ctx).Reserve(ctx, key, n)
 }
 
 func (s *meteredOrigin) stat(ctx context.Context, key string) (origin.Object, error) {

@@ -84,7 +84,7 @@ func (st *store) readRanges(ctx context.Context, neighbors []*chunk, d destinati
 	last := neighbors[len(neighbors)-1]
 	start := offset(first)
 	size := int(offset(last)-start) + last.length
-	release, err := st.origin.reserve(ctx, size)
+	release, err := st.origin.reserve(ctx, first.object.Key, size)
 	if err != nil {
 		return err
 	}

@@ -241,7 +241,7 @@ func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destination, use func(*chunk, blocks)) error {
 	first := neighbors[0]
 	size := (len(neighbors)-1)*layout.ChunkSize + neighbors[len(neighbors)-1].size
-	release, err := st.origin.reserve(ctx, size)
+	release, err := st.origin.reserve(ctx, first.object.Key, size)
 	if err != nil {
 		return err
 	}

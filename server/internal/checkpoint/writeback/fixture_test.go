@@ -463,7 +463,7 @@ func (*node) Read(context.Context, *kvdv1.Change, layout.Manifest) ([]byte, erro
 	panic("no value has one part")
 }
 
-func (*node) Reserve(context.Context, int) (func(), error) { return func() {}, nil }
+func (*node) Reserve(context.Context, string, int) (func(), error) { return func() {}, nil }
 
 func (w *world) originTime() time.Time { return time.Now().Add(w.originSkew).Truncate(time.Second) }
 

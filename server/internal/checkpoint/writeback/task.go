@@ -607,7 +607,7 @@ func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 
 // put uploads the change's value to the origin in a single request.
 func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
-	release, err := t.origin.Reserve(ctx, int(t.change.Size))
+	release, err := t.origin.Reserve(ctx, t.key(), int(t.change.Size))
 	if err != nil {
 		return origin.Object{}, err
 	}

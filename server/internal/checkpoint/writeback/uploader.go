@@ -83,7 +83,7 @@ const (
 
 // Origin is the part of origin.Origin that an uploader uses.
 type Origin interface {
-	Reserve(ctx context.Context, n int) (release func(), err error)
+	Reserve(ctx context.Context, key string, n int) (release func(), err error)
 	Now(ctx context.Context) (time.Time, error)
 	Inspect(ctx context.Context, key string) (obj origin.Object, writeID string, err error)
 	Put(ctx context.Context, w origin.Write, data []byte) (origin.Object, error)

@@ -1,0 +1,219 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+// Partitions
+//
+// A bucket limits the rate of requests for each prefix, and does not say where a prefix ends. Jobs
+// that share an Origin must not all slow down when it refuses the requests of one. So the keys are
+// divided into partitions, each with its own throttles and its own share of memory.
+//
+// All keys start in the default partition, which refusals never slow. A key that is refused gets a
+// partition of its own. When there are more than maxPartitions, those under the deepest directory
+// that has several are merged into one for that whole directory. A partition thus grows only as far
+// as the refusals reach: a stray one affects one key, a throttled dataset gets one partition
+// however many subdirectories it has, and a limit on the whole bucket leads to one for all keys.
+//
+// The price of the bound is that a directory with more than maxPartitions throttled entries counts
+// as throttled itself.
+
+const (
+	maxPartitions = 8
+	// partitionLifetime is how long a partition outlasts its latest refusal. It exceeds
+	// unpacedAfter, within which a pacer runs into a limit that still exists.
+	partitionLifetime = 30 * time.Second
+)
+
+// A requestKind selects a throttle. Writes have their own, so that long uploads do not keep reads
+// waiting.
+type requestKind int
+
+const (
+	readRequest requestKind = iota
+	writeRequest
+	requestKinds
+)
+
+// A partition has the limits of a key, or of all keys in a directory.
+type partition struct {
+	name      string
+	isDir     bool
+	throttles [requestKinds]*throttle
+	memory    *share
+	refused   time.Time // guarded by partitions.mu
+}
+
+func (p *partition) contains(key string) bool {
+	return key == p.name || (p.isDir && strings.HasPrefix(key, p.name))
+}
+
+func (p *partition) resetThrottles() {
+	for _, t := range p.throttles {
+		t.reset()
+	}
+}
+
+// partitions admits the requests of an Origin. The key of a listing is its prefix. It is safe for
+// concurrent use.
+type partitions struct {
+	memory      *Memory
+	connections *Connections // may be nil
+	base        *partition   // the default partition
+
+	mu        sync.Mutex
+	throttled []*partition // the others, which are disjoint
+}
+
+func newPartitions(memory *Memory, connections *Connections) *partitions {
+	s := &partitions{memory: memory, connections: connections}
+	s.base = s.newPartition("")
+	return s
+}
+
+func (s *partitions) newPartition(name string) *partition {
+	p := &partition{name: name, memory: newShare(s.memory), refused: time.Now()}
+	for kind := range p.throttles {
+		p.throttles[kind] = newThrottle(s.connections)
+	}
+	return p
+}
+
+// find returns the partition that a key is in at present.
+func (s *partitions) find(key string) *partition {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.findLocked(key)
+}
+
+func (s *partitions) findLocked(key string) *partition {
+	s.removeLocked(func(p *partition) bool { return time.Since(p.refused) > partitionLifetime })
+	for _, p := range s.throttled {
+		if p.contains(key) {
+			return p
+		}
+	}
+	return s.base
+}
+
+func (s *partitions) removeLocked(unwanted func(*partition) bool) {
+	s.throttled = slices.DeleteFunc(s.throttled, func(p *partition) bool {
+		if !unwanted(p) {
+			return false
+		}
+		p.resetThrottles() // so that the requests that wait there move on without pacing
+		return true
+	})
+}
+
+// isThrottled reports whether the store has recently refused requests for a directory that contains
+// the key.
+func (s *partitions) isThrottled(key string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.ContainsFunc(s.throttled, func(p *partition) bool {
+		return strings.HasPrefix(key, dirPrefix(p.name))
+	})
+}
+
+// recordRefusal takes a key out of the default partition, or prolongs the life of its partition.
+func (s *partitions) recordRefusal(key string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if p := s.findLocked(key); p != s.base {
+		p.refused = time.Now()
+		return
+	}
+	s.throttled = append(s.throttled, s.newPartition(key))
+	if len(s.throttled) <= maxPartitions {
+		return
+	}
+	merged := s.newPartition(deepestSharedDir(s.throttled))
+	merged.isDir = true
+	s.removeLocked(func(p *partition) bool { return merged.contains(p.name) })
+	s.throttled = append(s.throttled, merged)
+}
+
+// deepestSharedDir returns the deepest directory that contains at least two of the partitions.
+func deepestSharedDir(all []*partition) string {
+	deepest := ""
+	for i, p := range all {
+		for _, other := range all[:i] {
+			dir := dirPrefix(p.name)
+			for !strings.HasPrefix(other.name, dir) {
+				dir = dirPrefix(strings.TrimSuffix(dir, "/"))
+			}
+			if strings.Count(dir, "/") > strings.Count(deepest, "/") {
+				deepest = dir
+			}
+		}
+	}
+	return deepest
+}
+
+// dirPrefix returns a key up to and including its last slash.
+func dirPrefix(key string) string { return key[:strings.LastIndexByte(key, '/')+1] }
+
+// reset forgets the cuts made during an outage, which say nothing about the origin's capacity. The
+// partitions remain, because the outage may have ended only for other keys.
+func (s *partitions) reset() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, p := range s.throttled {
+		p.resetThrottles()
+	}
+	s.base.resetThrottles()
+}
+
+// A ticket permits one request.
+type ticket struct {
+	key       string
+	kind      requestKind
+	partition *partition
+	sent      time.Time
+}
+
+// acquire waits until a request may be sent. If its key has moved to another partition in the
+// meantime, it waits again there. The caller must release the ticket.
+func (s *partitions) acquire(ctx context.Context, kind requestKind, key string) (ticket, error) {
+	for {
+		p := s.find(key)
+		if err := p.throttles[kind].acquire(ctx, 1); err != nil {
+			return ticket{}, err
+		}
+		t := ticket{key: key, kind: kind, partition: p, sent: time.Now()}
+		if s.find(key) == p {
+			return t, nil
+		}
+		s.release(t, context.Canceled, timing{})
+	}
+}
+
+// release records the outcome of a request.
+func (s *partitions) release(t ticket, err error, took timing) {
+	if errors.Is(err, ErrOverloaded) {
+		s.recordRefusal(t.key)
+		if t.partition == s.base {
+			err = context.Canceled // the refusal says nothing about the keys that remain there
+		}
+	}
+	t.partition.throttles[t.kind].release(t.sent, err, took)
+}
+
+// reserve is like acquire for n bytes of memory.
+func (s *partitions) reserve(ctx context.Context, key string, n int64) (release func(), err error) {
+	for {
+		p := s.find(key)
+		release, err := p.memory.reserve(ctx, n)
+		if err != nil || s.find(key) == p {
+			return release, err
+		}
+		release()
+	}
+}
