@@ -1,7 +1,6 @@
 package origin
 
 import (
-	"context"
 	"errors"
 	"math"
 	"math/bits"
