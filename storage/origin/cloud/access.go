@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -110,6 +111,7 @@ func (s Settings) Service() string {
 // newHTTPClient returns a client with its own connections, which uses the proxy and trusts the CAs.
 func (s Settings) newHTTPClient() httpClient {
 	t := http.DefaultTransport.(*http.Transport).Clone()
+	t.DialContext = newSpreadingDialer(dialerOf(t), net.DefaultResolver.LookupNetIP).DialContext
 	proxy := s.Proxy.ProxyFunc()
 	t.Proxy = func(req *http.Request) (*url.URL, error) { return proxy(req.URL) }
 	if s.OnlyCAs || len(s.CAs) > 0 {
