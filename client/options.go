@@ -98,7 +98,8 @@ func IfAbsent() WriteOption { return IfVersion(0) }
 
 // IfVersion makes a write fail with [ErrConflict] unless the key has the given version, or is absent if
 // that is zero. In a namespace that [Client.WritesBack], the upload has the same condition: if another
-// program has changed or deleted the object in the origin, uploads stop until "kvctl resolve".
+// program has changed or deleted the object in the origin, uploads stop until "kvctl resolve". Without a
+// cluster, the write fails with [ErrOrigin] if the bucket rejects such conditions.
 func IfVersion(version uint64) WriteOption {
 	o := IfUnchanged(version)
 	o.explicit = true

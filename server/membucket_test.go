@@ -221,10 +221,10 @@ func (d memDriver) Put(ctx context.Context, w origin.Write, payload *origin.Payl
 	return version, err
 }
 
-func (d memDriver) Delete(ctx context.Context, key, version string) error {
-	return d.request(ctx, key, 0, func(name string) error {
+func (d memDriver) Delete(ctx context.Context, w origin.Write) error {
+	return d.request(ctx, w.Key, 0, func(name string) error {
 		o := d.objects[name]
-		if o != nil && version != "" && version != o.Version {
+		if o != nil && w.Replaces != "" && w.Replaces != o.Version {
 			return origin.ErrChanged
 		}
 		delete(d.objects, name)

@@ -111,12 +111,12 @@ func (d hookedDriver) Put(ctx context.Context, w origin.Write, data *origin.Payl
 	return dir.Put(context.WithoutCancel(ctx), w, data)
 }
 
-func (d hookedDriver) Delete(ctx context.Context, key, version string) error {
-	dir, err := d.begin(ctx, "delete "+key)
+func (d hookedDriver) Delete(ctx context.Context, w origin.Write) error {
+	dir, err := d.begin(ctx, "delete "+w.Key)
 	if err != nil {
 		return err
 	}
-	return dir.Delete(ctx, key, version)
+	return dir.Delete(ctx, w)
 }
 
 func (d hookedDriver) CreateUpload(ctx context.Context, w origin.Write) (string, error) {

@@ -80,11 +80,11 @@ type markerCountingDriver struct {
 	*markerCounter
 }
 
-func (d markerCountingDriver) Delete(ctx context.Context, key, version string) error {
+func (d markerCountingDriver) Delete(ctx context.Context, w origin.Write) error {
 	d.mu.Lock()
-	d.deleted = append(d.deleted, key)
+	d.deleted = append(d.deleted, w.Key)
 	d.mu.Unlock()
-	return d.Driver.Delete(ctx, key, version)
+	return d.Driver.Delete(ctx, w)
 }
 
 func (d markerCountingDriver) List(ctx context.Context, q origin.Query) (origin.Page, error) {

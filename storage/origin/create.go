@@ -7,8 +7,8 @@ import (
 	"fmt"
 )
 
-// ErrNotAtomic means that a store cannot create an object only if there is none.
-var ErrNotAtomic = errors.New("the store cannot create an object atomically")
+// ErrNotAtomic means that a store cannot check the condition of a write as a part of it.
+var ErrNotAtomic = errors.New("the store cannot check a condition atomically")
 
 // Create writes an object unless its key exists, in which case it returns [ErrConflict]. That includes the
 // result of an earlier attempt. Unlike Put, it relies on the store alone, so of several concurrent calls at

@@ -352,7 +352,8 @@ func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, er
 	})
 }
 
-func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
+func (d *dirDriver) Delete(ctx context.Context, w Write) error {
+	key := w.Key
 	if IsMarker(key) {
 		return d.deleteMarker(ctx, key)
 	}
@@ -366,7 +367,7 @@ func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
 			}
 			return root.Remove(key)
 		}
-		if err := d.ifVersion(root, key, version, remove); err != nil {
+		if err := d.ifVersion(root, key, w.Replaces, remove); err != nil {
 			return struct{}{}, err
 		}
 		removeEmptyAncestors(root, key)

@@ -105,9 +105,18 @@ func (d *Direct) Close() error {
 }
 
 // CheckWritable creates and deletes a temporary object. It also learns whether a bucket refuses to
-// create that object twice, without which [Write.ProbablyNew] has no effect.
+// create that object twice, without which [Write.ProbablyNew] has no effect. See probeMarkID for a
+// role that may not delete.
 func (d *Direct) CheckWritable(ctx context.Context) error {
 	probe := Write{Key: newTempKey()}
+	var probed bool
+	err := d.step(ctx, func(ctx context.Context) (err error) {
+		probed, err = d.origin.probeWithoutDelete(ctx, probe.Key)
+		return err
+	})
+	if probed || err != nil {
+		return err
+	}
 	if _, err := d.put(ctx, probe); err != nil {
 		return err
 	}
@@ -119,7 +128,7 @@ func (d *Direct) CheckWritable(ctx context.Context) error {
 		})
 		d.origin.mark.overwrite.Store(&overwriteTest{began: time.Now(), refused: errors.Is(err, errRaced)})
 	}
-	_, err := d.Delete(ctx, probe)
+	_, err = d.Delete(ctx, probe)
 	return err
 }
 
@@ -181,7 +190,9 @@ func (d *Direct) Delete(ctx context.Context, w Write) (found bool, err error) {
 func (d *Direct) Copy(ctx context.Context, w Write, source Object) (version string, err error) {
 	w.Source = source.Key
 	if source.Size > maxRelayedSize {
-		u, err := d.createUpload(ctx, w)
+		copied := w
+		copied.CopiesParts = true
+		u, err := d.createUpload(ctx, copied)
 		if err != nil {
 			return "", err
 		}

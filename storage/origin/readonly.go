@@ -23,7 +23,7 @@ func (ReadOnly) Inspect(context.Context, string) (Object, string, error) {
 func (ReadOnly) Put(context.Context, Write, *Payload) (string, error) { return "", errReadOnly }
 
 // Delete implements Writer.
-func (ReadOnly) Delete(context.Context, string, string) error { return errReadOnly }
+func (ReadOnly) Delete(context.Context, Write) error { return errReadOnly }
 
 // CreateUpload implements Writer.
 func (ReadOnly) CreateUpload(context.Context, Write) (string, error) { return "", errReadOnly }

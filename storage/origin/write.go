@@ -53,6 +53,9 @@ type Write struct {
 	// Exclusive is set by [Origin.Create]. A driver that cannot check atomically that the key does not
 	// exist then fails with [ErrNotAtomic].
 	Exclusive bool
+	// RequireCondition means that the user has asked for the condition. A bucket that rejects it then
+	// fails the write with [ErrNotAtomic], instead of getting the request without it.
+	RequireCondition bool
 	// TempDir is set by the Origin to the directory whose UploadDir takes the write's temporary objects.
 	TempDir string
 	// ProbablyNew tells [Origin.Put] that the key is expected not to exist, and that this is the first
@@ -65,6 +68,9 @@ type Write struct {
 	// Source is the key that the object is a copy of, if any. A directory gives a new file the permissions
 	// of that one.
 	Source string
+	// CopiesParts means that the write's upload may get parts by a server-side copy, which some
+	// buckets refuse otherwise.
+	CopiesParts bool
 	// These are as in [layout.Attributes], and are stored as far as the store can represent them.
 	ContentType string
 	Metadata    map[string]string
@@ -101,7 +107,8 @@ type Writer interface {
 	// Inspect is like Stat, but also returns the ID of the write that made the version, if it has one.
 	Inspect(ctx context.Context, key string) (obj Object, writeID string, err error)
 	Put(ctx context.Context, w Write, data *Payload) (version string, err error)
-	Delete(ctx context.Context, key, version string) error
+	// Delete gets an empty w.Replaces only in a bucket, for a key that is known not to exist.
+	Delete(ctx context.Context, w Write) error
 
 	CreateUpload(ctx context.Context, w Write) (id string, err error)
 	PutPart(ctx context.Context, u Upload, p Part, data *Payload) (tag string, err error)
@@ -176,7 +183,7 @@ func OpenWritable(stores []Store, url string, memory *Memory) (*Origin, error) {
 	return o, nil
 }
 
-// CheckWritable verifies that objects can be written, deleted, listed and read. It creates the
+// CheckWritable verifies that objects can be written, listed and read. It creates the
 // origin's directory if necessary.
 func (o *Origin) CheckWritable(ctx context.Context) error {
 	if err := o.invisibleWrite(ctx, "", o.driver.Prepare); err != nil {
@@ -188,21 +195,30 @@ func (o *Origin) CheckWritable(ctx context.Context) error {
 	return o.Check(ctx)
 }
 
-// ProbeWrite writes and deletes a hidden object. Unlike CheckWritable, it fails if the origin's directory
-// is missing.
+// ProbeWrite writes a hidden object, and deletes it if it may. Unlike CheckWritable, it fails if the
+// origin's directory is missing.
 func (o *Origin) ProbeWrite(ctx context.Context) error {
+	probed, err := o.probeWithoutDelete(ctx, o.probeKey(rand.Text()))
+	if probed || err != nil {
+		return err
+	}
 	return o.WithProbeObject(ctx, func(ProbeObject) error { return nil })
 }
 
-// WithProbeObject writes a hidden object, calls f, and deletes the object.
+func (o *Origin) probeKey(id string) string { return o.markedDir("") + UploadDir + "/probe-" + id }
+
+// WithProbeObject writes a hidden object, calls f, and deletes the object if it may.
 func (o *Origin) WithProbeObject(ctx context.Context, f func(ProbeObject) error) error {
 	id := rand.Text()
-	probe, err := o.put(ctx, Write{Key: o.markedDir("") + UploadDir + "/probe-" + id, ID: id}, []byte(id))
+	probe, err := o.put(ctx, Write{Key: o.probeKey(id), ID: id}, []byte(id))
 	if err != nil {
 		return fmt.Errorf("%s: write a test object: %w", o.url, err)
 	}
 	err = f(ProbeObject{o, probe.Key})
 	deleteErr := o.delete(ctx, Write{Key: probe.Key, Replaces: probe.Version})
+	if errors.Is(deleteErr, ErrDenied) {
+		return err
+	}
 	return cmp.Or(err, o.wrap("delete", probe.Key, deleteErr))
 }
 
@@ -298,7 +314,7 @@ func (o *Origin) delete(ctx context.Context, w Write) error {
 		timeout: writeTimeout,
 		done:    func(current Object, _ string) bool { return current.Version == "" },
 		send: func(ctx context.Context, w Write) (string, error) {
-			return "", o.driver.Delete(ctx, w.Key, w.Replaces)
+			return "", o.driver.Delete(ctx, w)
 		},
 		deletes: true,
 	})

@@ -283,6 +283,7 @@ var originClasses = []struct{ cause, class error }{
 	{origin.ErrCredentials, conn.ErrOriginCredentials},
 	{origin.ErrFull, conn.ErrOriginFull},
 	{origin.ErrMisconfigured, conn.ErrOrigin},
+	{origin.ErrNotAtomic, conn.ErrOrigin},
 	{origin.ErrNoUpload, conn.ErrOriginUnavailable},
 	{origin.ErrUnavailable, conn.ErrOriginUnavailable},
 	{context.DeadlineExceeded, conn.ErrOriginUnavailable},

@@ -51,6 +51,7 @@ func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
 		Headers:     opts.Attributes.Headers,
 	}
 	if opts.conditional() {
+		w.RequireCondition = opts.InOrigin
 		w.Approve = func(current origin.Object, _ string) error { return opts.approve(versionOf(current)) }
 	}
 	return w, nil

@@ -18,11 +18,15 @@ import (
 // minPartSize is the least that S3 accepts for a part that is not the last.
 const minPartSize = 5 << 20
 
+const checksumHeader = "X-Amz-Checksum-Crc32"
+
 // An upload is a multipart upload that has not ended.
 type upload struct {
 	key    string
 	header http.Header
 	parts  map[int]Object
+	// checksums has those of the parts. It is nil unless the upload has declared them.
+	checksums map[int]string
 }
 
 // A writeRequest is a request to change a bucket that has been received completely.
@@ -35,16 +39,18 @@ type writeRequest struct {
 
 // A reply is the response to a writeRequest.
 type reply struct {
-	status int
-	code   string // of the error
-	etag   string
-	body   string
+	status   int
+	code     string // of the error
+	etag     string
+	checksum string
+	body     string
 }
 
 var (
 	noSuchKey          = reply{status: http.StatusNotFound, code: "NoSuchKey"}
 	noSuchUpload       = reply{status: http.StatusNotFound, code: "NoSuchUpload"}
 	preconditionFailed = reply{status: http.StatusPreconditionFailed, code: "PreconditionFailed"}
+	invalidRequest     = reply{status: http.StatusBadRequest, code: "InvalidRequest"}
 	notImplemented     = reply{status: http.StatusNotImplemented, code: "NotImplemented"}
 )
 
@@ -55,6 +61,9 @@ func (r reply) send(w http.ResponseWriter) {
 	}
 	if r.etag != "" {
 		w.Header().Set("ETag", `"`+r.etag+`"`)
+	}
+	if r.checksum != "" {
+		w.Header().Set(checksumHeader, r.checksum)
 	}
 	w.WriteHeader(r.status)
 	_, _ = io.WriteString(w, r.body)
@@ -95,7 +104,7 @@ func (s *Server) serveWrite(w http.ResponseWriter, req writeRequest, faults *inj
 }
 
 func (r writeRequest) isIntact() bool {
-	want := r.header.Get("X-Amz-Checksum-Crc32")
+	want := r.header.Get(checksumHeader)
 	if want == "" || r.method != http.MethodPut {
 		return true
 	}
@@ -135,6 +144,9 @@ func (m *Memory) apply(r writeRequest) reply {
 			m.uploads = map[string]*upload{}
 		}
 		m.uploads[id] = &upload{key: r.key, header: r.attributes(), parts: map[int]Object{}}
+		if r.header.Get("X-Amz-Checksum-Algorithm") == "CRC32" {
+			m.uploads[id].checksums = map[int]string{}
+		}
 		return reply{
 			status: http.StatusOK,
 			body:   "<InitiateMultipartUploadResult><UploadId>" + id + "</UploadId></InitiateMultipartUploadResult>",
@@ -183,11 +195,21 @@ func (m *Memory) applyToUpload(r writeRequest) reply {
 	if r.header.Get("X-Amz-Copy-Source") != "" {
 		return m.copyPart(r, u, number)
 	}
+	checksum := r.header.Get(checksumHeader)
+	if (checksum != "") != (u.checksums != nil) {
+		return invalidRequest
+	}
+	if checksum != "" {
+		u.checksums[number] = checksum
+	}
 	u.parts[number] = objectOf("", r.body)
-	return reply{status: http.StatusOK, etag: u.parts[number].ETag}
+	return reply{status: http.StatusOK, etag: u.parts[number].ETag, checksum: checksum}
 }
 
 func (m *Memory) copyPart(r writeRequest, u *upload, number int) reply {
+	if u.checksums != nil {
+		return invalidRequest // as in MinIO
+	}
 	path, _ := url.PathUnescape(r.header.Get("X-Amz-Copy-Source"))
 	source, ok := m.Get(strings.TrimPrefix(path, r.bucket+"/"))
 	if !ok {
@@ -211,8 +233,9 @@ func (m *Memory) copyPart(r writeRequest, u *upload, number int) reply {
 func (m *Memory) complete(r writeRequest, id string) reply {
 	var listed struct {
 		Part []struct {
-			PartNumber int
-			ETag       string
+			PartNumber    int
+			ETag          string
+			ChecksumCRC32 string
 		}
 	}
 	if err := xml.Unmarshal(r.body, &listed); err != nil || len(listed.Part) == 0 {
@@ -225,6 +248,8 @@ func (m *Memory) complete(r writeRequest, id string) reply {
 		switch {
 		case !ok || part.ETag != strings.Trim(p.ETag, `"`):
 			return reply{status: http.StatusBadRequest, code: "InvalidPart"}
+		case p.ChecksumCRC32 != u.checksums[p.PartNumber]:
+			return invalidRequest
 		case i > 0 && p.PartNumber <= listed.Part[i-1].PartNumber:
 			return reply{status: http.StatusBadRequest, code: "InvalidPartOrder"}
 		case i < len(listed.Part)-1 && part.Size < minPartSize:

@@ -198,8 +198,8 @@ func (d *bucketDriver) Put(ctx context.Context, w origin.Write, payload *origin.
 	return o.Version, d.request(ctx, "put "+w.Key, func() error { return d.replace(w.Key, w.Replaces, o) })
 }
 
-func (d *bucketDriver) Delete(ctx context.Context, key, version string) error {
-	return d.request(ctx, "delete "+key, func() error { return d.replace(key, version, nil) })
+func (d *bucketDriver) Delete(ctx context.Context, w origin.Write) error {
+	return d.request(ctx, "delete "+w.Key, func() error { return d.replace(w.Key, w.Replaces, nil) })
 }
 
 func (d *bucketDriver) CreateUpload(ctx context.Context, w origin.Write) (string, error) {

@@ -295,9 +295,9 @@ func (c *bucketClient) Put(ctx context.Context, w origin.Write, payload *origin.
 	return onlyVersion, c.send(ctx, opCreate, w.Key, func(b *versionedBucket) error { return b.create(w.Key, data) })
 }
 
-func (c *bucketClient) Delete(ctx context.Context, key, _ string) error {
-	return c.send(ctx, opDelete, key, func(b *versionedBucket) error {
-		b.delete(key)
+func (c *bucketClient) Delete(ctx context.Context, w origin.Write) error {
+	return c.send(ctx, opDelete, w.Key, func(b *versionedBucket) error {
+		b.delete(w.Key)
 		return nil
 	})
 }

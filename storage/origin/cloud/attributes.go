@@ -63,7 +63,7 @@ func responseHeader(result smithymiddleware.Metadata) http.Header {
 
 func (b *s3Bucket) tags(ctx context.Context, key, versionID string) (url.Values, error) {
 	var out *s3.GetObjectTaggingOutput
-	err := b.do(func(c *s3.Client) (err error) {
+	err := b.do(ctx, func(c *s3.Client) (err error) {
 		out, err = c.GetObjectTagging(ctx, &s3.GetObjectTaggingInput{
 			Bucket: &b.name, Key: &key, VersionId: optional(versionID),
 		})
@@ -109,7 +109,9 @@ var errStorageClass = fmt.Errorf("%w: the service does not have the storage clas
 
 // create is like do for a request that creates an object with the headers of w. It leaves out a storage
 // class that the store does not have, which would keep the object out of the origin forever.
-func (b *s3Bucket) create(w origin.Write, request func(c *s3.Client, headers func(*s3.Options)) error) error {
+func (b *s3Bucket) create(
+	ctx context.Context, w origin.Write, request func(c *s3.Client, headers func(*s3.Options)) error,
+) error {
 	headers := b.options.encrypted(w.Headers)
 	send := func(c *s3.Client) error {
 		return request(c, func(o *s3.Options) {
@@ -118,10 +120,10 @@ func (b *s3Bucket) create(w origin.Write, request func(c *s3.Client, headers fun
 			}
 		})
 	}
-	err := b.do(send)
+	err := b.do(ctx, send)
 	if errors.Is(err, errStorageClass) {
 		delete(headers, layout.StorageClass)
-		if err = b.do(send); err == nil {
+		if err = b.do(ctx, send); err == nil {
 			reportDroppedClass(w)
 		}
 	}

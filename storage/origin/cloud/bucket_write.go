@@ -20,7 +20,7 @@ const maxMetadataBytes = 2048 - len(writeIDKey) - 128
 // A writeAPI is an api that can change its bucket. Its methods are those of origin.Writer.
 type writeAPI interface {
 	put(ctx context.Context, w origin.Write, data *origin.Payload) (version string, err error)
-	delete(ctx context.Context, key, version string) error
+	delete(ctx context.Context, w origin.Write) error
 	// createUpload may keep parts under uploadDir.
 	createUpload(ctx context.Context, w origin.Write, uploadDir string) (id string, err error)
 	putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (tag string, err error)
@@ -88,8 +88,9 @@ func (b writableBucket) Put(ctx context.Context, w origin.Write, data *origin.Pa
 	return b.receipt(ctx, func() (string, error) { return b.writer.put(ctx, b.absolute(w), data) })
 }
 
-func (b writableBucket) Delete(ctx context.Context, key, version string) error {
-	return b.authorized(ctx, func() error { return b.writer.delete(ctx, b.prefix+key, version) })
+func (b writableBucket) Delete(ctx context.Context, w origin.Write) error {
+	w.Key = b.prefix + w.Key
+	return b.authorized(ctx, func() error { return b.writer.delete(ctx, w) })
 }
 
 func (b writableBucket) CreateUpload(ctx context.Context, w origin.Write) (string, error) {

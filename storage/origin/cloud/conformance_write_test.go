@@ -32,7 +32,7 @@ func testCopy(t *testing.T, f fixture) {
 	require.NoError(t, err)
 	source.Size = int64(len(data))
 
-	w := origin.Write{Key: "copy", ID: "copy"}
+	w := origin.Write{Key: "copy", ID: "copy", CopiesParts: true}
 	upload, err := o.CreateUpload(ctx, w)
 	require.NoError(t, err)
 	_, err = o.CopyParts(ctx, upload, origin.Object{Key: oddKey, Size: source.Size, Version: "7777"})

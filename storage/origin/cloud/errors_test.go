@@ -89,7 +89,7 @@ func requestErrors(t *testing.T, d origin.Driver) map[string]error {
 	_, _, errs["read"] = d.Read(t.Context(), origin.Range{Key: "key", Length: 1})
 	_, errs["list"] = d.List(t.Context(), origin.Query{})
 	if _, ok := d.(writableBucket); ok {
-		errs["delete"] = d.Delete(t.Context(), "key", "7")
+		errs["delete"] = d.Delete(t.Context(), origin.Write{Key: "key", Replaces: "7"})
 	}
 	return errs
 }

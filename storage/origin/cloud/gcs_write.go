@@ -81,8 +81,8 @@ func (b *gcsBucket) put(ctx context.Context, w origin.Write, data *origin.Payloa
 	return b.insert(ctx, resourceOf(w), ifGeneration(w.Replaces), data)
 }
 
-func (b *gcsBucket) delete(ctx context.Context, key, version string) error {
-	return b.sendDelete(ctx, key, ifGeneration(version))
+func (b *gcsBucket) delete(ctx context.Context, w origin.Write) error {
+	return b.sendDelete(ctx, w.Key, ifGeneration(w.Replaces))
 }
 
 func (b *gcsBucket) sendDelete(ctx context.Context, key string, query url.Values) error {

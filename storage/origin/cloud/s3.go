@@ -1,18 +1,16 @@
 package cloud
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"net/url"
-	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
-	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	smithyhttp "github.com/aws/smithy-go/transport/http"
@@ -27,16 +25,19 @@ func newS3(query url.Values, a Access) (func(bucket string) api, error) {
 	}
 	return func(bucket string) api {
 		b := &s3Bucket{name: bucket, options: options, keys: a.Credentials, http: a.newHTTPClient()}
+		b.checksums = a.S3.Checksums != aws.RequestChecksumCalculationWhenRequired
 		b.client.Store(s3.New(s3.Options{}, func(o *s3.Options) {
 			o.BaseEndpoint = optional(a.Endpoint)
 			// Self-hosted stores rarely have a DNS name for each bucket.
-			o.UsePathStyle = options.pathStyle && o.BaseEndpoint != nil
+			style := cmp.Or(options.addressingStyle, a.S3.AddressingStyle)
+			o.UsePathStyle = style == pathStyle || (style != virtualStyle && a.Endpoint != "")
 			o.Region = a.S3.Region
 			o.EndpointOptions.UseFIPSEndpoint = a.S3.FIPS
 			o.EndpointOptions.UseDualStackEndpoint = a.S3.DualStack
 			o.DisableS3ExpressSessionAuth = &a.S3.NoExpressSessions
-			o.HTTPClient = b.http
+			o.HTTPClient = regionClient{b.http}
 			o.Retryer = aws.NopRetryer{} // origin.Origin does the retrying
+			// The driver supplies checksums, because the SDK would send trailers, which many stores reject.
 			o.RequestChecksumCalculation = aws.RequestChecksumCalculationWhenRequired
 			o.ResponseChecksumValidation = aws.ResponseChecksumValidationWhenRequired
 			o.Credentials = aws.CredentialsProviderFunc(b.credentials)
@@ -60,7 +61,8 @@ type s3Bucket struct {
 	client  atomic.Pointer[s3.Client]
 	getter  atomic.Pointer[s3Getter] // of the latest client that was used to read
 
-	unconditional [writeKinds]atomic.Bool // the store rejects conditions in requests of this kind
+	checksums  bool // whether writes have them
+	conditions conditionForms
 }
 
 func (b *s3Bucket) close()             { b.http.close() }
@@ -69,25 +71,6 @@ func (b *s3Bucket) reloadCredentials() { b.keys.Reload() }
 func (b *s3Bucket) credentials(ctx context.Context) (aws.Credentials, error) {
 	keys, err := obtain(ctx, b.keys, errNoAWSCredentials)
 	return aws.Credentials{AccessKeyID: keys.ID, SecretAccessKey: keys.Secret, SessionToken: keys.Token}, err
-}
-
-var validRegion = regexp.MustCompile(`^[a-z0-9-]{1,32}$`)
-
-// do runs a request and converts its error. The buckets of a store can be in different regions, so
-// if S3 answers that this one is in another, do switches to it.
-func (b *s3Bucket) do(request func(*s3.Client) error) error {
-	client := b.client.Load()
-	err := request(client)
-	if e, ok := errors.AsType[*awshttp.ResponseError](err); ok && e.Response != nil && e.Response.Response != nil {
-		region := e.Response.Header.Get("X-Amz-Bucket-Region")
-		misdirected := e.HTTPStatusCode() == http.StatusMovedPermanently || e.HTTPStatusCode() == http.StatusBadRequest
-		if misdirected && validRegion.MatchString(region) && region != client.Options().Region {
-			client = s3.New(client.Options(), func(o *s3.Options) { o.Region = region })
-			b.client.Store(client)
-			err = request(client)
-		}
-	}
-	return b.options.convertError(err)
 }
 
 // optional returns nil for an empty string, so that the SDK leaves it out of a request.
@@ -113,7 +96,7 @@ func (b *s3Bucket) head(ctx context.Context, key string) (origin.Object, string,
 
 func (b *s3Bucket) headObject(ctx context.Context, key, versionID string) (origin.Object, string, error) {
 	var out *s3.HeadObjectOutput
-	err := b.do(func(c *s3.Client) (err error) {
+	err := b.do(ctx, func(c *s3.Client) (err error) {
 		out, err = c.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)})
 		return err
 	})
@@ -156,7 +139,7 @@ func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
 		in.IfMatch = quote(r.Version)
 	}
 	var d download
-	err := b.do(func(c *s3.Client) (err error) {
+	err := b.do(ctx, func(c *s3.Client) (err error) {
 		g := b.getter.Load()
 		if g == nil || g.client != c {
 			g = newS3Getter(ctx, c, b.name)
@@ -188,7 +171,7 @@ func (b *s3Bucket) list(ctx context.Context, q origin.Query, token string, limit
 		in.StartAfter = &q.After
 	}
 	var out *s3.ListObjectsV2Output
-	err := b.do(func(c *s3.Client) (err error) {
+	err := b.do(ctx, func(c *s3.Client) (err error) {
 		out, err = listObjects(ctx, c, in)
 		return err
 	})

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -17,6 +18,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/smithy-go/logging"
 	smithyhttp "github.com/aws/smithy-go/transport/http"
+	"gopkg.in/ini.v1"
 )
 
 // s3Settings are the options of the SDK's client that its configuration determines.
@@ -25,6 +27,8 @@ type s3Settings struct {
 	FIPS              aws.FIPSEndpointState
 	DualStack         aws.DualStackEndpointState
 	NoExpressSessions bool
+	Checksums         aws.RequestChecksumCalculation
+	AddressingStyle   string // empty or "auto" for the default
 }
 
 // partition identifies the group of regions within which a bucket's name is unique. It is empty for the
@@ -57,7 +61,11 @@ func resolveS3(query url.Values) (Settings, CredentialSource, error) {
 			FIPS:              resolved.EndpointOptions.UseFIPSEndpoint,
 			DualStack:         resolved.EndpointOptions.UseDualStackEndpoint,
 			NoExpressSessions: aws.ToBool(resolved.DisableS3ExpressSessionAuth),
+			Checksums:         resolved.RequestChecksumCalculation,
 		},
+	}
+	if s.S3.AddressingStyle, err = addressingStyle(options.profile); err != nil {
+		return Settings{}, nil, fmt.Errorf("load the AWS configuration: %w", err)
 	}
 	if bundle := caBundle(cfg); bundle != "" {
 		s.OnlyCAs = true
@@ -93,6 +101,42 @@ type metadataRetryer struct{ aws.RetryerV2 }
 func (r metadataRetryer) IsErrorRetryable(err error) bool {
 	_, unanswered := errors.AsType[*smithyhttp.RequestSendError](err)
 	return !unanswered && r.RetryerV2.IsErrorRetryable(err)
+}
+
+// The addressing styles put the name of a bucket into the path or the host of a request.
+const (
+	pathStyle    = "path"
+	virtualStyle = "virtual"
+)
+
+// addressingStyle returns the setting s3.addressing_style of a profile, or of the environment's if that
+// is empty. boto3 and the AWS CLI have this setting, but the SDK for Go does not read it.
+func addressingStyle(profile string) (string, error) {
+	env, err := config.NewEnvConfig()
+	if err != nil {
+		return "", err
+	}
+	profile = cmp.Or(profile, env.SharedConfigProfile, config.DefaultSharedConfigProfile)
+	path := cmp.Or(env.SharedConfigFile, config.DefaultSharedConfigFilename())
+	text, _ := os.ReadFile(path) // the SDK also takes a file that it cannot open for empty
+	file, err := ini.LoadSources(ini.LoadOptions{AllowNestedValues: true, SkipUnrecognizableLines: true}, text)
+	if err != nil {
+		return "", fmt.Errorf("%s is not an INI file; correct it", path) // the cause may quote a secret
+	}
+	settings := file.Section("profile " + profile).Key("s3").NestedValues()
+	if len(settings) == 0 && profile == config.DefaultSharedConfigProfile {
+		settings = file.Section(profile).Key("s3").NestedValues()
+	}
+	style := ""
+	for _, setting := range settings {
+		if name, value, _ := strings.Cut(setting, "="); strings.TrimSpace(name) == "addressing_style" {
+			style = strings.TrimSpace(value)
+		}
+	}
+	if !slices.Contains([]string{"", "auto", pathStyle, virtualStyle}, style) {
+		return "", fmt.Errorf("addressing_style in %s must be auto, path or virtual", path)
+	}
+	return style, nil
 }
 
 // caBundle returns the file that AWS_CA_BUNDLE or the profile's ca_bundle names, or "".

@@ -22,6 +22,9 @@ var s3CredentialsCodes = []string{
 // s3ThrottlingCodes ask for fewer requests, with whatever status.
 var s3ThrottlingCodes = []string{"RequestLimitExceeded", "RequestThrottled", "SlowDown", "Throttling"}
 
+// errInvalidRequest is how some services reject a header that they do not know.
+var errInvalidRequest = fmt.Errorf("%w", origin.ErrMisconfigured)
+
 // convertError converts an error of the SDK, which may be nil.
 func (o s3Options) convertError(err error) error {
 	if err == nil {
@@ -80,6 +83,9 @@ func (o s3Options) statusError(status int, code, message string) error {
 	case code == "InvalidRequest" && mentions("stored using a form of"):
 		return explain(origin.ErrMisconfigured, "the object is encrypted with a customer-provided key (SSE-C), "+
 			"which kvd does not support; copy it with SSE-KMS")
+	case status == http.StatusBadRequest && (code == "InvalidRequest" || code == "InvalidArgument"):
+		return explain(errInvalidRequest, "check the endpoint and the region, and whether the service needs "+
+			"addressing_style or request_checksum_calculation in the AWS profile")
 	case code == "AccessDenied" && o.anonymous:
 		return explain(errNotPermitted, "anonymous users may not do this; remove anonymous=true from the URL")
 	case code == "AccessDenied" && o.requesterPays:

@@ -18,7 +18,7 @@ const versionPageSize = 100
 
 func (b *s3Bucket) keepsVersions(ctx context.Context) (bool, error) {
 	var out *s3.GetBucketVersioningOutput
-	err := b.do(func(c *s3.Client) (err error) {
+	err := b.do(ctx, func(c *s3.Client) (err error) {
 		out, err = c.GetBucketVersioning(ctx, &s3.GetBucketVersioningInput{Bucket: &b.name})
 		return err
 	})
@@ -41,7 +41,7 @@ func (b *s3Bucket) findVersion(ctx context.Context, obj origin.Object) (string, 
 	}
 	for {
 		var out *s3.ListObjectVersionsOutput
-		err := b.do(func(c *s3.Client) (err error) {
+		err := b.do(ctx, func(c *s3.Client) (err error) {
 			out, err = c.ListObjectVersions(ctx, in)
 			return err
 		})

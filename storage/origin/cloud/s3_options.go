@@ -14,9 +14,10 @@ const payerHeader = "X-Amz-Request-Payer"
 
 // s3Options are the parameters of an s3:// URL.
 type s3Options struct {
-	endpoint, profile, region           string
-	anonymous, pathStyle, requesterPays bool
-	encryption, encryptionKey           string // values of the headers of these names in package layout
+	endpoint, profile, region string
+	addressingStyle           string // empty if the profile decides
+	anonymous, requesterPays  bool
+	encryption, encryptionKey string // values of the headers of these names in package layout
 }
 
 func parseS3Options(query url.Values) (s3Options, error) {
@@ -35,8 +36,13 @@ func parseS3Options(query url.Values) (s3Options, error) {
 	if o.anonymous, err = boolParameter(query, "anonymous", false); err != nil {
 		return o, err
 	}
-	if o.pathStyle, err = boolParameter(query, "use_path_style", true); err != nil {
+	switch usePathStyle, err := boolParameter(query, "use_path_style", false); {
+	case err != nil:
 		return o, err
+	case usePathStyle:
+		o.addressingStyle = pathStyle
+	case query.Has("use_path_style"):
+		o.addressingStyle = virtualStyle
 	}
 	if o.requesterPays, err = boolParameter(query, "requester_pays", false); err != nil {
 		return o, err

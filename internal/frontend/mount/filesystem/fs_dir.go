@@ -284,7 +284,7 @@ func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName stri
 	}
 	var opts []client.WriteOption
 	if in.Flags&unix.RENAME_NOREPLACE != 0 {
-		opts = append(opts, client.IfAbsent())
+		opts = append(opts, fs.tree.ifAbsent())
 	}
 	return fs.status("rename", n, fs.renameFile(n, from, to, opts))
 }

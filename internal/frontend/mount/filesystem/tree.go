@@ -141,6 +141,16 @@ func (t tree) context() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), t.timeout)
 }
 
+// ifAbsent returns the option of a write that must not replace a file. Logs, temporary files and mv
+// all need it, and must also work in a bucket that rejects conditions. A direct client then only looks
+// before it writes, and logs a warning.
+func (t tree) ifAbsent() client.WriteOption {
+	if t.direct {
+		return client.IfUnchanged(0)
+	}
+	return client.IfAbsent()
+}
+
 // transferTimeout bounds a call that writes or copies a file. On a direct mount that takes as long as
 // the bucket does, and the client itself fails a call that makes no progress.
 func (t tree) transferTimeout() time.Duration {

@@ -177,7 +177,7 @@ func (b *writeBuffer) ifAbsent() client.WriteOption {
 	if b.reservation != nil {
 		return frontend.Reserved(b.reservation)
 	}
-	return client.IfAbsent()
+	return b.tree.ifAbsent()
 }
 
 // translateError converts an error that means that the buffer's commit condition has failed to the

@@ -292,6 +292,7 @@ func (t *task) write() origin.Write {
 		Key:         t.key(),
 		ID:          id,
 		Source:      t.sourceName(),
+		CopiesParts: len(t.change.Stub) > 0 || (t.change.SourceIndex != 0 && !t.cannotCopy.Load()),
 		ContentType: attributes.ContentType,
 		Metadata:    attributes.Metadata,
 		Headers:     attributes.Headers,

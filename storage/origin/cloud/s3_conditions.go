@@ -1,0 +1,125 @@
+package cloud
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// Conditions
+//
+// Services that imitate S3 mishandle the conditions of writes in several ways, and differently for
+// each kind of request. Some answer that they do not implement them, or that the request is invalid.
+// Ceph 16 compares If-Match with an ETag that has no quotes, so the standard form never holds.
+//
+// A refusal is therefore believed only once the service has accepted a condition of that kind. Until
+// then, the driver looks at the key. If the condition holds, it repeats the request with a bare ETag
+// and, after another such refusal, without the condition. The service is then like one that ignores
+// conditions: only origin.Origin's inspection protects other writers. A write that requires its
+// condition fails instead.
+//
+// Another writer that changes a key and changes it back can make a correct refusal look wrong. So
+// later writes go without a condition only if the service has said that it does not implement it.
+
+// A writeKind is a kind of request with a condition.
+type writeKind int
+
+const (
+	putIfAbsent writeKind = iota
+	putIfMatch
+	completeIfAbsent
+	completeIfMatch
+	deleteIfMatch
+	writeKinds
+)
+
+// A conditionForm is a way to put the condition of a write into a request.
+type conditionForm int32
+
+const (
+	unknownForm conditionForm = iota
+	quotedETag
+	bareETag
+	noCondition
+)
+
+// headers returns the condition that a key has a version or, if that is empty, does not exist.
+func (f conditionForm) headers(version string) (ifMatch, ifNoneMatch *string) {
+	switch {
+	case f == noCondition:
+		return nil, nil
+	case version == "":
+		return nil, new("*")
+	case f == bareETag:
+		return &version, nil
+	}
+	return quote(version), nil
+}
+
+// conditionForms holds the form that a service has accepted for each kind of request.
+type conditionForms [writeKinds]atomic.Int32
+
+func (f *conditionForms) load(kind writeKind) conditionForm        { return conditionForm(f[kind].Load()) }
+func (f *conditionForms) store(kind writeKind, form conditionForm) { f[kind].Store(int32(form)) }
+
+// A conditionalRequest sends a request with the given headers, which may be nil.
+type conditionalRequest func(ifMatch, ifNoneMatch *string) error
+
+// conditionally sends a request with the condition of w, in a form that the service accepts.
+func (b *s3Bucket) conditionally(ctx context.Context, kind writeKind, w origin.Write, send conditionalRequest) error {
+	switch form := b.conditions.load(kind); form {
+	case quotedETag, bareETag:
+		return send(form.headers(w.Replaces))
+	case noCondition:
+		return sendUnconditionally(w, send)
+	case unknownForm:
+	}
+	for _, form := range []conditionForm{quotedETag, bareETag} {
+		err := send(form.headers(w.Replaces))
+		if errors.Is(err, errNotImplemented) {
+			form = noCondition
+			err = sendUnconditionally(w, send) // this fails too if the service has rejected something else
+		}
+		if err == nil {
+			b.conditions.store(kind, form)
+			return nil
+		}
+		if !errors.Is(err, origin.ErrChanged) && !errors.Is(err, errInvalidRequest) {
+			return err
+		}
+		if err := b.checkCondition(ctx, w); err != nil {
+			return err
+		}
+	}
+	return sendUnconditionally(w, send)
+}
+
+// checkCondition returns [origin.ErrChanged] unless the condition of a refused write holds.
+func (b *s3Bucket) checkCondition(ctx context.Context, w origin.Write) error {
+	current, _, err := b.head(ctx, w.Key)
+	if err != nil && !errors.Is(err, origin.ErrNotFound) {
+		return origin.Answered(err)
+	}
+	if current.Version != w.Replaces {
+		return origin.ErrChanged
+	}
+	return nil
+}
+
+func sendUnconditionally(w origin.Write, send conditionalRequest) error {
+	switch {
+	case w.Exclusive:
+		return fmt.Errorf("%w: it rejects If-None-Match", origin.ErrNotAtomic)
+	case w.RequireCondition:
+		return fmt.Errorf("%w: it rejects a request whose condition holds; write without a condition",
+			origin.ErrNotAtomic)
+	}
+	err := send(noCondition.headers(""))
+	if err == nil && w.ConditionDropped != nil {
+		w.ConditionDropped()
+	}
+	return err
+}

@@ -1,0 +1,86 @@
+package cloud
+
+import (
+	"bytes"
+	"context"
+	"encoding/xml"
+	"errors"
+	"io"
+	"net/http"
+	"regexp"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+)
+
+// The buckets of a store can be in different regions. The SDK for Go does not follow S3's redirects
+// to them, so the driver does that as boto3 does: it takes only the region from the response, and
+// never an address.
+
+const regionHeader = "X-Amz-Bucket-Region"
+
+var validRegion = regexp.MustCompile(`^[A-Za-z0-9-]{1,63}$`)
+
+// do runs a request and converts its error. If the bucket turns out to be in another region, do
+// switches to it.
+func (b *s3Bucket) do(ctx context.Context, request func(*s3.Client) error) error {
+	client := b.client.Load()
+	err := request(client)
+	if err == nil {
+		return nil
+	}
+	region := b.redirectedRegion(ctx, client, err)
+	if validRegion.MatchString(region) && region != client.Options().Region {
+		client = s3.New(client.Options(), func(o *s3.Options) { o.Region = region })
+		b.client.Store(client)
+		err = request(client)
+	}
+	return b.options.convertError(err)
+}
+
+// redirectedRegion returns the region to which an error of the SDK refers a request, or "".
+func (b *s3Bucket) redirectedRegion(ctx context.Context, client *s3.Client, err error) string {
+	status, region := statusAndRegion(err)
+	isRedirect := status == http.StatusMovedPermanently || status == http.StatusFound ||
+		status == http.StatusTemporaryRedirect
+	switch {
+	case status == http.StatusBadRequest, isRedirect && region != "":
+		return region
+	case !isRedirect:
+		return ""
+	}
+	out, err := client.HeadBucket(ctx, &s3.HeadBucketInput{Bucket: &b.name})
+	if err == nil {
+		return aws.ToString(out.BucketRegion)
+	}
+	_, region = statusAndRegion(err) // even a denial names it
+	return region
+}
+
+func statusAndRegion(err error) (status int, region string) {
+	e, ok := errors.AsType[*awshttp.ResponseError](err)
+	if !ok || e.Response == nil || e.Response.Response == nil {
+		return 0, ""
+	}
+	return e.HTTPStatusCode(), e.Response.Header.Get(regionHeader)
+}
+
+// A regionClient copies the region that the body of an error names into its header, because the SDK
+// discards that element.
+type regionClient struct{ next s3.HTTPClient }
+
+func (c regionClient) Do(req *http.Request) (*http.Response, error) {
+	resp, err := c.next.Do(req)
+	if err != nil || resp.StatusCode != http.StatusBadRequest || resp.Header.Get(regionHeader) != "" {
+		return resp, err
+	}
+	body, _ := io.ReadAll(resp.Body) // the status is enough
+	resp.Body.Close()
+	resp.Body = io.NopCloser(bytes.NewReader(body))
+	var document struct{ Region string }
+	if xml.Unmarshal(body, &document) == nil {
+		resp.Header.Set(regionHeader, document.Region)
+	}
+	return resp, nil
+}
