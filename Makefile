@@ -210,13 +210,18 @@ $(AZURITE_BIN)/azurite-blob:
 		npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(AZURITE_DIR) $(AZURITE)
 
 .PHONY: test-stores
-test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores, which it installs (needs root and fuse3)
+test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
 	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && minio=$$(internal/tools/conda-bin.sh minio minio-server) && \
 		npm=$$(internal/tools/conda-bin.sh npm nodejs) && \
 		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$${npm%/*}:$(FAKE_GCS_BIN):$(AZURITE_BIN)" \
 		$(GOTEST) -tags $(TAGS),e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) \
 		./storage/origin/cloud ./internal/test/e2e ./internal/test/mount
+
+.PHONY: test-bucket
+test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/PREFIX
+	@KVD_TEST_BUCKET='$(URL)' $(GO) test -tags $(TAGS),servers -count=1 -timeout 30m -v -run '^TestOwnBucket$$' $(TEST_FLAGS) \
+		./storage/origin/cloud
 
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint

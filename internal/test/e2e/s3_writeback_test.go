@@ -21,6 +21,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/test/ceph"
 	"github.com/kvd-io/kvd/internal/test/minio"
 	"github.com/kvd-io/kvd/internal/test/seaweed"
 )
@@ -106,6 +107,13 @@ func TestS3WriteBackToSeaweedFS(t *testing.T) {
 	})
 	require.NoError(t, err)
 	testWriteBack(t, bucket, "profile=reader", nil)
+}
+
+func TestS3WriteBackToCeph(t *testing.T) {
+	s, err := ceph.Start(t.Context(), tempDir(t))
+	require.NoError(t, err)
+	t.Cleanup(s.Stop)
+	testWriteBack(t, realBucket{ceph.Bucket, s.Endpoint, ceph.AccessKey, ceph.SecretKey}, "anonymous=true", nil)
 }
 
 func TestS3WriteBackToMinIO(t *testing.T) {

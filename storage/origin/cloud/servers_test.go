@@ -14,13 +14,15 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/ceph"
 	"github.com/kvd-io/kvd/internal/test/minio"
 	"github.com/kvd-io/kvd/internal/test/seaweed"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// These tests run the conformance suite against other projects' servers. "make test-stores" installs them.
+// These tests run the conformance suite against other projects' servers. "make test-stores" installs
+// or names them.
 
 // s3Subject returns the subject for a bucket, and sets up credentials for it.
 func s3Subject(t *testing.T, endpoint, bucket, accessKey, secretKey string) subject {
@@ -69,6 +71,21 @@ func TestServerSeaweedFS(t *testing.T) {
 	s := s3Subject(t, server.Endpoint, seaweed.Bucket, seaweed.WriterAccessKey, seaweed.WriterSecretKey)
 	s.attributes = objectAttributes(nil)
 	s.defects = map[string]string{"names/backslash": "SeaweedFS stores a backslash as a slash"}
+	conform(t, s)
+}
+
+func TestServerCeph(t *testing.T) {
+	server, err := ceph.Start(t.Context(), t.TempDir())
+	require.NoError(t, err)
+	defer server.Stop()
+	s := s3Subject(t, server.Endpoint, ceph.Bucket, ceph.AccessKey, ceph.SecretKey)
+	s.attributes = objectAttributes(nil)
+	const ignored = "Ceph 16 ignores the condition"
+	s.defects = map[string]string{
+		"conditions/create from parts":  ignored,
+		"conditions/replace from parts": ignored,
+		"conditions/delete":             ignored,
+	}
 	conform(t, s)
 }
 
