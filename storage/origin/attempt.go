@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/backoff"
@@ -14,13 +14,8 @@ import (
 )
 
 const (
-	// An attempt has stalled if it receives less than progressBytes in stallTimeout. The total time
-	// is not limited, so a slow transfer still completes.
-	stallTimeout  = 10 * time.Second
+	// progressBytes is how much data a read must receive for that to count as progress.
 	progressBytes = 64 << 10
-	// Some stores take much longer to fill a page of a listing. The timeout for that starts at
-	// stallTimeout and doubles whenever a page exceeds it, at most maxListDoublings times.
-	maxListDoublings = 3
 
 	// A request fails once it has had minAttempts and been failing for outageAfter.
 	minAttempts = 4
@@ -34,7 +29,15 @@ var errStalled = fmt.Errorf("%w: no response; check the network or mount between
 // An operation is a call of a driver.
 type operation struct {
 	call    func(context.Context) error
-	timeout time.Duration
+	timeout *requestTimeout
+}
+
+func (o *Origin) readOperation(call func(context.Context) error) operation {
+	return operation{call, o.readTimeouts.start(readTimeout)}
+}
+
+func (o *Origin) writeOperation(call func(context.Context) error) operation {
+	return operation{call, o.writeTimeouts.start(writeTimeout)}
 }
 
 // request makes a request about one object.
@@ -51,7 +54,7 @@ func (o *Origin) request(ctx context.Context, key string, call func(context.Cont
 		}
 		return err
 	}
-	err := o.retry(ctx, key, operation{call, stallTimeout}, operation{probe, stallTimeout})
+	err := o.retry(ctx, key, o.readOperation(call), operation{probe, o.readTimeouts.startProbe()})
 	if err == nil {
 		o.served.Store(&key)
 	}
@@ -74,20 +77,15 @@ func (o *Origin) requestPage(
 	ctx context.Context, prefix string, fetch func(context.Context) (Page, error),
 ) (Page, error) {
 	var page Page
-	call := func(attemptCtx context.Context) (err error) {
-		doublings := min(o.listStalls.Load(), maxListDoublings)
-		watchdogOf(attemptCtx).setTimeout(stallTimeout << doublings)
-		page, err = fetch(attemptCtx)
-		if stalled := attemptCtx.Err() != nil && ctx.Err() == nil; stalled {
-			o.listStalls.CompareAndSwap(doublings, doublings+1)
-		}
+	call := func(ctx context.Context) (err error) {
+		page, err = fetch(ctx)
 		return err
 	}
 	probe := func(ctx context.Context) error {
 		_, err := fetch(ctx)
 		return err
 	}
-	err := o.retry(ctx, prefix, operation{call, stallTimeout}, operation{probe, stallTimeout << maxListDoublings})
+	err := o.retry(ctx, prefix, o.readOperation(call), operation{probe, o.readTimeouts.startProbe()})
 	return page, err
 }
 
@@ -170,11 +168,15 @@ func (op operation) run(ctx context.Context, onProgress func()) (timing, error) 
 	}
 	attemptCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	w := &watchdog{timer: time.AfterFunc(op.timeout, cancel), timeout: op.timeout, onProgress: onProgress}
-	w.request = progressTimerOf(ctx)
-	defer w.stop()
+	timeout := op.timeout.next()
 	start := time.Now()
+	w := &watchdog{timer: time.AfterFunc(timeout, cancel), timeout: timeout, onProgress: onProgress, advanced: start}
+	w.request = progressTimerOf(ctx)
 	err := syncutil.Catch(func() error { return op.call(context.WithValue(attemptCtx, watchdogKey{}, w)) })
+	longestWait := w.stop()
+	if attemptCtx.Err() == nil && !IsFault(err) {
+		op.timeout.estimator.observe(longestWait)
+	}
 	switch {
 	case err == nil:
 	case syncutil.PanicStack(err) != "":
@@ -183,6 +185,7 @@ func (op operation) run(ctx context.Context, onProgress func()) (timing, error) 
 		err = ctx.Err()
 	case attemptCtx.Err() != nil:
 		err = errStalled
+		op.timeout.stalled(timeout)
 	}
 	took := timing{latency: time.Since(start), transferred: w.transferred}
 	if !w.firstByte.IsZero() {
@@ -196,9 +199,13 @@ type watchdog struct {
 	timer      *time.Timer
 	timeout    time.Duration
 	onProgress func()
-	stopped    atomic.Bool
 	request    *progressTimer // spans all attempts; may be nil
-	advances   atomic.Int64
+
+	mu          sync.Mutex
+	stopped     bool
+	advances    int64
+	advanced    time.Time // when the attempt began or last made progress
+	longestWait time.Duration
 
 	transferred int64 // see timing
 	firstByte   time.Time
@@ -210,24 +217,37 @@ type watchdogKey struct{}
 // watchdogOf returns the watchdog of an attempt's context.
 func watchdogOf(ctx context.Context) *watchdog { return ctx.Value(watchdogKey{}).(*watchdog) }
 
-func (w *watchdog) stop() {
-	w.stopped.Store(true)
-	w.timer.Stop()
+// Progress restarts the timeout of the attempt that ctx belongs to, if any. A driver calls it when the
+// store shows that it is still working on a request.
+func Progress(ctx context.Context) {
+	if w, ok := ctx.Value(watchdogKey{}).(*watchdog); ok {
+		w.progress()
+	}
 }
 
-// setTimeout replaces the timeout. Call it before the attempt starts other goroutines.
-func (w *watchdog) setTimeout(timeout time.Duration) {
-	w.timeout = timeout
-	w.timer.Reset(timeout)
+// stop returns the longest time for which the attempt has made no progress.
+func (w *watchdog) stop() time.Duration {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.stopped = true
+	w.timer.Stop()
+	return max(w.longestWait, time.Since(w.advanced))
 }
 
 // progress restarts the timeout. Any goroutine may call it.
 func (w *watchdog) progress() {
-	if !w.stopped.Load() {
-		w.timer.Reset(w.timeout)
-		w.onProgress()
-		w.request.reach(w.advances.Add(1))
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.stopped {
+		return
 	}
+	now := time.Now()
+	w.longestWait = max(w.longestWait, now.Sub(w.advanced))
+	w.advanced = now
+	w.advances++
+	w.timer.Reset(w.timeout)
+	w.onProgress()
+	w.request.reach(w.advances)
 }
 
 // received counts n bytes of data. Only the attempt's goroutine may call it.

@@ -108,7 +108,7 @@ func TestHungOrigin(t *testing.T) {
 		d.hang()
 		var readers sync.WaitGroup
 		for range 10 * initialConcurrency {
-			readers.Go(func() { assert.Equal(t, stallTimeout, timeRead(t, o, "a", ErrUnavailable)) })
+			readers.Go(func() { assert.Equal(t, readTimeout, timeRead(t, o, "a", ErrUnavailable)) })
 		}
 		time.Sleep(hungAfter)
 		require.ErrorIs(t, o.Fault().Err, errStalled)
@@ -155,7 +155,7 @@ func TestPatientListingOutlastsSlowPage(t *testing.T) {
 	withScripted(t, func(t *testing.T, _ *scripted, o *Origin) {
 		ctx := WithRetryPolicy(t.Context(), func(failing time.Duration, _ error) bool { return failing < 10*time.Minute })
 		_, err := o.requestPage(ctx, "", func(ctx context.Context) (Page, error) {
-			syncutil.Sleep(ctx, 3*stallTimeout)
+			syncutil.Sleep(ctx, 3*readTimeout)
 			return Page{}, ctx.Err()
 		})
 		require.NoError(t, err)

@@ -23,7 +23,7 @@ func TestConnectionsAreSharedWithHungOrigins(t *testing.T) {
 		}
 		var sent atomic.Int64
 		answer := make(chan struct{})
-		hang := operation{timeout: stallTimeout, call: func(context.Context) error {
+		hang := operation{timeout: new(timeoutEstimator).start(readTimeout), call: func(context.Context) error {
 			sent.Add(1)
 			<-answer
 			return nil

@@ -24,7 +24,7 @@ func (o *Origin) Create(ctx context.Context, key string, data []byte) error {
 func (o *Origin) create(ctx context.Context, key string, data []byte) (version string, err error) {
 	c := change{
 		Write:   Write{Key: key, ID: rand.Text(), Exclusive: true},
-		timeout: writeTimeout,
+		timeout: o.writeTimeouts.start(writeTimeout),
 		send: func(ctx context.Context, w Write) (string, error) {
 			payload := newPayload(ctx, data)
 			defer payload.revoke()

@@ -29,13 +29,15 @@ import (
 //
 //   - the change's own result, so it has succeeded;
 //   - the object to be replaced, so the request is repeated, and only one of the two can take effect;
-//   - anything else, which may have replaced the result. Repeating the change would undo that write,
-//     and a conflict would make the caller start over, so the change fails with ErrUncertain.
+//   - anything else, which may have replaced the result. The request is repeated for that version, as
+//     the AWS SDKs would repeat it. The call has not returned, so either write may be the last.
 //
-// A key that is absent both times proves nothing, because the result may have been deleted. A creation
-// is therefore repeated only if the store has responded with an error of its own, or if it completes an
-// upload that cannot be completed twice. Stores ask clients to retry their errors, but do not promise
-// that those had no effect. Only such an error, followed by a deletion, can make a change apply twice.
+// A change with Write.AtMostOnce, such as an append, must not be repeated in the third case, and a
+// conflict would make its caller start over. It fails with ErrUncertain. For such a change, a key that is
+// absent both times proves nothing either, because the result may have been deleted. Its creation is
+// repeated only if the store has responded with an error of its own, or if it completes an upload that
+// cannot be completed twice. Stores ask clients to retry their errors, but do not promise that those had
+// no effect. Only such an error, followed by a deletion, can make it apply twice.
 
 const (
 	// maxRelayedSize is the size in bytes up to which downloading and uploading an object takes less
@@ -86,6 +88,11 @@ func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
 	// The window limits the uploads. A wait for the throttle would count as a lack of progress.
 	o.partitions.base.throttles[writeRequest].limit = maxConcurrency
 	d := &Direct{cfg: cfg, origin: o, memory: memory}
+	if d.inBucket() {
+		// This leaves time for three attempts. A file system loses no calls, so there is no hurry to repeat one.
+		o.readTimeouts.limit = cfg.Timeout / 4
+		o.writeTimeouts.limit = cfg.Timeout / 4
+	}
 	d.waitWarning.Interval = time.Minute
 	return d, nil
 }
@@ -121,7 +128,8 @@ func (d *Direct) CheckWritable(ctx context.Context) error {
 		return err
 	}
 	if d.inBucket() {
-		again := change{Write: d.prepare(probe), timeout: writeTimeout, send: d.origin.putRequest(nil)}
+		timeout := d.origin.writeTimeouts.start(writeTimeout)
+		again := change{Write: d.prepare(probe), timeout: timeout, send: d.origin.putRequest(nil)}
 		err := d.step(ctx, func(ctx context.Context) error {
 			_, err := d.origin.send(ctx, again)
 			return err
@@ -218,6 +226,7 @@ func (d *Direct) Copy(ctx context.Context, w Write, source Object) (version stri
 func (d *Direct) prepare(w Write) Write {
 	w.ID = NewDirectWriteID()
 	w.Replaces = ""
+	w.retryUncertain = true
 	if w.Approve == nil {
 		w.Approve = func(Object, string) error { return nil }
 	}
@@ -250,8 +259,8 @@ func (d *Direct) put(ctx context.Context, w Write, segments ...[]byte) (version 
 	return version, err
 }
 
-var errNotRepeatable = errors.New("the store did not confirm the request, and repeating it could undo " +
-	"another program's change; check the object before you try again")
+var errNotRepeatable = errors.New("the store did not confirm the request, and repeating it could apply " +
+	"it twice; check the object before you try again")
 
 // A directChange decides from the earlier attempts at a change whether another is safe.
 type directChange struct {
@@ -269,11 +278,9 @@ func (c *directChange) approve(current Object, writeID string) error {
 	// In S3, a later write of the same bytes has the same version.
 	unchanged := current.Version == c.replaced.Version && writeID == c.replacedID &&
 		current.ModTime.Equal(c.replaced.ModTime)
-	if c.uncertain && !unchanged {
-		return errNotRepeatable
-	}
-	mayBeDeleted := current.Version == "" && !isHidden(c.write.Key) // other programs leave hidden keys alone
-	if c.unanswered && mayBeDeleted && !c.consumesUpload {
+	mayBeReplaced := c.uncertain && !unchanged
+	mayBeDeleted := c.unanswered && current.Version == "" && !c.consumesUpload
+	if c.write.AtMostOnce && (mayBeReplaced || mayBeDeleted) {
 		return errNotRepeatable
 	}
 	c.replaced = current
@@ -291,8 +298,8 @@ func (c *directChange) record(err error) {
 	}
 }
 
-// commit calls publish until the outcome of a change is known, another attempt would be unsafe, or the
-// timeout has passed.
+// commit has publish go on until the outcome of a change is known, another attempt would be unsafe, or
+// the timeout has passed.
 func (d *Direct) commit(ctx context.Context, c *directChange, publish func(context.Context, Write) error) error {
 	w := c.write
 	w.Approve = c.approve
@@ -300,27 +307,12 @@ func (d *Direct) commit(ctx context.Context, c *directChange, publish func(conte
 	if !isHidden(w.Key) {
 		defer d.cfg.Changed(w.Key)
 	}
-	err := d.step(ctx, func(ctx context.Context) error {
-		attempt := func() error {
-			err := publish(ctx, w)
-			w.ProbablyNew = false // the key may now have the result of this attempt
-			if errors.Is(err, ErrUncertain) {
-				return repeatable{err}
-			}
-			return err
-		}
-		return repeat(ctx, attempt, d.origin.monitor.inOutage)
-	})
+	err := d.step(ctx, func(ctx context.Context) error { return publish(ctx, w) })
 	if err != nil && c.uncertain {
 		return fmt.Errorf("%w: %v", ErrUncertain, err) // the cause may claim that the key is unchanged
 	}
 	return err
 }
-
-// repeatable hides from repeat that the outcome of a write is unknown.
-type repeatable struct{ error }
-
-func (repeatable) Unwrap() error { return ErrUnavailable }
 
 // step calls f with a context whose requests are retried through an outage, and which ends when they
 // have made no progress for the timeout.
@@ -350,14 +342,7 @@ func (d *Direct) cleanUp(remove func(context.Context) error) {
 		ctx, cancel := context.WithTimeout(d.origin.monitor.ctx, cleanupTimeout)
 		defer cancel()
 		ctx = WithRetryPolicy(ctx, func(time.Duration, error) bool { return true })
-		attempt := func() error {
-			err := remove(ctx)
-			if errors.Is(err, ErrUncertain) {
-				return repeatable{err}
-			}
-			return err
-		}
-		if err := repeat(ctx, attempt, d.origin.monitor.inOutage); err != nil {
+		if err := remove(ctx); err != nil {
 			d.cfg.Logger.Warn("failed to remove an unfinished upload; delete it, or let a lifecycle rule do so", "err", err)
 		}
 	})

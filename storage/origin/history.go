@@ -37,10 +37,10 @@ func (o *Origin) KeepsVersions(ctx context.Context, dir string) (bool, error) {
 	}
 	// The monitor is not told, because few nodes have this permission and no read needs it.
 	keeps := false
-	ask := operation{timeout: stallTimeout, call: func(ctx context.Context) (err error) {
+	ask := o.readOperation(func(ctx context.Context) (err error) {
 		keeps, err = history.KeepsVersions(ctx)
 		return err
-	}}
+	})
 	attempt := func() error {
 		_, err := ask.run(ctx, func() {})
 		return err

@@ -73,7 +73,8 @@ func (o *Origin) putMark(ctx context.Context, dir, id string) error {
 		}
 		return err
 	}
-	attempt := func() error { return o.attemptWrite(ctx, dir+markKey(id), operation{put, writeTimeout}) }
+	op := o.writeOperation(put)
+	attempt := func() error { return o.attemptWrite(ctx, dir+markKey(id), op) }
 	return repeat(ctx, attempt, o.monitor.inOutage)
 }
 
@@ -172,7 +173,7 @@ func (o *Origin) refusesOverwrites(ctx context.Context, key string) bool {
 		_, err := o.driver.Put(ctx, w, payload)
 		return err
 	}
-	refused := errors.Is(o.attemptWrite(ctx, key, operation{create, writeTimeout}), ErrChanged)
+	refused := errors.Is(o.attemptWrite(ctx, key, o.writeOperation(create)), ErrChanged)
 	o.mark.overwrite.Store(&overwriteTest{began: began, refused: refused})
 	return refused
 }

@@ -7,7 +7,7 @@
 //   - a limit on requests that follows what the origin can take (throttle.go), for each part of it
 //     that the store throttles (partition.go),
 //   - a second request for a read that is far later than others (straggler.go),
-//   - a timeout for each attempt, and retries for a few seconds (attempt.go), and
+//   - a timeout for each attempt (timeout.go), and retries for a few seconds (attempt.go), and
 //   - a monitor that fails requests at once during an outage, and detects its end (monitor.go).
 //
 // Drivers report a fault that may pass, such as expired credentials, as an outage (transient.go).
@@ -47,9 +47,10 @@ type Origin struct {
 	mark        mark
 	awaitPermit func(context.Context) error // nil if none is required
 
-	listStalls atomic.Int64           // see maxListDoublings
-	order      atomic.Int32           // see orderUnknown
-	served     atomic.Pointer[string] // the key of the latest request that succeeded
+	readTimeouts, writeTimeouts timeoutEstimator
+
+	order  atomic.Int32           // see orderUnknown
+	served atomic.Pointer[string] // the key of the latest request that succeeded
 }
 
 // Open returns the origin at a canonical URL (see objecturl.URL.Dir), in the narrowest store that

@@ -65,6 +65,9 @@ type Write struct {
 	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
 	// nil, the request is conditional on that version. Otherwise the write fails with its error.
 	Approve func(current Object, writeID string) error
+	// AtMostOnce keeps a [Direct] from repeating a request that may have taken effect, if the key has
+	// changed since.
+	AtMostOnce bool
 	// Source is the key that the object is a copy of, if any. A directory gives a new file the permissions
 	// of that one.
 	Source string
@@ -85,7 +88,10 @@ type Write struct {
 	// that kvd had to delete them. A bucket with soft delete goes on charging for those.
 	PartsDeleted func()
 
-	attempted func(error) // if set, takes the outcome of each request that can change the key
+	// retryUncertain makes the Origin go on after ErrUncertain, for a caller that does not track late
+	// requests. Approve then decides whether another request is safe.
+	retryUncertain bool
+	attempted      func(error) // if set, takes the outcome of each request that can change the key
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can
@@ -140,11 +146,6 @@ const (
 
 	// The limit of S3, which is the lowest.
 	maxParts = 10000
-
-	// A write has stalled if it makes no progress in writeTimeout, which includes the time that the
-	// store takes to make the data durable. Completing an upload gets partTimeout more for each part.
-	writeTimeout = 30 * time.Second
-	partTimeout  = 100 * time.Millisecond
 )
 
 func isHidden(key string) bool {
@@ -254,7 +255,7 @@ func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) 
 func (o *Origin) put(ctx context.Context, w Write, segments ...[]byte) (Object, error) {
 	return o.publish(ctx, change{
 		Write:        w,
-		timeout:      writeTimeout,
+		timeout:      o.writeTimeouts.start(writeTimeout),
 		done:         w.made,
 		assumeAbsent: w.ProbablyNew && o.refusesOverwrites(ctx, w.Key),
 		send:         o.putRequest(segments),
@@ -289,7 +290,7 @@ func (o *Origin) Complete(ctx context.Context, w Write, u Upload, parts []Part) 
 	completed := false
 	obj, err := o.publish(ctx, change{
 		Write:   w,
-		timeout: writeTimeout + time.Duration(len(parts))*partTimeout,
+		timeout: o.writeTimeouts.start(writeTimeout + time.Duration(len(parts))*partTimeout),
 		done:    w.made,
 		send: func(ctx context.Context, w Write) (string, error) {
 			version, err := o.driver.Complete(ctx, w, u, parts)
@@ -311,7 +312,7 @@ func (o *Origin) Delete(ctx context.Context, w Write) error {
 func (o *Origin) delete(ctx context.Context, w Write) error {
 	_, err := o.publish(ctx, change{
 		Write:   w,
-		timeout: writeTimeout,
+		timeout: o.writeTimeouts.start(writeTimeout),
 		done:    func(current Object, _ string) bool { return current.Version == "" },
 		send: func(ctx context.Context, w Write) (string, error) {
 			return "", o.driver.Delete(ctx, w)
@@ -324,7 +325,7 @@ func (o *Origin) delete(ctx context.Context, w Write) error {
 // A change is a conditional request whose effect is visible in the origin.
 type change struct {
 	Write
-	timeout time.Duration
+	timeout *requestTimeout
 	deletes bool
 	// assumeAbsent makes the first attempt skip the inspection, and rely on its condition alone.
 	assumeAbsent bool
@@ -348,6 +349,11 @@ func (w Write) approve(current Object, writeID string) error {
 var errRaced = fmt.Errorf("%w: the store rejects a condition that appears to hold; "+
 	"check whether another program keeps writing the key", ErrUnavailable)
 
+// repeatable makes repeat go on after an error.
+type repeatable struct{ error }
+
+func (repeatable) Unwrap() error { return ErrUnavailable }
+
 // publish makes a change. Each attempt inspects the key first. That recognizes an earlier attempt
 // whose response was lost, and protects other writers in a store that ignores conditions, except for
 // the moment between the two requests. Neither reason applies to a change with assumeAbsent.
@@ -360,6 +366,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		}
 		return o.inspect(ctx, c.Key)
 	}
+	uncertain := false // of the previous request
 	attempt := func() error {
 		current, writeID, err := inspect()
 		if errors.Is(err, ErrNotFound) && (c.deletes || c.Replaces != "") {
@@ -384,6 +391,13 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		result.Version, err = o.send(ctx, request)
 		if c.attempted != nil {
 			c.attempted(err)
+		}
+		// The previous request may have completed the upload since the inspection.
+		overtaken := uncertain && errors.Is(err, ErrNoUpload)
+		uncertain = errors.Is(err, ErrUncertain)
+		// A late request does no harm to a hidden object, whose key is never used again.
+		if (uncertain || overtaken) && (c.retryUncertain || isHidden(c.Key)) {
+			return repeatable{err}
 		}
 		return err
 	}
@@ -450,7 +464,8 @@ func (o *Origin) invisibleWrite(ctx context.Context, key string, call func(conte
 	if err := o.checkMark(ctx, key); err != nil {
 		return err
 	}
-	attempt := func() error { return o.attemptWrite(ctx, key, operation{call, writeTimeout}) }
+	op := o.writeOperation(call)
+	attempt := func() error { return o.attemptWrite(ctx, key, op) }
 	return repeat(ctx, attempt, o.monitor.inOutage)
 }
 

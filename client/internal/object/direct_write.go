@@ -34,6 +34,13 @@ func (o *WriteOptions) approve(current uint64) error {
 	return nil
 }
 
+// atMostOnce reports whether a direct write must fail if it could otherwise apply twice. That holds for
+// appends, and for every condition but client.IfUnchanged(0), which only protects another's file.
+func (o *WriteOptions) atMostOnce() bool {
+	isLog := o.Log != nil && *o.Log
+	return o.IfVersion != 0 || (o.IfAbsent && (o.InOrigin || isLog))
+}
+
 // directWrite returns the request for a change of a key. It refuses the options that a cluster
 // refuses for an origin.
 func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
@@ -46,6 +53,7 @@ func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
 	w := origin.Write{
 		Key:         string(key),
 		ProbablyNew: opts.IfAbsent,
+		AtMostOnce:  opts.atMostOnce(),
 		ContentType: opts.Attributes.ContentType,
 		Metadata:    opts.Attributes.Metadata,
 		Headers:     opts.Attributes.Headers,

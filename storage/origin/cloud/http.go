@@ -115,7 +115,8 @@ type unsentError struct{ error }
 
 func (e unsentError) Unwrap() error { return e.error }
 
-// A writeTransport returns an unsentError if a connection fails before the end of the request.
+// A writeTransport returns an unsentError if a connection fails before the end of the request. It
+// reports the bytes of a response as progress, since S3 sends blanks while it copies or completes.
 type writeTransport struct{ transport *http.Transport }
 
 func (t writeTransport) RoundTrip(req *http.Request) (*http.Response, error) {
@@ -129,7 +130,24 @@ func (t writeTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if err != nil && !mayBeSent.Load() && ctx.Err() == nil {
 		return nil, unsentError{err}
 	}
-	return resp, err
+	if err != nil {
+		return nil, err
+	}
+	resp.Body = progressBody{resp.Body, ctx}
+	return resp, nil
+}
+
+type progressBody struct {
+	io.ReadCloser
+	ctx context.Context
+}
+
+func (b progressBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if n > 0 {
+		origin.Progress(b.ctx)
+	}
+	return n, err
 }
 
 // hasRange reports whether a request reads a range of an object. Azure's SDK uses a header of its
@@ -298,6 +316,9 @@ func statusError(status int, code string) error {
 	case status == http.StatusInternalServerError, code == "InternalError":
 		// Unlike the errors of gateways, this one comes from the server that handled the request.
 		return origin.Answered(fmt.Errorf("%w (%s); check the service's status", origin.ErrInternal, response))
+	case status == http.StatusBadRequest && code == "RequestTimeout":
+		return origin.Answered(fmt.Errorf("%w (%s): the service did not receive all of the request; check the network",
+			origin.ErrUnavailable, response))
 	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout",
 		status == statusClientClosedRequest:
 		return fmt.Errorf("%w (%s); check the service's status", origin.ErrUnavailable, response)

@@ -77,7 +77,7 @@ const (
 	logInterval = 2 * time.Second
 	// maxLogInterval is the longest interval between the periodic commits of a log. The interval
 	// grows from logInterval when commits are slow, because appends block during a commit. Commits
-	// can be slow if the mount waits for the bucket, since each one then uploads the whole file.
+	// can be slow if the mount waits for the bucket, since each one then replaces the whole object.
 	maxLogInterval = 30 * time.Second
 	// maxAppendBuffer is the number of uncommitted appended bytes at which an open file is
 	// committed immediately.
@@ -261,7 +261,7 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 // client.ErrConflict if another host changes the key in between.
 func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 	var current client.Info
-	r, err := f.tree.open(key)
+	r, err := f.openLogLocked(key)
 	switch {
 	case errors.Is(err, client.ErrNotFound) && f.baseSizeLocked() > 0:
 		return current, errWriteConflict
@@ -293,6 +293,22 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 	w.SetModTime(storedTime(unixMS))
 	err = w.Close()
 	return w.Info(), err
+}
+
+// openLogLocked opens the key's current version. A direct mount first creates a new log empty, because
+// an append whose request is lost can be repeated only if an object shows that it had no effect.
+func (f *file) openLogLocked(key string) (*client.Reader, error) {
+	r, err := f.tree.open(key)
+	isNew := errors.Is(err, client.ErrNotFound) && f.baseSizeLocked() == 0
+	if !isNew || !f.tree.direct {
+		return r, err
+	}
+	ctx, cancel := f.tree.context()
+	defer cancel()
+	if _, err := f.tree.client.Put(ctx, []byte(key), nil, f.tree.ifAbsent()); err != nil {
+		return nil, err
+	}
+	return f.tree.open(key)
 }
 
 // rebaseLocked makes r the Reader of the file's committed contents (f.base), and takes ownership of

@@ -143,7 +143,7 @@ func (t tree) context() (context.Context, context.CancelFunc) {
 
 // ifAbsent returns the option of a write that must not replace a file. Logs, temporary files and mv
 // all need it, and must also work in a bucket that rejects conditions. A direct client then only looks
-// before it writes, and logs a warning.
+// before it writes, and logs a warning. It also repeats a lost request, which client.IfAbsent forbids.
 func (t tree) ifAbsent() client.WriteOption {
 	if t.direct {
 		return client.IfUnchanged(0)
