@@ -44,10 +44,11 @@ type directState struct {
 
 func dialDirect(ctx context.Context, cfg Config, params *tuning.Direct) (*Client, error) {
 	o, err := origin.OpenDirect(params.Store, origin.DirectConfig{
-		Timeout: cfg.CallTimeout,
-		Window:  int64(tuning.Of(&cfg).Machine.ClientBytes()),
-		Changed: params.Changed,
-		Logger:  cfg.Logger,
+		Timeout:  cfg.CallTimeout,
+		Window:   int64(tuning.Of(&cfg).Machine.ClientBytes()),
+		SpoolDir: params.SpoolDir,
+		Changed:  params.Changed,
+		Logger:   cfg.Logger,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)

@@ -274,15 +274,14 @@ func (d memDriver) PutPart(
 	return d.putPart(ctx, u, p.Number, data)
 }
 
-func (d memDriver) CopyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, _ func(),
-) ([]origin.Part, error) {
+func (d memDriver) CopyPart(
+	ctx context.Context, u origin.Upload, p origin.Part, source origin.Range,
+) (string, error) {
 	o, err := d.get(ctx, source.Key, source.Version)
 	if err != nil {
-		return nil, err
+		return "", err
 	}
-	tag, err := d.putPart(ctx, u, 1, o.data)
-	return []origin.Part{{Number: 1, Tag: tag}}, err
+	return d.putPart(ctx, u, p.Number, o.data[source.Offset:][:source.Length])
 }
 
 func (d memDriver) Complete(

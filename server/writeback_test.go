@@ -62,13 +62,13 @@ func (d refusingDriver) PutPart(
 	return d.Driver.PutPart(ctx, u, p, data)
 }
 
-func (d refusingDriver) CopyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, progress func(),
-) ([]origin.Part, error) {
+func (d refusingDriver) CopyPart(
+	ctx context.Context, u origin.Upload, p origin.Part, source origin.Range,
+) (string, error) {
 	if err := d.refuse(); err != nil {
-		return nil, err
+		return "", err
 	}
-	return d.Driver.CopyParts(ctx, u, source, progress)
+	return d.Driver.CopyPart(ctx, u, p, source)
 }
 
 // writableFixture adds the namespace "runs", which writes back to the directory of a cacheFixture.

@@ -18,6 +18,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 func newLoad(s *settings) *cobra.Command {
@@ -268,7 +269,7 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 	case !errors.Is(err, client.ErrNotFound):
 		return err
 	}
-	w, err := l.client.Create(l.ctx, []byte(key))
+	w, err := l.client.Create(tuning.WithExpectedSize(l.ctx, size), []byte(key))
 	if err != nil {
 		return err
 	}

@@ -226,7 +226,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	cfg := s.fs
 	cfg.Logger = p.log
-	cfg.SpoolDir = cmp.Or(cfg.SpoolDir, os.Getenv("TMPDIR"), "/var/tmp")
+	cfg.SpoolDir = cmp.Or(cfg.SpoolDir, local.DefaultSpoolDir())
 	cfg.SpoolBytes = int64(min(s.spoolBytes, math.MaxInt64))
 	cfg.Source, _, _ = strings.Cut(source, "?")
 	cfg.Snapshot = s.snapshot

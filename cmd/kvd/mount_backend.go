@@ -41,7 +41,7 @@ func (s *mountSettings) openLocal(
 	if err := s.adaptToLocal(point, cfg); err != nil {
 		return backend{}, err
 	}
-	opts := local.Options{User: cfg.Name, TTL: cfg.TTL, Confined: cfg.AllowOther}
+	opts := local.Options{User: cfg.Name, TTL: cfg.TTL, Confined: cfg.AllowOther, SpoolDir: cfg.SpoolDir}
 	var handle local.Backend
 	var err error
 	if s.writable {

@@ -11,8 +11,9 @@ import (
 type Direct struct {
 	// Store has the client's URL.
 	Store origin.Store
-	// Changed is as in origin.DirectConfig.
-	Changed func(key string)
+	// SpoolDir and Changed are as in origin.DirectConfig.
+	SpoolDir string
+	Changed  func(key string)
 	// Check makes Dial fail unless it can write a test object.
 	Check bool
 	// DialCache returns a *client.Client, which this package cannot name, that reads the URL through
@@ -20,10 +21,24 @@ type Direct struct {
 	DialCache func(context.Context) (any, error)
 }
 
+type sizeKey struct{}
+
+// WithExpectedSize returns the context for a Writer that will probably get the given number of bytes.
+// Only a direct client needs to know that beforehand; see origin.StreamOptions.
+func WithExpectedSize(ctx context.Context, size int64) context.Context {
+	return context.WithValue(ctx, sizeKey{}, size)
+}
+
+// ExpectedSize returns the size that was passed to WithExpectedSize, or zero.
+func ExpectedSize(ctx context.Context) int64 {
+	size, _ := ctx.Value(sizeKey{}).(int64)
+	return size
+}
+
 type rewindKey struct{}
 
 // WithRewind returns the context for a Writer whose caller may call Rewind and then read or change
-// any byte. Only a direct client needs to know that beforehand; see origin.Direct.Create.
+// any byte. Only a direct client needs to know that beforehand; see origin.StreamOptions.
 func WithRewind(ctx context.Context) context.Context {
 	return context.WithValue(ctx, rewindKey{}, true)
 }

@@ -409,40 +409,40 @@ func (d *dirDriver) PutPart(ctx context.Context, u Upload, p Part, data *Payload
 	})
 }
 
-func (d *dirDriver) CopyParts(ctx context.Context, u Upload, source Object, progress func()) ([]Part, error) {
-	return inRoot(ctx, d, func(root *os.Root) ([]Part, error) {
+func (d *dirDriver) CopyPart(ctx context.Context, u Upload, _ Part, source Range) (string, error) {
+	return inRoot(ctx, d, func(root *os.Root) (string, error) {
 		from, err := d.openRegular(root, source.Key)
 		if err != nil {
-			return nil, err
+			return "", err
 		}
 		defer from.Close()
 		to, err := d.openTemp(root, u.ID, os.O_WRONLY)
 		if err != nil {
-			return nil, err
+			return "", err
 		}
 		defer to.Close()
 		// The kernel copies, and shares the blocks where the file system can.
-		for rest := source.Size; rest > 0; rest -= PartSize(0) {
+		for rest := source.Length; rest > 0; rest -= PartSize(0) {
 			_, err := io.CopyN(to, from, min(rest, PartSize(0)))
 			if errors.Is(err, io.EOF) {
-				return nil, ErrChanged
+				return "", ErrChanged
 			}
 			if err != nil {
-				return nil, err
+				return "", err
 			}
 			if err := to.Sync(); err != nil {
-				return nil, err
+				return "", err
 			}
 			if err := expired(ctx); err != nil {
-				return nil, err
+				return "", err
 			}
-			progress()
+			Progress(ctx)
 		}
 		copied, err := d.statFile(int(from.Fd()), source.Key)
 		if err == nil && copied.Version != source.Version {
 			err = ErrChanged
 		}
-		return []Part{{Number: 1, Tag: strconv.FormatInt(source.Size, 10)}}, err
+		return strconv.FormatInt(source.Length, 10), err
 	})
 }
 

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 
 	"github.com/kvd-io/kvd/storage/layout"
@@ -54,9 +55,11 @@ const (
 type DirectConfig struct {
 	// Timeout is how long a call may go without progress.
 	Timeout time.Duration
-	// Window limits the bytes that a Stream has in flight. All Streams share twice as much, beyond
-	// one part each.
+	// Window limits the bytes that a Stream has in flight. All Streams together have at most three
+	// times as much in memory: twice in flight, and once in the parts that they cannot send yet.
 	Window int64
+	// SpoolDir is a local directory for the parts that exceed that budget.
+	SpoolDir string
 	// Changed is called after each attempt to change a key, whatever its outcome.
 	Changed func(key string)
 	Logger  *slog.Logger
@@ -69,7 +72,8 @@ type DirectConfig struct {
 type Direct struct {
 	cfg    DirectConfig
 	origin *Origin
-	memory *Memory
+	// These divide the memory budget, in bytes. See DirectConfig.Window.
+	unsent, inFlight *semaphore.Weighted
 
 	waitWarning, conditionWarning, partsWarning rate.Sometimes
 	cleanups                                    sync.WaitGroup
@@ -77,8 +81,7 @@ type Direct struct {
 
 // OpenDirect returns a Direct for all of a store. It performs no I/O.
 func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
-	memory := NewMemory(2 * cfg.Window)
-	o, err := OpenWritable([]Store{store}, store.URL, memory)
+	o, err := OpenWritable([]Store{store}, store.URL, NewMemory(0)) // nothing calls Reserve
 	if err != nil {
 		return nil, err
 	}
@@ -87,7 +90,12 @@ func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
 	}
 	// The window limits the uploads. A wait for the throttle would count as a lack of progress.
 	o.partitions.base.throttles[writeRequest].limit = maxConcurrency
-	d := &Direct{cfg: cfg, origin: o, memory: memory}
+	d := &Direct{
+		cfg:      cfg,
+		origin:   o,
+		unsent:   semaphore.NewWeighted(cfg.Window),
+		inFlight: semaphore.NewWeighted(2 * cfg.Window),
+	}
 	if d.inBucket() {
 		// This leaves time for three attempts. A file system loses no calls, so there is no hurry to repeat one.
 		o.readTimeouts.limit = cfg.Timeout / 4
@@ -124,12 +132,12 @@ func (d *Direct) CheckWritable(ctx context.Context) error {
 	if probed || err != nil {
 		return err
 	}
-	if _, err := d.put(ctx, probe); err != nil {
+	if _, err := d.put(ctx, probe, inMemory()); err != nil {
 		return err
 	}
 	if d.inBucket() {
 		timeout := d.origin.writeTimeouts.start(writeTimeout)
-		again := change{Write: d.prepare(probe), timeout: timeout, send: d.origin.putRequest(nil)}
+		again := change{Write: d.prepare(probe), timeout: timeout, send: d.origin.putRequest(inMemory())}
 		err := d.step(ctx, func(ctx context.Context) error {
 			_, err := d.origin.send(ctx, again)
 			return err
@@ -197,29 +205,25 @@ func (d *Direct) Delete(ctx context.Context, w Write) (found bool, err error) {
 // if source.Version is no longer current.
 func (d *Direct) Copy(ctx context.Context, w Write, source Object) (version string, err error) {
 	w.Source = source.Key
-	if source.Size > maxRelayedSize {
-		copied := w
-		copied.CopiesParts = true
-		u, err := d.createUpload(ctx, copied)
-		if err != nil {
-			return "", err
-		}
-		defer u.abort()
-		parts, err := u.copyParts(ctx, source)
-		if err == nil {
-			return u.complete(ctx, parts)
-		}
-		// A store that cannot copy may give any reason, even that the source has changed.
-		if errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
-			return "", err
-		}
-	}
-	s := d.Create(ctx, w, false)
+	s := d.Create(ctx, w, StreamOptions{Size: source.Size})
 	defer s.Abort()
-	if err := s.CopyRange(d.Open(source), 0, source.Size); err != nil {
+	if source.Size > maxRelayedSize {
+		s.addCopies(source, source.Size)
+	} else if err := s.CopyRange(d.Open(source), 0, source.Size); err != nil {
 		return "", err
 	}
 	return s.Commit()
+}
+
+// checkCondition returns the error of w.Approve for what the key has now.
+func (d *Direct) checkCondition(ctx context.Context, w Write) error {
+	return d.step(ctx, func(ctx context.Context) error {
+		current, writeID, err := d.origin.Inspect(ctx, w.Key)
+		if err != nil && !errors.Is(err, ErrNotFound) {
+			return err
+		}
+		return w.Approve(current, writeID)
+	})
 }
 
 // prepare returns a caller's Write as the Origin needs it.
@@ -250,9 +254,9 @@ func (d *Direct) prepare(w Write) Write {
 }
 
 // put writes an object with one request, and returns its version.
-func (d *Direct) put(ctx context.Context, w Write, segments ...[]byte) (version string, err error) {
+func (d *Direct) put(ctx context.Context, w Write, data content) (version string, err error) {
 	err = d.commit(ctx, &directChange{write: d.prepare(w)}, func(ctx context.Context, w Write) error {
-		obj, err := d.origin.put(ctx, w, segments...)
+		obj, err := d.origin.put(ctx, w, data)
 		version = obj.Version
 		return d.origin.wrap("write", w.Key, err)
 	})
@@ -383,20 +387,18 @@ func (d *Direct) createUpload(ctx context.Context, w Write) (*directUpload, erro
 }
 
 // putPart is safe for concurrent use.
-func (u *directUpload) putPart(ctx context.Context, p Part, segments [][]byte) (tag string, err error) {
+func (u *directUpload) putPart(ctx context.Context, p Part, data content) (tag string, err error) {
 	err = u.direct.step(ctx, func(ctx context.Context) (err error) {
-		p, err = u.direct.origin.PutPart(ctx, u.upload, p, segments...)
+		p, err = u.direct.origin.putPart(ctx, u.upload, p, data)
 		return err
 	})
 	return p.Tag, err
 }
 
-func (u *directUpload) copyParts(ctx context.Context, source Object) (parts []Part, err error) {
-	err = u.direct.step(ctx, func(ctx context.Context) (err error) {
-		parts, err = u.direct.origin.CopyParts(ctx, u.upload, source)
-		return err
+func (u *directUpload) copyParts(ctx context.Context, source Object, parts []*sizedPart) error {
+	return u.direct.step(ctx, func(ctx context.Context) error {
+		return u.direct.origin.copyParts(ctx, u.upload, source, parts)
 	})
-	return parts, err
 }
 
 func (u *directUpload) complete(ctx context.Context, parts []Part) (version string, err error) {

@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -22,90 +24,124 @@ var (
 	ErrSent = errors.New("that part of the file has already been sent to the bucket; " +
 		`to seek back in a large file, open it for both reading and writing, as with mode "w+b"`)
 	// ErrTooLarge means that an object would exceed the limit of the stores.
-	ErrTooLarge = fmt.Errorf("an object can have at most %d TiB; split the file", layout.MaxWriteBackSize>>40)
+	ErrTooLarge = fmt.Errorf("an object can have at most %d TiB, or about 1 TiB if its size is not known in advance; "+
+		"split the file", layout.MaxWriteBackSize>>40)
 )
 
 const (
-	// segmentSize is the unit in bytes in which a Stream allocates memory.
-	segmentSize = 1 << 20
-	// An object is copied through a buffer of copySize bytes, with requests of readSize in parallel.
+	// An object is downloaded through a buffer of up to copySize bytes, with requests of readSize in
+	// parallel.
 	copySize = 64 << 20
 	readSize = 4 << 20
+
+	// Some stores, such as R2, need all parts but the last to be equal. The first minEqualParts are, which
+	// hold at least 64 GiB. The rest start at largePartSize, and double after every partsPerDoubling to make
+	// room for 1.2 TiB.
+	minEqualParts    = 8192
+	largePartSize    = 64 << 20
+	partsPerDoubling = 300
 )
 
-var segmentPool = sync.Pool{New: func() any { return new([segmentSize]byte) }}
+// A partLayout gives the sizes of a Stream's parts.
+type partLayout struct {
+	equalSize  int64
+	equalParts int
+}
 
-// streamPartSize returns the size in bytes of a part of a Stream. The size of the object is unknown,
-// so parts double after each tenth of maxParts, which makes room for 7.8 TiB. Beyond the first 8 GiB,
-// a part has at most 0.2% of the bytes before it.
-func streamPartSize(number int) int64 { return PartSize(0) << ((number - 1) / (maxParts / 10)) }
+// layoutFor returns the layout for an object of the expected size, which is zero if it is unknown.
+func layoutFor(size int64) partLayout {
+	partSize := PartSize(size)
+	return partLayout{partSize, max(minEqualParts, int(size/partSize)+1)}
+}
+
+// appendLayout returns a layout whose first parts hold an object of at least PartSize(0) bytes, but for
+// less than a byte each. A part cannot mix copied bytes with new ones, so that rest must be downloaded.
+// The object can double before the parts run out.
+func appendLayout(size int64) partLayout {
+	parts := size / PartSize(3*size)
+	return partLayout{size / parts, minEqualParts}
+}
+
+// partSize returns the size in bytes of a part that is not the last.
+func (l partLayout) partSize(number int) int64 {
+	if number <= l.equalParts {
+		return l.equalSize
+	}
+	doublings := (number - l.equalParts - 1) / partsPerDoubling
+	return max(l.equalSize, largePartSize<<doublings)
+}
 
 // A streamPart is a part of a Stream.
 type streamPart struct {
-	Part
-	size     int64
-	sent     bool     // its upload has begun, and sets Tag when it ends
-	segments [][]byte // nil once it is sent; all but the last have segmentSize bytes
+	sizedPart
+	capacity int64
+	sent     bool       // its upload has begun, and sets Tag when it ends
+	buffer   partBuffer // belongs to that upload once the part is sent
+	// source, if set, has the part's bytes at the same offset. The store copies them only when the upload
+	// is completed, so until then they can be read and changed. A Stream's parts have one source.
+	source *Object
 }
 
-func (p *streamPart) isFull() bool { return p.size == streamPartSize(p.Number) }
-
-// fill appends as much of data as fits in one segment, and returns that length.
-func (p *streamPart) fill(data []byte) int {
-	switch {
-	case p.Offset+p.size == 0:
-		p.segments = [][]byte{nil} // most objects are small, so the first segment grows as needed
-	case p.size%segmentSize == 0:
-		p.segments = append(p.segments, segmentPool.Get().(*[segmentSize]byte)[:0])
+// partAt returns the part that has the byte at off, or nil.
+func partAt(parts []*streamPart, off int64) *streamPart {
+	i := sort.Search(len(parts), func(i int) bool { return parts[i].Offset+parts[i].size > off })
+	if i == len(parts) {
+		return nil
 	}
-	last := &p.segments[len(p.segments)-1]
-	n := min(len(data), segmentSize-len(*last))
-	*last = append(*last, data[:n]...)
-	p.size += int64(n)
-	return n
+	return parts[i]
 }
 
-func releaseSegments(segments [][]byte) {
-	for _, segment := range segments {
-		if cap(segment) == segmentSize {
-			segmentPool.Put((*[segmentSize]byte)(segment[:segmentSize]))
-		}
-	}
-}
-
-// A Stream writes an object of unknown size in bounded memory. It is not safe for concurrent use.
+// A Stream writes an object in bounded memory. It is not safe for concurrent use.
 // After an error, it can only be aborted.
 //
-// It sends each part when the next one begins. The exception is the first, which stays in memory
+// It sends each part when the next one begins. The exception is the first, which is held back
 // until Commit, because many file formats have a header that is filled in last. An object of up to
 // two parts therefore takes one request.
 type Stream struct {
 	direct     *Direct
-	ctx        context.Context
+	callerCtx  context.Context
+	ctx        context.Context // also ends when a part fails
 	fail       context.CancelCauseFunc
 	write      Write
 	rewindable bool
 
-	parts []*streamPart
-	size  int64
-	hash  *xxh3.Hasher // nil if some bytes have not passed through Write
+	layout  partLayout
+	parts   []*streamPart
+	rewound []*streamPart // the parts that Rewind has returned
+	size    int64
+	hash    *xxh3.Hasher // nil if some bytes have not passed through Write
 
-	upload   *directUpload // nil until a part is sent
-	lastSent int           // the highest number of a part in upload
-	window   *share
-	sending  sync.WaitGroup
-	tempKeys []string // of the temporary objects that may exist
+	upload    *directUpload // nil until a part is sent
+	sentParts map[int]bool  // the numbers of the parts in upload
+	window    *semaphore.Weighted
+	sending   sync.WaitGroup
+	tempKeys  []string // of the temporary objects that may exist
+}
+
+// StreamOptions say what the caller knows in advance about a [Stream].
+type StreamOptions struct {
+	// Size is the expected length in bytes, or zero. Parts are equal up to that length.
+	Size int64
+	// A bucket does not return the parts of an upload, and completes it only under the key that it was
+	// created for. If Rewindable is set, they therefore go to a temporary object, which [Stream.Rewind]
+	// can read, and which Commit must otherwise copy. A directory's Streams are always rewindable, at no
+	// cost.
+	Rewindable bool
 }
 
 // Create returns a Stream for w. The caller must call Abort, even after Commit. ctx covers the whole
 // write.
-//
-// A bucket does not return the parts of an upload, and completes it only under the key that it was
-// created for. If rewindable is set, they therefore go to a temporary object, which [Stream.Rewind]
-// can read, and which Commit must otherwise copy. A directory's Streams are always rewindable, at no
-// cost.
-func (d *Direct) Create(ctx context.Context, w Write, rewindable bool) *Stream {
-	s := &Stream{direct: d, write: w, rewindable: rewindable, hash: xxh3.New(), window: newShare(d.memory)}
+func (d *Direct) Create(ctx context.Context, w Write, opts StreamOptions) *Stream {
+	s := &Stream{
+		direct:     d,
+		callerCtx:  ctx,
+		write:      w,
+		rewindable: opts.Rewindable,
+		layout:     layoutFor(opts.Size),
+		hash:       xxh3.New(),
+		sentParts:  map[int]bool{},
+		window:     semaphore.NewWeighted(d.cfg.Window),
+	}
 	s.ctx, s.fail = context.WithCancelCause(ctx)
 	return s
 }
@@ -127,13 +163,17 @@ func (s *Stream) Write(data []byte) (n int, err error) {
 		return 0, ErrTooLarge
 	}
 	for n < len(data) {
-		if len(s.parts) == 0 || s.lastPart().isFull() {
-			next := &streamPart{Part: Part{Number: len(s.parts) + 1, Offset: s.size}}
-			if err := s.addPart(next); err != nil {
+		if s.endsWithFullPart() {
+			if err := s.addPart(s.nextPart()); err != nil {
 				return n, err
 			}
 		}
-		filled := s.lastPart().fill(data[n:])
+		p := s.lastPart()
+		filled := int(min(int64(len(data)-n), p.capacity-p.size))
+		if err := p.buffer.write(data[n : n+filled]); err != nil {
+			return n, err
+		}
+		p.size += int64(filled)
 		if s.hash != nil {
 			_, _ = s.hash.Write(data[n : n+filled])
 		}
@@ -145,9 +185,40 @@ func (s *Stream) Write(data []byte) (n int, err error) {
 
 func (s *Stream) lastPart() *streamPart { return s.parts[len(s.parts)-1] }
 
+// endsWithFullPart reports whether the next byte begins a part.
+func (s *Stream) endsWithFullPart() bool {
+	return len(s.parts) == 0 || s.lastPart().size == s.lastPart().capacity
+}
+
+// nextPart returns an empty part that can follow the last.
+func (s *Stream) nextPart() *streamPart {
+	p := &streamPart{}
+	p.Part = Part{Number: len(s.parts) + 1, Offset: s.size}
+	p.capacity = s.layout.partSize(p.Number)
+	p.buffer = partBuffer{budget: s.direct.unsent, spoolDir: s.direct.cfg.SpoolDir, mayBeSmall: s.size == 0}
+	return p
+}
+
+// addCopies makes an empty Stream begin with a server-side copy of the first n bytes of source.
+func (s *Stream) addCopies(source Object, n int64) {
+	for _, copied := range s.direct.origin.divideCopy(n, s.layout.equalSize) {
+		p := s.nextPart()
+		p.size = copied.size
+		p.capacity = copied.size
+		p.source = &source
+		s.parts = append(s.parts, p)
+		s.size += p.size
+	}
+	s.write.CopiesParts = true
+	s.hash = nil
+}
+
 // addPart adds a part after the last, which must be full.
 func (s *Stream) addPart(p *streamPart) error {
-	if len(s.parts) > 1 {
+	if p.Number > maxParts {
+		return ErrTooLarge
+	}
+	if len(s.parts) > 1 && s.lastPart().source == nil {
 		if err := s.send(s.lastPart()); err != nil {
 			return err
 		}
@@ -157,46 +228,106 @@ func (s *Stream) addPart(p *streamPart) error {
 	return nil
 }
 
+// beginUpload creates the upload, unless it exists.
+func (s *Stream) beginUpload() (err error) {
+	if s.upload != nil {
+		return nil
+	}
+	w := s.write
+	if s.rewindable && s.direct.inBucket() {
+		w = s.newTemp()
+	}
+	s.upload, err = s.direct.createUpload(s.ctx, w)
+	return err
+}
+
 // send begins the upload of a part, unless it has begun.
-func (s *Stream) send(p *streamPart) (err error) {
+func (s *Stream) send(p *streamPart) error {
 	if p.sent {
 		return nil
 	}
-	if p.Number > 1 && p.Number <= s.lastSent {
+	if s.sentParts[p.Number] {
 		return ErrSent // a late request with the part's earlier bytes could replace these
 	}
-	if s.upload == nil {
-		w := s.write
-		if s.rewindable && s.direct.inBucket() {
-			w = s.newTemp()
-		}
-		if s.upload, err = s.direct.createUpload(s.ctx, w); err != nil {
-			return err
-		}
+	if err := s.beginUpload(); err != nil {
+		return err
 	}
-	release, err := s.window.reserve(s.ctx, p.size)
+	release, err := s.reserve(p.size)
 	if err != nil {
 		return context.Cause(s.ctx)
 	}
-	segments := p.segments
-	p.segments = nil
+	p.buffer.uncharge()
 	p.sent = true
-	s.lastSent = max(s.lastSent, p.Number)
+	s.sentParts[p.Number] = true
 	s.sending.Go(func() {
 		defer release()
-		defer releaseSegments(segments)
-		tag, err := s.upload.putPart(s.ctx, p.Part, segments)
-		p.Tag = tag
-		if err != nil {
+		defer p.buffer.free()
+		if err := s.transfer(p); err != nil {
 			s.fail(err)
 		}
 	})
 	return context.Cause(s.ctx)
 }
 
+// reserve waits until a part of the given size may be in flight.
+func (s *Stream) reserve(size int64) (release func(), err error) {
+	n := min(size, s.direct.cfg.Window) // no more of a part can be in memory
+	if err := s.window.Acquire(s.ctx, n); err != nil {
+		return nil, err
+	}
+	if err := s.direct.inFlight.Acquire(s.ctx, n); err != nil {
+		s.window.Release(n)
+		return nil, err
+	}
+	return func() {
+		s.direct.inFlight.Release(n)
+		s.window.Release(n)
+	}, nil
+}
+
+// transfer uploads a part, which it first downloads if it has a source.
+func (s *Stream) transfer(p *streamPart) (err error) {
+	if p.source != nil {
+		buf := make([]byte, min(p.size, readSize))
+		if err := s.direct.Open(*p.source).copyTo(s.ctx, p.buffer.write, buf, p.Offset, p.size); err != nil {
+			return err
+		}
+		p.buffer.uncharge()
+	}
+	p.Tag, err = s.upload.putPart(s.ctx, p.Part, contentOf(p))
+	return err
+}
+
+// copyParts has the store copy the parts that have a source. If it refuses, they remain to be sent.
+func (s *Stream) copyParts() error {
+	var source *Object
+	var copies []*sizedPart
+	for _, p := range s.parts {
+		if p.source != nil {
+			source = p.source
+			copies = append(copies, &p.sizedPart)
+		}
+	}
+	if source == nil {
+		return nil
+	}
+	if err := s.beginUpload(); err != nil {
+		return err
+	}
+	err := s.upload.copyParts(s.ctx, *source, copies)
+	if errors.Is(err, ErrUnavailable) || s.ctx.Err() != nil {
+		return cmp.Or(context.Cause(s.ctx), err)
+	}
+	// A store that cannot copy may give any reason, even that the source has changed.
+	for _, p := range copies {
+		s.parts[p.Number-1].sent = err == nil
+	}
+	return nil
+}
+
 // newTemp returns the Write of a temporary object, which is encrypted like the final one.
 func (s *Stream) newTemp() Write {
-	w := Write{Key: newTempKey(), Headers: maps.Clone(s.write.Headers)}
+	w := Write{Key: newTempKey(), Headers: maps.Clone(s.write.Headers), CopiesParts: s.write.CopiesParts}
 	delete(w.Headers, layout.StorageClass)
 	s.tempKeys = append(s.tempKeys, w.Key)
 	return w
@@ -212,14 +343,27 @@ func (s *Stream) hasSent() bool {
 	return slices.ContainsFunc(s.parts, func(p *streamPart) bool { return p.sent })
 }
 
-// complete sends the remaining parts and completes the upload.
-func (s *Stream) complete() (Object, error) {
+// sendRemaining returns when the upload has all parts.
+func (s *Stream) sendRemaining() error {
+	if err := s.copyParts(); err != nil {
+		return err
+	}
 	for _, p := range s.parts {
 		if err := s.send(p); err != nil {
-			return Object{}, err
+			return err
 		}
 	}
-	if err := s.wait(); err != nil {
+	return s.wait()
+}
+
+// complete sends the remaining parts and completes the upload.
+func (s *Stream) complete() (Object, error) {
+	err := s.sendRemaining()
+	if errors.Is(err, ErrChanged) && s.write.Approve != nil {
+		// The source of an append is the key itself, so its change is a conflict.
+		err = cmp.Or(s.direct.checkCondition(s.callerCtx, s.write), err)
+	}
+	if err != nil {
 		return Object{}, err
 	}
 	parts := make([]Part, len(s.parts))
@@ -232,13 +376,11 @@ func (s *Stream) complete() (Object, error) {
 
 // Commit makes the object visible, and returns its version.
 func (s *Stream) Commit() (version string, err error) {
-	if !s.hasSent() {
-		var segments [][]byte
-		for _, p := range s.parts {
-			segments = append(segments, p.segments...)
-		}
-		return s.direct.put(s.ctx, s.write, segments...)
+	hasCopies := slices.ContainsFunc(s.parts, func(p *streamPart) bool { return p.source != nil })
+	if !s.hasSent() && !hasCopies {
+		return s.direct.put(s.ctx, s.write, contentOf(s.parts...))
 	}
+	s.rewindable = false // an upload that begins now needs no temporary object
 	obj, err := s.complete()
 	if err != nil || obj.Key == s.write.Key {
 		return obj.Version, err
@@ -250,9 +392,10 @@ func (s *Stream) Commit() (version string, err error) {
 func (s *Stream) Abort() {
 	s.fail(context.Canceled)
 	s.sending.Wait()
-	for _, p := range s.parts {
-		releaseSegments(p.segments)
+	for _, p := range slices.Concat(s.parts, s.rewound) {
+		p.buffer.free()
 	}
+	s.rewound = nil
 	s.parts = nil
 	if s.upload != nil {
 		s.upload.abort()
@@ -271,7 +414,7 @@ func (s *Stream) Rewind() (*Contents, error) {
 	if err := s.wait(); err != nil {
 		return nil, err
 	}
-	held := &Contents{parts: s.parts, upload: s.upload}
+	held := &Contents{direct: s.direct, parts: s.parts, stream: s}
 	if s.hasSent() && !s.direct.inBucket() {
 		s.upload.write = s.direct.prepare(s.newTemp())
 	}
@@ -282,43 +425,72 @@ func (s *Stream) Rewind() (*Contents, error) {
 		}
 		held = s.direct.Open(temp)
 		s.upload = nil
-		s.lastSent = 0
+		clear(s.sentParts)
 	}
 	s.rewindable = false
+	s.rewound = append(s.rewound, s.parts...)
 	s.parts = nil
 	s.size = 0
 	s.hash = xxh3.New()
 	return held, nil
 }
 
-// CopyRange appends the n bytes at offset off of source.
+// CopyRange appends the n bytes at offset off of source. If the Stream begins with all of a large object,
+// the store copies that at Commit, so it must not change until then.
 func (s *Stream) CopyRange(source *Contents, off, n int64) error {
-	var buf []byte
-	for end := off + n; off < end; {
-		length := min(end-off, copySize)
-		if p := source.partAt(off); p != nil {
-			inPlace := source.upload == s.upload && off == s.size && off == p.Offset
-			if p.sent && inPlace && p.size <= end-off {
-				if err := s.addPart(p); err != nil {
-					return err
-				}
-				s.hash = nil
-				off += p.size
-				continue
-			}
+	end := off + n
+	isWholeObject := source.stream == nil && n == source.object.Size
+	if isWholeObject && n >= PartSize(0) && s.size == 0 && s.upload == nil {
+		s.layout = appendLayout(n)
+		off = n
+		if s.direct.origin.copiesRanges() {
+			off -= n % s.layout.equalSize
+		}
+		s.addCopies(source.object, off)
+	}
+	for off < end {
+		length := end - off
+		p := partAt(source.parts, off)
+		if p != nil {
 			length = min(length, p.Offset+p.size-off)
 		}
-		buf = slices.Grow(buf[:0], int(length))[:length]
-		if err := source.ReadAt(s.ctx, buf, off); err != nil {
-			s.fail(err) // the read may only have been canceled by the failure of a part
-			return context.Cause(s.ctx)
+		var err error
+		if source.stream == s && length == p.size && s.canKeep(p) {
+			s.hash = nil
+			err = s.addPart(p)
+		} else {
+			err = s.writeRange(source, off, length)
 		}
-		if _, err := s.Write(buf); err != nil {
+		if err != nil {
 			return err
 		}
 		off += length
 	}
 	return nil
+}
+
+// canKeep reports whether the store has the bytes of a part from before a Rewind, and that part is next.
+func (s *Stream) canKeep(p *streamPart) bool {
+	isNext := s.endsWithFullPart() && p.Number == len(s.parts)+1 && p.Offset == s.size
+	return isNext && (p.sent || p.source != nil)
+}
+
+// writeRange reads the n bytes at offset off of source, and writes them.
+func (s *Stream) writeRange(source *Contents, off, n int64) error {
+	size := min(n, copySize, max(s.direct.cfg.Window/2, segmentSize))
+	if s.direct.unsent.TryAcquire(size) {
+		defer s.direct.unsent.Release(size)
+	} else {
+		size = min(size, segmentSize)
+	}
+	write := func(data []byte) error {
+		_, err := s.Write(data)
+		return err
+	}
+	if err := source.copyTo(s.ctx, write, make([]byte, size), off, n); err != nil {
+		s.fail(err) // a read may only have been canceled by the failure of a part
+	}
+	return context.Cause(s.ctx)
 }
 
 // Contents reads one version of an object, or what a Stream held when it was rewound. It is safe for
@@ -327,39 +499,56 @@ type Contents struct {
 	direct *Direct
 	object Object
 
-	// These are set instead for the parts of a Stream.
+	// These are set instead of object for the parts of a Stream.
 	parts  []*streamPart
-	upload *directUpload
+	stream *Stream
 }
 
 // Open returns the contents of an object. It performs no I/O.
 func (d *Direct) Open(obj Object) *Contents { return &Contents{direct: d, object: obj} }
 
-// partAt returns the part of a Stream that has the byte at off, or nil.
-func (c *Contents) partAt(off int64) *streamPart {
-	i := sort.Search(len(c.parts), func(i int) bool { return c.parts[i].Offset+c.parts[i].size > off })
-	if i == len(c.parts) {
-		return nil
+// copyTo passes the n bytes at off to write, through buf.
+func (c *Contents) copyTo(ctx context.Context, write func([]byte) error, buf []byte, off, n int64) error {
+	for end := off + n; off < end; off += int64(len(buf)) {
+		buf = buf[:min(int64(len(buf)), end-off)]
+		if err := c.ReadAt(ctx, buf, off); err != nil {
+			return err
+		}
+		if err := write(buf); err != nil {
+			return err
+		}
 	}
-	return c.parts[i]
+	return nil
 }
 
 // ReadAt fills buf with the bytes at off, which must all exist.
 func (c *Contents) ReadAt(ctx context.Context, buf []byte, off int64) error {
-	if c.direct != nil {
+	if c.stream == nil {
 		return c.download(ctx, buf, off)
 	}
 	for len(buf) > 0 {
-		p := c.partAt(off)
-		if p.sent {
-			return ErrSent
+		n, err := c.readPart(ctx, buf, off)
+		if err != nil {
+			return err
 		}
-		inPart := off - p.Offset
-		n := copy(buf, p.segments[inPart/segmentSize][inPart%segmentSize:])
 		buf = buf[n:]
 		off += int64(n)
 	}
 	return nil
+}
+
+// readPart reads at least one byte from the part that has the byte at off.
+func (c *Contents) readPart(ctx context.Context, buf []byte, off int64) (int, error) {
+	p := partAt(c.parts, off)
+	switch {
+	case p.source != nil:
+		n := min(int64(len(buf)), p.Offset+p.size-off)
+		return int(n), c.direct.Open(*p.source).download(ctx, buf[:n], off)
+	case p.sent:
+		return 0, ErrSent
+	}
+	data, err := p.buffer.from(off - p.Offset)
+	return copy(buf, data), err
 }
 
 func (c *Contents) download(ctx context.Context, buf []byte, off int64) error {

@@ -76,7 +76,7 @@ func TestDirectTimeoutCountsFromProgress(t *testing.T) {
 			require.NoError(t, err)
 			defer d.Close()
 			began := time.Now()
-			_, err = d.put(t.Context(), Write{Key: "key"}, make([]byte, 10))
+			_, err = d.put(t.Context(), Write{Key: "key"}, inMemory(make([]byte, 10)))
 			require.ErrorIs(t, err, c.want, c.name)
 			require.Equal(t, c.took, time.Since(began), c.name)
 			require.Equal(t, []string{"key"}, changed, c.name)

@@ -34,6 +34,35 @@ type Payload struct {
 // called. It must return the same bytes each time, and must return soon after ctx is done.
 type Loader func(ctx context.Context, off, n int64) (segments [][]byte, free func(), err error)
 
+// A content makes the Payload for each attempt at a request.
+type content func(context.Context) *Payload
+
+func inMemory(segments ...[]byte) content {
+	return func(ctx context.Context) *Payload { return newPayload(ctx, segments...) }
+}
+
+func loadedBy(size int64, load Loader) content {
+	return func(ctx context.Context) *Payload { return newStreamedPayload(ctx, size, load) }
+}
+
+// A loadFailure is the error of a Loader.
+type loadFailure struct{ error }
+
+func (f loadFailure) Unwrap() error { return f.error }
+
+// lend calls send with the Payload of one attempt, and returns the store's receipt.
+func (c content) lend(ctx context.Context, send func(context.Context, *Payload) (string, error)) (string, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	payload := c(ctx)
+	defer payload.revoke()
+	receipt, err := send(ctx, payload)
+	cancel() // a transport that is still reading may be waiting for the Loader
+	if loadErr := payload.loadError(); loadErr != nil {
+		return "", loadFailure{loadErr} // the driver takes a body that fails for a fault of the store
+	}
+	return receipt, err
+}
+
 // A loadedRange is the range of a Payload that is in memory.
 type loadedRange struct {
 	offset   int64
@@ -74,7 +103,8 @@ func newPayload(ctx context.Context, segments ...[]byte) *Payload {
 	return p
 }
 
-// newStreamedPayload returns a Payload that keeps at most streamBytes in memory.
+// newStreamedPayload returns a Payload that keeps at most streamBytes in memory. load may return fewer
+// bytes than it is asked for, but at least one.
 func newStreamedPayload(ctx context.Context, size int64, load Loader) *Payload {
 	w := watchdogOf(ctx)
 	w.transferred = size

@@ -33,9 +33,9 @@ func (ReadOnly) PutPart(context.Context, Upload, Part, *Payload) (string, error)
 	return "", errReadOnly
 }
 
-// CopyParts implements Writer.
-func (ReadOnly) CopyParts(context.Context, Upload, Object, func()) ([]Part, error) {
-	return nil, errReadOnly
+// CopyPart implements Writer.
+func (ReadOnly) CopyPart(context.Context, Upload, Part, Range) (string, error) {
+	return "", errReadOnly
 }
 
 // Complete implements Writer.

@@ -118,8 +118,9 @@ type Writer interface {
 
 	CreateUpload(ctx context.Context, w Write) (id string, err error)
 	PutPart(ctx context.Context, u Upload, p Part, data *Payload) (tag string, err error)
-	// CopyParts calls progress whenever it has copied a part.
-	CopyParts(ctx context.Context, u Upload, source Object, progress func()) ([]Part, error)
+	// CopyPart fills a part with a range of an object. An [Assembler] and a directory get only whole
+	// objects, as the first part, because they can share the data of those.
+	CopyPart(ctx context.Context, u Upload, p Part, source Range) (tag string, err error)
 	Complete(ctx context.Context, w Write, u Upload, parts []Part) (version string, err error)
 	Abort(ctx context.Context, u Upload) error
 }
@@ -211,7 +212,7 @@ func (o *Origin) probeKey(id string) string { return o.markedDir("") + UploadDir
 // WithProbeObject writes a hidden object, calls f, and deletes the object if it may.
 func (o *Origin) WithProbeObject(ctx context.Context, f func(ProbeObject) error) error {
 	id := rand.Text()
-	probe, err := o.put(ctx, Write{Key: o.probeKey(id), ID: id}, []byte(id))
+	probe, err := o.put(ctx, Write{Key: o.probeKey(id), ID: id}, inMemory([]byte(id)))
 	if err != nil {
 		return fmt.Errorf("%s: write a test object: %w", o.url, err)
 	}
@@ -248,25 +249,25 @@ func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) 
 	if err := CheckWriteKey(strings.TrimSuffix(w.Key, "/")); err != nil {
 		return Object{}, o.wrap("write", w.Key, err)
 	}
-	obj, err := o.put(ctx, w, data)
+	obj, err := o.put(ctx, w, inMemory(data))
 	return obj, o.wrap("write", w.Key, err)
 }
 
-func (o *Origin) put(ctx context.Context, w Write, segments ...[]byte) (Object, error) {
+func (o *Origin) put(ctx context.Context, w Write, data content) (Object, error) {
 	return o.publish(ctx, change{
 		Write:        w,
 		timeout:      o.writeTimeouts.start(writeTimeout),
 		done:         w.made,
 		assumeAbsent: w.ProbablyNew && o.refusesOverwrites(ctx, w.Key),
-		send:         o.putRequest(segments),
+		send:         o.putRequest(data),
 	})
 }
 
-func (o *Origin) putRequest(segments [][]byte) func(context.Context, Write) (string, error) {
+func (o *Origin) putRequest(data content) func(context.Context, Write) (string, error) {
 	return func(ctx context.Context, w Write) (string, error) {
-		payload := newPayload(ctx, segments...)
-		defer payload.revoke()
-		return o.driver.Put(ctx, w, payload)
+		return data.lend(ctx, func(ctx context.Context, payload *Payload) (string, error) {
+			return o.driver.Put(ctx, w, payload)
+		})
 	}
 }
 
@@ -491,12 +492,20 @@ func (o *Origin) createUpload(ctx context.Context, w Write) (Upload, error) {
 // PutPart uploads the concatenation of some segments as a part, and returns p with its Tag. A part can
 // be uploaded again with the same bytes. All parts but the last must have at least 5 MiB.
 func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, segments ...[]byte) (Part, error) {
+	return o.putPart(ctx, u, p, inMemory(segments...))
+}
+
+func (o *Origin) putPart(ctx context.Context, u Upload, p Part, data content) (Part, error) {
+	send := func(ctx context.Context, payload *Payload) (string, error) {
+		return o.driver.PutPart(ctx, u, p, payload)
+	}
 	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
-		payload := newPayload(ctx, segments...)
-		defer payload.revoke()
-		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
+		p.Tag, err = data.lend(ctx, send)
 		return err
 	})
+	if failure, ok := errors.AsType[loadFailure](err); ok {
+		return p, failure.error
+	}
 	return p, o.wrap("upload", u.Key, err)
 }
 
@@ -526,51 +535,7 @@ func (o *Origin) streamPart(ctx context.Context, u Upload, p Part, size int64, l
 		return p, err
 	}
 	defer release()
-	var loadErr error
-	err = o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
-		ctx, cancel := context.WithCancel(ctx)
-		payload := newStreamedPayload(ctx, size, load)
-		defer payload.revoke()
-		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
-		cancel() // a transport that is still reading may be waiting for load
-		loadErr = payload.loadError()
-		if loadErr != nil {
-			return loadErr // the driver takes a body that fails for a fault of the store
-		}
-		return err
-	})
-	if loadErr != nil {
-		return p, loadErr
-	}
-	return p, o.wrap("upload", u.Key, err)
-}
-
-// CopyParts fills an upload with a copy of source, an object in the origin that is not empty. It
-// returns [ErrChanged] if source.Version is no longer current.
-func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part, error) {
-	if err := CheckKey(source.Key); err != nil {
-		return nil, o.wrap("copy", source.Key, err)
-	}
-	var parts []Part
-	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
-		parts, err = o.driver.CopyParts(ctx, u, source, watchdogOf(ctx).progress)
-		return err
-	})
-	if err == nil {
-		err = o.checkUnchanged(ctx, source) // the store may have ignored the condition
-	}
-	if errors.Is(err, ErrNotFound) {
-		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
-	}
-	return parts, o.wrap("copy", source.Key, err)
-}
-
-func (o *Origin) checkUnchanged(ctx context.Context, obj Object) error {
-	current, _, err := o.inspect(ctx, obj.Key)
-	if err == nil && current.Version != obj.Version {
-		return ErrChanged
-	}
-	return err
+	return o.putPart(ctx, u, p, loadedBy(size, load))
 }
 
 // Abort discards the parts of an upload. It succeeds if the upload has already ended.

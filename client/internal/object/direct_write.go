@@ -77,7 +77,8 @@ func (f *directFinder) create(ctx context.Context, p *put) (*origin.Stream, erro
 	if err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
-	return f.origin.Create(ctx, w, tuning.MayRewind(ctx)), nil
+	opts := origin.StreamOptions{Size: tuning.ExpectedSize(ctx), Rewindable: tuning.MayRewind(ctx)}
+	return f.origin.Create(ctx, w, opts), nil
 }
 
 func (f *directFinder) commit(p *put, s *origin.Stream) (Info, error) {

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -130,7 +131,7 @@ func (ns *Namespace) Put(ctx context.Context, key, value []byte, opts WriteOptio
 
 func (ns *Namespace) putValue(ctx context.Context, p put, value []byte) (uint64, error) {
 	if ns.direct != nil || len(value) > ns.inlineLimit() {
-		w, err := ns.create(ctx, p)
+		w, err := ns.create(tuning.WithExpectedSize(ctx, int64(len(value))), p)
 		if err != nil {
 			return 0, err
 		}

@@ -4,6 +4,8 @@ package agent
 
 import (
 	"context"
+
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // closeFile aborts the connection's writer, if it has one.
@@ -17,9 +19,13 @@ func (c *conn) closeFile() {
 // create opens a key for writing.
 func (c *conn) create(ctx context.Context) error {
 	c.closeFile()
+	var args struct{ Size int64 } // zero if unknown
+	if err := c.req.decodeArgs(&args); err != nil {
+		return err
+	}
 	opts, err := c.req.writeOptions()
 	if err == nil {
-		c.writer, err = c.backend.client.Create(ctx, c.req.field(0), opts...)
+		c.writer, err = c.backend.client.Create(tuning.WithExpectedSize(ctx, args.Size), c.req.field(0), opts...)
 	}
 	return err
 }

@@ -1,6 +1,7 @@
 package local
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,6 +38,9 @@ type Direct struct {
 	lost  context.Context
 	lose  context.CancelCauseFunc
 }
+
+// DefaultSpoolDir returns the directory for writes that do not fit in memory. /tmp is often memory too.
+func DefaultSpoolDir() string { return cmp.Or(os.Getenv("TMPDIR"), "/var/tmp") }
 
 // OpenDirect returns a Direct for a URL. It does not contact a bucket.
 func OpenDirect(rawURL string, opts Options) (*Direct, error) {
@@ -86,6 +90,7 @@ func (d *Direct) Dial(ctx context.Context, cfg client.Config) (*client.Client, e
 	location := LocationOf(d.url)
 	tuning.Of(&direct).Direct = &tuning.Direct{
 		Store:     d.store,
+		SpoolDir:  cmp.Or(d.opts.SpoolDir, DefaultSpoolDir()),
 		Check:     d.opts.CheckWritable,
 		DialCache: func(ctx context.Context) (any, error) { return d.dialCache(ctx, cfg) },
 		Changed: func(key string) {

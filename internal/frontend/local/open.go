@@ -54,6 +54,8 @@ type Options struct {
 	Confined bool
 	// CheckWritable makes [Direct.Dial] write a test object, so that a job fails before its first save.
 	CheckWritable bool
+	// SpoolDir takes the direct writes that exceed the memory budget. The default is [DefaultSpoolDir].
+	SpoolDir string
 }
 
 // A Handle keeps a cache running for one URL.

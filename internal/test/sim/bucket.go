@@ -236,15 +236,14 @@ func (d *bucketDriver) PutPart(
 	return d.putPart(ctx, u, p.Number, data)
 }
 
-func (d *bucketDriver) CopyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, _ func(),
-) ([]origin.Part, error) {
+func (d *bucketDriver) CopyPart(
+	ctx context.Context, u origin.Upload, p origin.Part, source origin.Range,
+) (string, error) {
 	o := d.get(source.Key)
 	if o == nil || o.Version != source.Version {
-		return nil, origin.ErrChanged
+		return "", origin.ErrChanged
 	}
-	tag, err := d.putPart(ctx, u, 1, o.data)
-	return []origin.Part{{Number: 1, Tag: tag}}, err
+	return d.putPart(ctx, u, p.Number, o.data[source.Offset:][:source.Length])
 }
 
 func (d *bucketDriver) Complete(

@@ -877,7 +877,7 @@ class Client:
         *small, (key, value) = pairs
         results = self._put(small, options)
         try:
-            with Writer(self._pool, key, options) as writer:
+            with Writer(self._pool, key, {**options, "size": len(value)}) as writer:
                 writer.write(value)
         except Error as error:
             return [*results, error]

@@ -435,6 +435,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             write = write_options(
                 if_absent=mode == "xb", if_version=if_version, **_attributes(options)
             )
+            write["size"] = options.get("size")  # lets a bucket get equal parts
             if mode not in ("wb", "xb", "ab"):
                 raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
             if mode == "xb" and self.isfile(path):
@@ -471,7 +472,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if os.path.isdir(lpath):
             return
         with open(lpath, "rb") as source:
-            callback.set_size(os.fstat(source.fileno()).st_size)
+            options["size"] = os.fstat(source.fileno()).st_size
+            callback.set_size(options["size"])
             with self.open(rpath, "xb" if mode == "create" else "wb", **options) as target:
                 while block := source.read(COPY_BLOCK):
                     callback.relative_update(target.write(block))

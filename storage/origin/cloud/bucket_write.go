@@ -24,7 +24,7 @@ type writeAPI interface {
 	// createUpload may keep parts under uploadDir.
 	createUpload(ctx context.Context, w origin.Write, uploadDir string) (id string, err error)
 	putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (tag string, err error)
-	copyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error)
+	copyPart(ctx context.Context, u origin.Upload, p origin.Part, source origin.Range) (tag string, err error)
 	complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (version string, err error)
 	abort(ctx context.Context, u origin.Upload) error
 }
@@ -106,16 +106,11 @@ func (b writableBucket) PutPart(
 	return tag, uploadError(err)
 }
 
-func (b writableBucket) CopyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, progress func(),
-) ([]origin.Part, error) {
+func (b writableBucket) CopyPart(
+	ctx context.Context, u origin.Upload, p origin.Part, source origin.Range,
+) (string, error) {
 	source.Key = b.prefix + source.Key
-	var parts []origin.Part
-	err := b.authorized(ctx, func() (err error) {
-		parts, err = b.writer.copyParts(ctx, b.absoluteUpload(u), source, progress)
-		return err
-	})
-	return parts, err
+	return b.receipt(ctx, func() (string, error) { return b.writer.copyPart(ctx, b.absoluteUpload(u), p, source) })
 }
 
 func (b writableBucket) Complete(

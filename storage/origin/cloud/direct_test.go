@@ -25,10 +25,11 @@ func openDirect(t *testing.T, url string, timeout time.Duration) *origin.Direct 
 	store, err := NewStore(url)
 	require.NoError(t, err)
 	d, err := origin.OpenDirect(store, origin.DirectConfig{
-		Timeout: timeout,
-		Window:  1,
-		Changed: func(string) {},
-		Logger:  slog.New(slog.DiscardHandler),
+		Timeout:  timeout,
+		Window:   origin.PartSize(0) * 3 / 2, // so that some parts are spooled
+		SpoolDir: t.TempDir(),
+		Changed:  func(string) {},
+		Logger:   slog.New(slog.DiscardHandler),
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, d.Close()) })
@@ -43,7 +44,7 @@ func startDirect(t *testing.T, timeout time.Duration) (*origin.Direct, *s3test.S
 }
 
 func putDirect(ctx context.Context, d *origin.Direct, w origin.Write, data []byte) error {
-	s := d.Create(ctx, w, false)
+	s := d.Create(ctx, w, origin.StreamOptions{})
 	defer s.Abort()
 	if _, err := s.Write(data); err != nil {
 		return err
@@ -127,7 +128,7 @@ func TestDirectRewind(t *testing.T) {
 	size := int64(len(data))
 	// edit streams data, and then changes the byte at off.
 	edit := func(d *origin.Direct, rewindable bool, off int64) error {
-		s := d.Create(t.Context(), origin.Write{Key: "key"}, rewindable)
+		s := d.Create(t.Context(), origin.Write{Key: "key"}, origin.StreamOptions{Rewindable: rewindable})
 		defer s.Abort()
 		_, err := s.Write(data)
 		require.NoError(t, err)
@@ -170,7 +171,7 @@ func TestDirectCopiesItsTemporaryObject(t *testing.T) {
 	for _, noCopy := range []bool{false, true} {
 		d, server, bucket := startDirect(t, time.Minute)
 		server.SetFaults(s3test.Faults{NoCopy: noCopy})
-		s := d.Create(t.Context(), origin.Write{Key: "key"}, true)
+		s := d.Create(t.Context(), origin.Write{Key: "key"}, origin.StreamOptions{Rewindable: true})
 		_, err := s.Write(data)
 		require.NoError(t, err)
 		_, err = s.Commit()

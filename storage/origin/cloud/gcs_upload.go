@@ -109,14 +109,14 @@ func (b *gcsBucket) putPart(ctx context.Context, u origin.Upload, p origin.Part,
 	return name, err
 }
 
-// copyParts composes one part from the source, which moves no data.
-func (b *gcsBucket) copyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, _ func(),
-) ([]origin.Part, error) {
+// copyPart composes a part from all of the source, which moves no data.
+func (b *gcsBucket) copyPart(
+	ctx context.Context, u origin.Upload, _ origin.Part, source origin.Range,
+) (string, error) {
 	const name = "copy"
 	c := gcsComposition{Destination: gcsResource{Name: u.ID + name}, Sources: []gcsSource{{source.Key, source.Version}}}
 	_, err := b.compose(ctx, c, url.Values{})
-	return []origin.Part{{Number: 1, Tag: name}}, err
+	return name, err
 }
 
 // assemble leaves the root's children as the only objects of an upload that needs groups.

@@ -10,13 +10,9 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/aws/smithy-go/encoding/httpbinding"
 	smithyhttp "github.com/aws/smithy-go/transport/http"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/storage/origin"
 )
-
-// copyConcurrency is the number of parts of one object that are copied at a time.
-const copyConcurrency = 32
 
 func quote(etag string) *string { return new(`"` + etag + `"`) }
 
@@ -127,32 +123,7 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 	return upload.partTag(out.ETag, out.ChecksumCRC32), nil
 }
 
-func (b *s3Bucket) copyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, progress func(),
-) ([]origin.Part, error) {
-	size := origin.PartSize(source.Size)
-	parts := make([]origin.Part, (source.Size+size-1)/size)
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(copyConcurrency)
-	for i := range parts {
-		p := &parts[i]
-		p.Number = i + 1
-		p.Offset = int64(i) * size
-		group.Go(func() (err error) {
-			p.Tag, err = b.copyPart(ctx, u, p.Number, origin.Range{
-				Key:     source.Key,
-				Version: source.Version,
-				Offset:  p.Offset,
-				Length:  min(size, source.Size-p.Offset),
-			})
-			progress()
-			return err
-		})
-	}
-	return parts, group.Wait()
-}
-
-func (b *s3Bucket) copyPart(ctx context.Context, u origin.Upload, number int, source origin.Range) (string, error) {
+func (b *s3Bucket) copyPart(ctx context.Context, u origin.Upload, p origin.Part, source origin.Range) (string, error) {
 	upload := decodeS3Upload(u)
 	var out *s3.UploadPartCopyOutput
 	err := b.do(ctx, func(c *s3.Client) (err error) {
@@ -160,7 +131,7 @@ func (b *s3Bucket) copyPart(ctx context.Context, u origin.Upload, number int, so
 			Bucket:            &b.name,
 			Key:               &u.Key,
 			UploadId:          &upload.id,
-			PartNumber:        new(int32(number)),
+			PartNumber:        new(int32(p.Number)),
 			CopySource:        new(httpbinding.EscapePath(b.name+"/"+source.Key, false)),
 			CopySourceIfMatch: quote(source.Version),
 			CopySourceRange:   new(rangeHeader(source)),

@@ -1,0 +1,152 @@
+package origin
+
+import (
+	"context"
+	"fmt"
+	"io/fs"
+	"os"
+	"sync"
+
+	"golang.org/x/sync/semaphore"
+)
+
+const (
+	// segmentSize is the unit in bytes in which a partBuffer allocates memory.
+	segmentSize = 1 << 20
+	// spoolReadSize is how much of a spool file a request has in memory at a time.
+	spoolReadSize = 64 << 10
+)
+
+var segmentPool = sync.Pool{New: func() any { return new([segmentSize]byte) }}
+
+// A partBuffer holds the bytes of a part: in memory for as long as a budget allows, and the rest in a
+// spool file. It cannot wait for memory, because the files that hold it may stay open until this one is
+// written. Nor can those send their bytes early, since a store takes no small parts.
+type partBuffer struct {
+	budget   *semaphore.Weighted
+	spoolDir string
+	// mayBeSmall makes the first segment grow as needed.
+	mayBeSmall bool
+
+	segments [][]byte // all but the last have segmentSize bytes
+	inMemory int64
+	charged  int64    // to budget
+	spool    *os.File // has the bytes after inMemory; may be nil
+	spooled  int64
+}
+
+// write appends data.
+func (b *partBuffer) write(data []byte) error {
+	for len(data) > 0 {
+		if b.spool != nil || !b.grow(len(data)) {
+			return spoolError(b.writeSpool(data))
+		}
+		last := &b.segments[len(b.segments)-1]
+		n := min(len(data), cap(*last)-len(*last))
+		*last = append(*last, data[:n]...)
+		b.inMemory += int64(n)
+		data = data[n:]
+	}
+	return nil
+}
+
+// grow makes room in the last segment for some of n more bytes, and reports whether the budget allows that.
+func (b *partBuffer) grow(n int) bool {
+	if b.inMemory%segmentSize == 0 {
+		b.segments = append(b.segments, nil)
+	}
+	last := &b.segments[len(b.segments)-1]
+	if len(*last) < cap(*last) {
+		return true
+	}
+	size := segmentSize
+	if b.mayBeSmall && len(b.segments) == 1 {
+		size = min(len(*last)+max(n, len(*last)), segmentSize)
+	}
+	growth := int64(size - cap(*last))
+	if !b.budget.TryAcquire(growth) {
+		return false
+	}
+	b.charged += growth
+	*last = append(newSegment(size), *last...)
+	return true
+}
+
+func newSegment(size int) []byte {
+	if size == segmentSize {
+		return segmentPool.Get().(*[segmentSize]byte)[:0]
+	}
+	return make([]byte, 0, size)
+}
+
+func (b *partBuffer) writeSpool(data []byte) (err error) {
+	if b.spool == nil {
+		if b.spool, err = os.CreateTemp(b.spoolDir, "kvd-spool-"); err != nil {
+			return err
+		}
+		// A crash then leaves nothing to clean up.
+		if err := os.Remove(b.spool.Name()); err != nil {
+			return err
+		}
+	}
+	n, err := b.spool.Write(data)
+	b.spooled += int64(n)
+	return err
+}
+
+// spoolError does not wrap err, which would seem to be about the file that the caller writes.
+func spoolError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("spool the writes that exceed the memory budget: %v; write fewer files at a time, "+
+		"or choose another directory with TMPDIR or a mount's --spool-dir", err)
+}
+
+// from returns at least one of the bytes from an offset on. They are valid until free is called.
+func (b *partBuffer) from(off int64) ([]byte, error) {
+	if off < b.inMemory {
+		return b.segments[off/segmentSize][off%segmentSize:], nil
+	}
+	if b.spool == nil {
+		return nil, fs.ErrClosed
+	}
+	off -= b.inMemory
+	data := make([]byte, min(spoolReadSize, b.spooled-off))
+	_, err := b.spool.ReadAt(data, off)
+	return data, spoolError(err)
+}
+
+// uncharge returns the buffer's share of the budget, when its memory is accounted for elsewhere.
+func (b *partBuffer) uncharge() {
+	b.budget.Release(b.charged)
+	b.charged = 0
+}
+
+// free empties the buffer. It can be repeated.
+func (b *partBuffer) free() {
+	b.uncharge()
+	for _, segment := range b.segments {
+		if cap(segment) == segmentSize {
+			segmentPool.Put((*[segmentSize]byte)(segment[:segmentSize]))
+		}
+	}
+	if b.spool != nil {
+		_ = b.spool.Close() // its bytes are not needed
+	}
+	*b = partBuffer{budget: b.budget}
+}
+
+// contentOf returns the bytes in the buffers of consecutive parts.
+func contentOf(parts ...*streamPart) content {
+	var size int64
+	for _, p := range parts {
+		size += p.size
+	}
+	return loadedBy(size, func(_ context.Context, off, _ int64) ([][]byte, func(), error) {
+		off += parts[0].Offset
+		p := partAt(parts, off)
+		data, err := p.buffer.from(off - p.Offset)
+		return [][]byte{data}, nil, err
+	})
+}
