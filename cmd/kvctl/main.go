@@ -227,7 +227,7 @@ Exit codes:
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second,
 		"timeout for the whole command; when transferring data, listing keys or given --wait, for each request. "+
-			"The default does not limit the wait for a key, lock, flush, job, drain or verification")
+			"The default is 1m for a URL, and does not limit the wait for a key, lock, flush, job, drain or verification")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
@@ -342,8 +342,8 @@ func (s *settings) config() client.Config {
 		ClusterID:      s.clusterID,
 		Transport:      s.transport,
 		RequireRDMA:    s.rdma,
-		DialTimeout:    s.timeout,
-		CallTimeout:    s.timeout,
+		DialTimeout:    s.requestTimeout(),
+		CallTimeout:    s.requestTimeout(),
 		ConnectTimeout: s.connectTimeout,
 		Dialer:         s.dialer,
 		Logger:         s.warnings,
@@ -354,6 +354,18 @@ func (s *settings) config() client.Config {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	}
 	return cfg
+}
+
+// urlTimeout is the default of --timeout for a URL. It leaves time to repeat a request that a bucket does
+// not answer.
+const urlTimeout = time.Minute
+
+// requestTimeout returns --timeout, or its default for the selected namespace.
+func (s *settings) requestTimeout() time.Duration {
+	if client.IsURL(s.namespace) && s.command != nil && !s.command.Flags().Changed("timeout") {
+		return urlTimeout
+	}
+	return s.timeout
 }
 
 // timeoutLimitsWait reports whether --timeout applies to the whole of a command that waits for work of
@@ -372,7 +384,7 @@ func (s *settings) waitContext(cmd *cobra.Command) (context.Context, context.Can
 
 // withClient calls f with a client and a context bounded by --timeout.
 func (s *settings) withClient(ctx context.Context, f func(context.Context, *client.Client) error) error {
-	ctx, cancel := context.WithTimeout(ctx, s.timeout)
+	ctx, cancel := context.WithTimeout(ctx, s.requestTimeout())
 	defer cancel()
 	return s.withStreamingClient(ctx, f)
 }
@@ -397,7 +409,7 @@ func (s *settings) withStreamingClient(ctx context.Context, f func(context.Conte
 
 // withAdmin calls f with an admin client and a context bounded by --timeout.
 func (s *settings) withAdmin(ctx context.Context, f func(context.Context, *admin.Client) error) error {
-	ctx, cancel := context.WithTimeout(ctx, s.timeout)
+	ctx, cancel := context.WithTimeout(ctx, s.requestTimeout())
 	defer cancel()
 	cfg, release, err := s.adminConfig(ctx)
 	if err != nil {

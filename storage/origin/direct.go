@@ -96,11 +96,7 @@ func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
 		unsent:   semaphore.NewWeighted(cfg.Window),
 		inFlight: semaphore.NewWeighted(2 * cfg.Window),
 	}
-	if d.inBucket() {
-		// This leaves time for three attempts. A file system loses no calls, so there is no hurry to repeat one.
-		o.readTimeouts.limit = cfg.Timeout / 4
-		o.writeTimeouts.limit = cfg.Timeout / 4
-	}
+	o.FitTimeouts(cfg.Timeout)
 	d.waitWarning.Interval = time.Minute
 	return d, nil
 }

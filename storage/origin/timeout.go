@@ -26,6 +26,16 @@ const (
 	slowAnswerWindow = time.Minute
 )
 
+// FitTimeouts shortens the first timeouts, so that callers who wait for the given time get three attempts
+// at a request. Call it before the first request.
+func (o *Origin) FitTimeouts(wait time.Duration) {
+	if o.location.Bucket == "" {
+		return // a file system loses no calls, so there is no hurry to repeat one
+	}
+	o.readTimeouts.limit = wait / 4
+	o.writeTimeouts.limit = wait / 4
+}
+
 // A timeoutEstimator chooses the first timeouts of an origin's reads, or of its writes. It is safe for
 // concurrent use, and its zero value is ready.
 type timeoutEstimator struct {

@@ -117,7 +117,7 @@ class Client:
         endpoints: str | Iterable[str] | None = None,
         consistency: Consistency | None = None,
         revision: StrPath | None = None,
-        timeout: Duration = 30,
+        timeout: Duration = 60,
         transport: Transport = "auto",
         require_rdma: bool = False,
         cluster_id: str | None = None,

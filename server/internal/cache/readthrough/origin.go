@@ -143,6 +143,11 @@ func (s *Service) CheckURL(ctx context.Context, root, url string, writable bool)
 		if errors.Is(err, origin.ErrEmpty) || (writable && errors.Is(err, origin.ErrNoDir)) {
 			return nil
 		}
+		if o.TimedOut(err) && bucketName(root) != "" {
+			// The bucket may be slow, or have lost the request. Reads have the time to find out.
+			s.cfg.Logger.Warn("accepting an origin without checking it", "err", err)
+			return nil
+		}
 		return err
 	})
 }
@@ -197,7 +202,13 @@ func (s *Service) check(
 	timeout := checkTime(ctx, ns)
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	err = f(ctx, o.For(ctx))
+	if ns.GetWritable() {
+		o.FitTimeouts(timeout)
+	}
+	checked := o.For(ctx)
+	// One request without an answer looks like an outage, since there are no others.
+	ctx = origin.WithRetryPolicy(ctx, func(_ time.Duration, err error) bool { return checked.TimedOut(err) })
+	err = f(ctx, checked)
 	node := fmt.Sprintf("node %d: ", s.cfg.NodeID)
 	if s.cfg.FollowsOrigins { // the user of a local cache knows of no nodes
 		node = ""
