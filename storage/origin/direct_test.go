@@ -1,9 +1,15 @@
 package origin
 
 import (
+	"bytes"
 	"context"
+	"fmt"
+	"io"
 	"log/slog"
+	"math/rand/v2"
 	"os"
+	"path/filepath"
+	"sync"
 	"testing"
 	"time"
 
@@ -15,13 +21,154 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func TestStreamPartsFitTheLargestObject(t *testing.T) {
-	var total int64
-	for number := 1; number <= maxParts; number++ {
-		require.LessOrEqual(t, streamPartSize(number), int64(layout.MaxPartSize))
-		total += streamPartSize(number)
+func TestPartLayouts(t *testing.T) {
+	check := func(l partLayout, wantEqual, wantTotal int64) {
+		t.Helper()
+		var equal, total, largest int64
+		for number := 1; number <= maxParts; number++ {
+			size := l.partSize(number)
+			largest = max(largest, size)
+			total += size
+			if largest == l.partSize(1) {
+				equal = total
+			}
+		}
+		require.LessOrEqual(t, largest, int64(layout.MaxPartSize))
+		require.GreaterOrEqual(t, equal, wantEqual)
+		require.GreaterOrEqual(t, total, wantTotal)
 	}
-	require.GreaterOrEqual(t, total, int64(layout.MaxWriteBackSize))
+	check(layoutFor(0), 64<<30, 1<<40)
+	for size := int64(layout.MaxWriteBackSize); size >= PartSize(0); size = size * 9 / 10 {
+		check(layoutFor(size), size, size)
+		check(appendLayout(size), max(2*size, 64<<30), 2*size)
+		require.Less(t, size%appendLayout(size).equalSize, int64(maxParts))
+	}
+}
+
+func openDirect(t *testing.T, store Store, window int64) *Direct {
+	d, err := OpenDirect(store, DirectConfig{
+		Timeout:  time.Minute,
+		Window:   window,
+		SpoolDir: t.TempDir(),
+		Changed:  func(string) {},
+		Logger:   slog.New(slog.DiscardHandler),
+	})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, d.Close()) })
+	return d
+}
+
+func TestOpenStreamsShareOneBudget(t *testing.T) {
+	const window, files = 5 << 20, 16
+	dir := t.TempDir()
+	d := openDirect(t, DirStore(dir), window)
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
+	data := make([]byte, 2<<20)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	streams := make([]*Stream, files)
+	for i := range streams {
+		streams[i] = d.Create(t.Context(), Write{Key: fmt.Sprint(i)}, StreamOptions{})
+	}
+	for i := range 20 * files {
+		s := streams[rng.IntN(min(1+i/8, files))] // the first files get several segments
+		rest := data[s.Size():]
+		_, err := s.Write(rest[:min(len(rest), rng.IntN(300_000))])
+		require.NoError(t, err)
+	}
+	inMemory := 0
+	for _, s := range streams {
+		for _, p := range s.parts {
+			for _, segment := range p.buffer.segments {
+				inMemory += cap(segment)
+			}
+		}
+	}
+	require.LessOrEqual(t, inMemory, window)
+	for _, s := range streams {
+		_, err := s.Commit()
+		require.NoError(t, err)
+		stored, err := os.ReadFile(filepath.Join(dir, s.write.Key))
+		require.NoError(t, err)
+		require.True(t, bytes.Equal(data[:s.Size()], stored))
+		s.Abort()
+	}
+	require.True(t, d.unsent.TryAcquire(window), "the budget is free again")
+}
+
+// A lateBucket is an empty bucket that ignores the first attempts at each request, and delays its answer
+// to the others.
+type lateBucket struct {
+	Driver
+	ignored int
+	delay   time.Duration
+
+	mu       sync.Mutex
+	attempts map[string]int
+}
+
+func (b *lateBucket) answer(ctx context.Context, request string) (string, error) {
+	b.mu.Lock()
+	b.attempts[request]++
+	ignore := b.attempts[request] <= b.ignored
+	b.mu.Unlock()
+	if ignore {
+		<-ctx.Done()
+	}
+	syncutil.Sleep(ctx, b.delay)
+	return request, ctx.Err()
+}
+
+func (*lateBucket) Close() error { return nil }
+
+func (*lateBucket) Inspect(context.Context, string) (Object, string, error) {
+	return Object{}, "", ErrNotFound
+}
+
+func (b *lateBucket) Read(ctx context.Context, _ Range) (Object, io.ReadCloser, error) {
+	_, err := b.answer(ctx, "read")
+	return Object{Size: 1}, io.NopCloser(bytes.NewReader([]byte{0})), err
+}
+
+func (b *lateBucket) Put(ctx context.Context, _ Write, _ *Payload) (string, error) {
+	return b.answer(ctx, "put")
+}
+
+func (b *lateBucket) CreateUpload(ctx context.Context, _ Write) (string, error) {
+	return b.answer(ctx, "create")
+}
+
+func (b *lateBucket) PutPart(ctx context.Context, _ Upload, p Part, _ *Payload) (string, error) {
+	return b.answer(ctx, fmt.Sprint("part ", p.Number))
+}
+
+func (b *lateBucket) Complete(ctx context.Context, _ Write, _ Upload, _ []Part) (string, error) {
+	return b.answer(ctx, "complete")
+}
+
+func TestDirectOutlastsLostAndSlowRequests(t *testing.T) {
+	for name, bucket := range map[string]*lateBucket{
+		"lost twice":  {ignored: 2},
+		"always slow": {delay: 20 * time.Second},
+	} {
+		testutil.Bubble(t, func(t *testing.T) {
+			bucket.attempts = map[string]int{}
+			d := openDirect(t, Store{
+				URL:    "s3://b/",
+				Open:   func(string) (Driver, error) { return bucket, nil },
+				Locate: func(string) Location { return Location{Bucket: "b"} },
+			}, 4*PartSize(0))
+			require.NoError(t, d.Open(Object{Key: "key", Size: 1}).ReadAt(t.Context(), make([]byte, 1), 0), name)
+			for _, size := range []int64{1, 2*PartSize(0) + 1} {
+				s := d.Create(t.Context(), Write{Key: "key"}, StreamOptions{})
+				_, err := s.Write(make([]byte, size))
+				require.NoError(t, err, name)
+				_, err = s.Commit()
+				require.NoError(t, err, name)
+				s.Abort()
+			}
+			require.Equal(t, bucket.ignored+1, bucket.attempts["complete"], name)
+		})
+	}
 }
 
 // A slowSink is an empty store that takes one byte of a put after each pause, and then returns err.

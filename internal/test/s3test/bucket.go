@@ -84,6 +84,11 @@ func (m *Memory) Put(key string, data []byte) { m.PutWithHeader(key, data, nil) 
 func (m *Memory) PutWithHeader(key string, data []byte, header http.Header) {
 	obj := objectOf(key, data)
 	obj.Header = header
+	m.PutObject(obj)
+}
+
+// PutObject is like Put for an object whose data need not be in memory.
+func (m *Memory) PutObject(obj Object) {
 	m.changing.Lock()
 	defer m.changing.Unlock()
 	m.store(obj)

@@ -3,8 +3,10 @@ package s3test
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"net/http"
 	"strings"
@@ -21,6 +23,8 @@ type Faults struct {
 	Latency time.Duration
 	// CompletionLatency, if it is longer, replaces Latency for the completion of a multipart upload.
 	CompletionLatency time.Duration
+	// CompletionBlanks is how long the response to a completion consists of blanks, as S3's can.
+	CompletionBlanks time.Duration
 	// BytesPerSecond limits the rate of each request and response, and thus of each connection.
 	BytesPerSecond int64
 	// RequestsPerSecond refuses the requests beyond that rate with 503 SlowDown. It allows bursts of
@@ -46,10 +50,19 @@ type Faults struct {
 	RejectConditions bool
 	// NoCopy rejects copies inside the bucket.
 	NoCopy bool
+	// EqualParts refuses to complete an upload unless its parts are equal, but for a smaller last one,
+	// as R2 does.
+	EqualParts bool
 
 	// Failure strikes one in Every requests, or all of them if Every is zero.
 	Failure Failure
 	Every   int
+	// Failures, if set, takes the place of Failure. One of them strikes a request with the given
+	// Probability. That depends only on Seed, the request and how often it has been sent, so concurrent
+	// clients do not change each other's failures.
+	Failures    []Failure
+	Probability float64
+	Seed        uint64
 
 	// Unordered lists keys in the order of a hash, as S3 Express does. Each page then costs as much as
 	// the whole listing.
@@ -63,24 +76,34 @@ type Failure string
 
 // The failures.
 const (
-	Unavailable Failure = "unavailable"  // 503 SlowDown
-	Internal    Failure = "internal"     // 500 InternalError
-	Denied      Failure = "denied"       // 403 AccessDenied
-	Expired     Failure = "expired"      // 400 ExpiredToken
-	UnknownKey  Failure = "unknown-key"  // 403 InvalidAccessKeyId
-	WrongSecret Failure = "wrong-secret" // 403 SignatureDoesNotMatch
-	ClockSkew   Failure = "clock-skew"   // 403 RequestTimeTooSkewed
-	NoRoute     Failure = "no-route"     // 404 from a reverse proxy that has lost the store
-	Reset       Failure = "reset"        // the connection is reset instead of a response
-	Stall       Failure = "stall"        // no response until the faults are replaced
-	Trickle     Failure = "trickle"      // the body arrives at one byte in three seconds
-	Truncate    Failure = "truncate"     // the connection is closed in the middle of the body
-	Malformed   Failure = "malformed"    // status 200 with a proxy's HTML page
+	Unavailable    Failure = "unavailable"     // 503 SlowDown
+	Internal       Failure = "internal"        // 500 InternalError
+	BadGateway     Failure = "bad-gateway"     // 502 from a proxy
+	GatewayTimeout Failure = "gateway-timeout" // 504 from a proxy
+	RequestTimeout Failure = "request-timeout" // 400 RequestTimeout
+	Denied         Failure = "denied"          // 403 AccessDenied
+	Expired        Failure = "expired"         // 400 ExpiredToken
+	UnknownKey     Failure = "unknown-key"     // 403 InvalidAccessKeyId
+	WrongSecret    Failure = "wrong-secret"    // 403 SignatureDoesNotMatch
+	ClockSkew      Failure = "clock-skew"      // 403 RequestTimeTooSkewed
+	NoRoute        Failure = "no-route"        // 404 from a reverse proxy that has lost the store
+	Reset          Failure = "reset"           // the connection is reset instead of a response
+	Stall          Failure = "stall"           // no response until the faults are replaced
+	Trickle        Failure = "trickle"         // the body arrives at one byte in three seconds
+	Truncate       Failure = "truncate"        // the connection is closed in the middle of the body
+	Malformed      Failure = "malformed"       // status 200 with a proxy's HTML page
 
 	// These strike only writes. The connection is closed, but the write takes effect.
 	LostResponse Failure = "lost-response" // at once
 	Late         Failure = "late"          // when the faults are replaced
+
+	// These strike a write after it has taken effect.
+	InternalAfter       = Internal + afterEffect
+	GatewayTimeoutAfter = GatewayTimeout + afterEffect
+	StallAfter          = Stall + afterEffect
 )
+
+const afterEffect = "-after"
 
 // An injector applies one setting of the faults.
 type injector struct {
@@ -90,6 +113,7 @@ type injector struct {
 	replaced chan struct{} // closed when other faults are set
 
 	mu        sync.Mutex
+	sent      map[string]int // how often each request has arrived, if there are Failures
 	postponed []func()
 	ended     bool
 }
@@ -134,6 +158,7 @@ func newInjector(f Faults) *injector {
 	return &injector{
 		Faults:   f,
 		limiter:  rate.NewLimiter(rate.Limit(f.RequestsPerSecond), max(f.RequestsPerSecond/10, 1)),
+		sent:     map[string]int{},
 		replaced: make(chan struct{}),
 	}
 }
@@ -141,12 +166,45 @@ func newInjector(f Faults) *injector {
 func (in *injector) admit() bool { return in.RequestsPerSecond == 0 || in.limiter.Allow() }
 
 // pick returns the failure of the next request, or "".
-func (in *injector) pick() Failure {
+func (in *injector) pick(r *http.Request) Failure {
+	if len(in.Failures) > 0 {
+		return in.pickRandom(r)
+	}
 	if in.Every > 0 && in.requests.Add(1)%int64(in.Every) != 0 {
 		return ""
 	}
 	return in.Failure
 }
+
+func (in *injector) pickRandom(r *http.Request) Failure {
+	query := r.URL.Query()
+	query.Del("uploadId") // it is random
+	request := fmt.Sprintln(r.Method, r.URL.Path, query.Encode(), r.Header.Get("Range"))
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.sent[request]++
+	rng := rand.New(rand.NewChaCha8(sha256.Sum256(fmt.Append(nil, in.Seed, request, in.sent[request]))))
+	if rng.Float64() >= in.Probability {
+		return ""
+	}
+	return in.Failures[rng.IntN(len(in.Failures))]
+}
+
+// sendBlanks begins a response with the CompletionBlanks. Its status is then 200, even for an error.
+func (in *injector) sendBlanks(ctx context.Context, w http.ResponseWriter) http.ResponseWriter {
+	const blanks = 50
+	for range blanks {
+		fmt.Fprint(w, " ")
+		_ = http.NewResponseController(w).Flush()
+		in.wait(ctx, in.CompletionBlanks/blanks)
+	}
+	return begunWriter{w}
+}
+
+// A begunWriter continues a response whose status has been sent.
+type begunWriter struct{ http.ResponseWriter }
+
+func (begunWriter) WriteHeader(int) {}
 
 // wait sleeps until d has passed or the faults are replaced. It aborts the response if the client leaves.
 func (in *injector) wait(ctx context.Context, d time.Duration) {
@@ -176,6 +234,12 @@ func (in *injector) inject(failure Failure, w http.ResponseWriter, r *http.Reque
 		writeError(w, http.StatusServiceUnavailable, "SlowDown")
 	case Internal:
 		writeError(w, http.StatusInternalServerError, "InternalError")
+	case BadGateway:
+		w.WriteHeader(http.StatusBadGateway)
+	case GatewayTimeout:
+		w.WriteHeader(http.StatusGatewayTimeout)
+	case RequestTimeout:
+		writeError(w, http.StatusBadRequest, "RequestTimeout")
 	case Denied:
 		writeError(w, http.StatusForbidden, "AccessDenied")
 	case Expired:

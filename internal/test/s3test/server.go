@@ -2,7 +2,7 @@
 //
 // It serves GetObject, HeadObject, GetObjectTagging, HeadBucket and ListObjects (both versions) with
 // path-style addressing, and does not verify signatures. A [Memory] bucket also accepts conditional
-// writes and deletes, and multipart uploads, and can keep versions. Objects in the storage class GLACIER
+// writes and deletes, copies and uploads, and can keep versions. Objects in the storage class GLACIER
 // cannot be read. Faults and counts belong to a [Server], and several servers can share a [Bucket]. To
 // break the origin for one node only, give each node its own server.
 //
@@ -17,6 +17,7 @@ import (
 	"maps"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"strconv"
 	"strings"
@@ -142,7 +143,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	faults := s.faults
 	s.mu.Unlock()
 	admitted := faults.admit()
-	failure := faults.pick()
+	failure := faults.pick(r)
 	isWrite := r.Method != http.MethodGet && r.Method != http.MethodHead
 	var body []byte
 	if isWrite {
@@ -150,7 +151,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.add(&s.counts.BytesIn, int64(len(body)))
 	}
 	latency := faults.Latency
-	if r.Method == http.MethodPost && r.URL.Query().Has("uploadId") {
+	completes := r.Method == http.MethodPost && r.URL.Query().Has("uploadId")
+	if completes {
 		latency = max(latency, faults.CompletionLatency)
 	}
 	faults.wait(r.Context(), latency)
@@ -165,9 +167,21 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if failure != "" || (isWrite && faults.ReadOnly) || (r.Method == http.MethodPut && faults.Full) {
 		s.add(&s.counts.Failed, 1)
 	}
-	w, ok := faults.inject(failure, w, r)
+	write := writeRequest{r.Method, name, key, r.URL.Query(), r.Header, body, faults.EqualParts}
+	kind, isAfter := strings.CutSuffix(string(failure), afterEffect)
+	applied := isAfter && isWrite
+	if applied {
+		s.serveWrite(httptest.NewRecorder(), write, faults, "")
+	}
+	w, ok := faults.inject(Failure(kind), w, r)
 	if !ok {
 		return
+	}
+	if applied {
+		panic(http.ErrAbortHandler) // the stall has ended
+	}
+	if completes && faults.CompletionBlanks > 0 {
+		w = faults.sendBlanks(r.Context(), w)
 	}
 	bucket := s.buckets[name]
 	removable, ok := bucket.(Removable)
@@ -175,7 +189,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case bucket == nil, ok && !removable.Exists():
 		writeError(w, http.StatusNotFound, "NoSuchBucket")
 	case isWrite:
-		s.serveWrite(w, writeRequest{r.Method, name, key, r.URL.Query(), r.Header, body}, faults, failure)
+		s.serveWrite(w, write, faults, failure)
 	case key != "" && r.URL.Query().Has("tagging"):
 		serveTags(w, r, bucket, key)
 	case key != "":

@@ -35,6 +35,7 @@ type writeRequest struct {
 	query               url.Values
 	header              http.Header
 	body                []byte
+	equalParts          bool // see Faults
 }
 
 // A reply is the response to a writeRequest.
@@ -151,7 +152,7 @@ func (m *Memory) apply(r writeRequest) reply {
 			status: http.StatusOK,
 			body:   "<InitiateMultipartUploadResult><UploadId>" + id + "</UploadId></InitiateMultipartUploadResult>",
 		}
-	case r.method == http.MethodPost, r.header.Get("X-Amz-Copy-Source") != "":
+	case r.method == http.MethodPost:
 		return notImplemented
 	}
 	if refusal, ok := m.checkConditions(r); !ok {
@@ -160,6 +161,9 @@ func (m *Memory) apply(r writeRequest) reply {
 	if r.method == http.MethodDelete {
 		m.remove(r.key)
 		return reply{status: http.StatusNoContent}
+	}
+	if r.header.Get("X-Amz-Copy-Source") != "" {
+		return m.copyObject(r)
 	}
 	obj := objectOf(r.key, r.body)
 	obj.Header = r.attributes()
@@ -206,12 +210,27 @@ func (m *Memory) applyToUpload(r writeRequest) reply {
 	return reply{status: http.StatusOK, etag: u.parts[number].ETag, checksum: checksum}
 }
 
+func (m *Memory) sourceOf(r writeRequest) (Object, bool) {
+	path, _ := url.PathUnescape(r.header.Get("X-Amz-Copy-Source"))
+	return m.Get(strings.TrimPrefix(path, r.bucket+"/"))
+}
+
+func (m *Memory) copyObject(r writeRequest) reply {
+	source, ok := m.sourceOf(r)
+	if !ok {
+		return noSuchKey
+	}
+	obj := objectOf(r.key, source.Bytes())
+	obj.Header = source.Header
+	m.store(obj)
+	return reply{status: http.StatusOK, body: `<CopyObjectResult><ETag>"` + obj.ETag + `"</ETag></CopyObjectResult>`}
+}
+
 func (m *Memory) copyPart(r writeRequest, u *upload, number int) reply {
 	if u.checksums != nil {
 		return invalidRequest // as in MinIO
 	}
-	path, _ := url.PathUnescape(r.header.Get("X-Amz-Copy-Source"))
-	source, ok := m.Get(strings.TrimPrefix(path, r.bucket+"/"))
+	source, ok := m.sourceOf(r)
 	if !ok {
 		return noSuchKey
 	}
@@ -256,6 +275,10 @@ func (m *Memory) complete(r writeRequest, id string) reply {
 			return reply{status: http.StatusBadRequest, code: "EntityTooSmall"}
 		}
 		parts = append(parts, part)
+		isSmallerLast := i == len(listed.Part)-1 && part.Size < parts[0].Size
+		if r.equalParts && part.Size != parts[0].Size && !isSmallerLast {
+			return reply{status: http.StatusBadRequest, code: "InvalidPart"}
+		}
 	}
 	if refusal, ok := m.checkConditions(r); !ok {
 		return refusal

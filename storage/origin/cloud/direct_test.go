@@ -3,18 +3,21 @@ package cloud
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -207,9 +210,12 @@ func failFirstChange(t *testing.T, server *s3test.Server, status int, before fun
 	return openDirect(t, "s3://bucket?anonymous=true&endpoint="+proxy.URL, time.Minute)
 }
 
-// changeKey applies an operation to "key". A copy is large enough to complete an upload.
+// changeKey applies an operation to "key" at most once. A copy is large enough to complete an upload.
 func changeKey(ctx context.Context, d *origin.Direct, bucket *s3test.Memory, op string) error {
-	w := origin.Write{Key: "key"}
+	return change(ctx, d, bucket, op, origin.Write{Key: "key", AtMostOnce: true})
+}
+
+func change(ctx context.Context, d *origin.Direct, bucket *s3test.Memory, op string, w origin.Write) error {
 	switch op {
 	case "delete":
 		_, err := d.Delete(ctx, w)
@@ -291,6 +297,149 @@ func TestDirectRetriesAChangeThatHadNoEffect(t *testing.T) {
 		assert.Equal(t, c.op != "delete", exists, "%v", c)
 		assert.False(t, exists && string(obj.Bytes()) == "old", "%v", c)
 	}
+}
+
+func TestDirectRepeatsAnUnconditionalChange(t *testing.T) {
+	for _, op := range []string{"put", "delete"} {
+		for _, rivalOp := range []string{"copy", "delete"} {
+			rival, server, bucket := startDirect(t, time.Minute)
+			bucket.Put("key", []byte("old"))
+			d := failFirstChange(t, server, noResponse, func(r *http.Request) {
+				server.ServeHTTP(httptest.NewRecorder(), r)
+				assert.NoError(t, changeKey(t.Context(), rival, bucket, rivalOp))
+			})
+			require.NoError(t, change(t.Context(), d, bucket, op, origin.Write{Key: "key"}))
+			obj, exists := bucket.Get("key")
+			require.Equal(t, op == "put", exists)
+			require.True(t, !exists || string(obj.Bytes()) == "ours")
+		}
+	}
+}
+
+// promptFailures are those that the AWS SDKs retry, and that take no time.
+var promptFailures = []s3test.Failure{
+	s3test.Reset, s3test.Internal, s3test.BadGateway, s3test.GatewayTimeout, s3test.RequestTimeout,
+	s3test.Unavailable, s3test.LostResponse, s3test.InternalAfter, s3test.GatewayTimeoutAfter,
+}
+
+func TestDirectSavesOutlastFailedRequests(t *testing.T) {
+	const saves = 1000
+	d, server, bucket := startDirect(t, time.Minute)
+	server.SetFaults(s3test.Faults{Failures: promptFailures, Probability: 0.02, Seed: testutil.Seed(t)})
+	var group errgroup.Group
+	group.SetLimit(16)
+	for i := range saves {
+		key := fmt.Sprint(i)
+		group.Go(func() error { return putDirect(t.Context(), d, origin.Write{Key: key}, []byte(key)) })
+	}
+	require.NoError(t, group.Wait())
+	require.Positive(t, server.Counts().Failed)
+	for i := range saves {
+		obj, exists := bucket.Get(fmt.Sprint(i))
+		require.True(t, exists)
+		require.Equal(t, obj.Key, string(obj.Bytes()))
+	}
+}
+
+func TestDirectTakesBlanksForProgress(t *testing.T) {
+	testutil.Slow(t)
+	const timeout = 4 * time.Second
+	d, server, bucket := startDirect(t, timeout)
+	server.SetFaults(s3test.Faults{CompletionBlanks: timeout * 3 / 2})
+	require.NoError(t, changeKey(t.Context(), d, bucket, "copy"))
+}
+
+func TestDirectCopyRepeatsOnlyTheFailedParts(t *testing.T) {
+	const size = 14 << 30
+	parts := size / origin.PartSize(size)
+	d, server, bucket := startDirect(t, time.Minute)
+	bucket.PutObject(s3test.Object{Key: "source", Size: size, ETag: "1"})
+	server.SetFaults(s3test.Faults{Failure: s3test.Reset, Every: 200, EqualParts: true})
+	_, err := d.Copy(t.Context(), origin.Write{Key: "key"}, origin.Object{Key: "source", Size: size, Version: "1"})
+	require.NoError(t, err)
+	counts := server.Counts()
+	require.Greater(t, counts.Copies, parts)
+	require.LessOrEqual(t, counts.Copies, parts+counts.Failed)
+	copied, _ := bucket.Get("key")
+	require.EqualValues(t, size, copied.Size)
+}
+
+// beginAppend returns a Stream that holds the contents of "key" and then data, and replaces only that version.
+func beginAppend(t *testing.T, d *origin.Direct, data []byte) *origin.Stream {
+	old, err := d.Stat(t.Context(), "key")
+	require.NoError(t, err)
+	unchanged := func(current origin.Object, _ string) error {
+		if current.Version != old.Version {
+			return origin.ErrConflict
+		}
+		return nil
+	}
+	s := d.Create(t.Context(), origin.Write{Key: "key", Approve: unchanged, AtMostOnce: true}, origin.StreamOptions{})
+	t.Cleanup(s.Abort)
+	require.NoError(t, s.CopyRange(d.Open(old), 0, old.Size))
+	_, err = s.Write(data)
+	require.NoError(t, err)
+	return s
+}
+
+func TestDirectAppendUsesAServerSideCopy(t *testing.T) {
+	d, server, bucket := startDirect(t, time.Minute)
+	want := threeParts()
+	bucket.Put("key", slices.Clone(want))
+	server.SetFaults(s3test.Faults{EqualParts: true, Failures: promptFailures, Probability: 0.1, Seed: testutil.Seed(t)})
+	for range 5 {
+		_, err := beginAppend(t, d, []byte("line\n")).Commit()
+		require.NoError(t, err)
+		want = append(want, "line\n"...)
+	}
+	obj, _ := bucket.Get("key")
+	require.True(t, bytes.Equal(want, obj.Bytes()))
+	counts := server.Counts()
+	require.Less(t, counts.Bytes+counts.BytesIn, int64(16<<10))
+}
+
+func TestDirectAppend(t *testing.T) {
+	inS3 := func(faults s3test.Faults) func(*testing.T) string {
+		return func(t *testing.T) string {
+			server, _ := startWritableS3(t)
+			server.SetFaults(faults)
+			return server.BucketURL("bucket")
+		}
+	}
+	for name, start := range map[string]func(*testing.T) string{
+		"equal parts": inS3(s3test.Faults{EqualParts: true}),
+		"no copy":     inS3(s3test.Faults{NoCopy: true}),
+		"directory":   func(t *testing.T) string { return "file://" + t.TempDir() },
+	} {
+		t.Run(name, func(t *testing.T) { testDirectAppend(t, openDirect(t, start(t), time.Minute)) })
+	}
+}
+
+// testDirectAppend appends more than a part to a large object, and changes a byte of the original.
+func testDirectAppend(t *testing.T, d *origin.Direct) {
+	old := append(threeParts(), 1) // its size is odd, so equal parts leave a rest
+	added := old[7 : origin.PartSize(0)+1000]
+	require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: "key"}, old))
+	overtaken := beginAppend(t, d, []byte("late"))
+
+	s := beginAppend(t, d, added)
+	want := slices.Concat(old, added)
+	want[0]++
+	held, err := s.Rewind()
+	require.NoError(t, err)
+	_, err = s.Write(want[:1])
+	require.NoError(t, err)
+	require.NoError(t, s.CopyRange(held, 1, int64(len(want)-1)))
+	_, err = s.Commit()
+	require.NoError(t, err)
+	_, err = overtaken.Commit()
+	require.ErrorIs(t, err, origin.ErrConflict)
+
+	obj, err := d.Stat(t.Context(), "key")
+	require.NoError(t, err)
+	got := make([]byte, obj.Size)
+	require.NoError(t, d.Open(obj).ReadAt(t.Context(), got, 0))
+	require.True(t, bytes.Equal(want, got))
 }
 
 func TestDirectPutTakesTwoRequests(t *testing.T) {
