@@ -120,8 +120,8 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		s.fs.FileMode = 0o644
 		fs.Var((*modeFlag)(&s.fs.FileMode), "file-mode", "permissions that all files show; 0755 lets programs be run")
 		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "",
-			"directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
-		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space to use in --spool-dir")
+			"directory for writes that are not sequential, or do not fit in memory (default: $TMPDIR or /var/tmp)")
+		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space for writes that are not sequential")
 		fs.DurationVar(&s.fs.Timeout, "timeout", 0,
 			"fail a call that has waited this long for the cluster or the bucket (default: wait indefinitely)")
 	})
@@ -248,6 +248,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	dial := b.config
 	dial.ClientName = cfg.Name
 	dial.CallTimeout = cfg.Timeout
+	if s.writable {
+		dial.DialTimeout = time.Minute // the requests that write a test object may have to be repeated
+	}
 	dial.Logger = cfg.Logger
 	dial.Timeline = p.session.Timeline()
 	c, err := b.dial(ctx, dial)

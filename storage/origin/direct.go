@@ -96,7 +96,7 @@ func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
 		unsent:   semaphore.NewWeighted(cfg.Window),
 		inFlight: semaphore.NewWeighted(2 * cfg.Window),
 	}
-	o.FitTimeouts(cfg.Timeout)
+	o.FitTimeouts(min(cfg.Timeout, time.Minute)) // even without a timeout, a program is waiting
 	d.waitWarning.Interval = time.Minute
 	return d, nil
 }

@@ -440,7 +440,8 @@ func (s *Stream) Rewind() (*Contents, error) {
 func (s *Stream) CopyRange(source *Contents, off, n int64) error {
 	end := off + n
 	isWholeObject := source.stream == nil && n == source.object.Size
-	if isWholeObject && n >= PartSize(0) && s.size == 0 && s.upload == nil {
+	// A smaller object is written with one request, whose condition more stores enforce than a completion's.
+	if isWholeObject && n >= 2*PartSize(0) && s.size == 0 && s.upload == nil {
 		s.layout = appendLayout(n)
 		off = n
 		if s.direct.origin.copiesRanges() {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -206,6 +207,40 @@ func TestDirectMountsShareALargeLog(t *testing.T) {
 		b.Put("log", []byte(b.objects()["log"]+"theirs"))
 	}
 	requireSame(t, want+"theirsourstheirs", b.objects()["log"])
+}
+
+func TestDirectMountAppendsWithoutADownload(t *testing.T) {
+	b := newBucket(t)
+	want := random(32 * mib)
+	b.Put("log", []byte(want))
+	m := b.mount("", "--writable")
+	for range 5 {
+		log := m.open("log", appendFlags)
+		_, err := log.WriteString("line\n")
+		require.NoError(t, errors.Join(err, log.Close()))
+		want += "line\n"
+	}
+	requireSame(t, want, b.objects()["log"])
+	counts := b.server.Counts()
+	require.Less(t, counts.Bytes+counts.BytesIn, int64(16<<10))
+}
+
+func TestDirectMountCreatesFilesDespiteLostRequests(t *testing.T) {
+	testutil.Slow(t)
+	b := newBucket(t)
+	m := b.mount("", "--writable")
+	failures := []s3test.Failure{s3test.Reset, s3test.LostResponse}
+	b.server.SetFaults(s3test.Faults{Failures: failures, Probability: 0.3, Seed: testutil.Seed(t)})
+	for i := range 15 {
+		dir := fmt.Sprint(i, "/")
+		require.NoError(t, os.Mkdir(m.path(dir), 0o755))
+		for name, flags := range map[string]int{"log": appendFlags, "new": os.O_WRONLY | os.O_CREATE | os.O_EXCL} {
+			f := m.open(dir+name, flags)
+			_, err := f.WriteString("once")
+			require.NoError(t, errors.Join(err, f.Close()))
+			require.Equal(t, "once", b.objects()[dir+name])
+		}
+	}
 }
 
 func TestDirectReadOfAnEmptiedDirectoryDoesNotWait(t *testing.T) {

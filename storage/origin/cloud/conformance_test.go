@@ -78,6 +78,7 @@ func conform(t *testing.T, s subject) {
 		{name: "writes", applies: !s.readOnly, run: testWrites},
 		{name: "abort", applies: !s.readOnly, run: testAbort},
 		{name: "copy", applies: !s.readOnly, run: testCopy},
+		{name: "append", applies: !s.readOnly, run: testAppend},
 		{name: "conditions", applies: !s.readOnly, run: testConditions},
 		{name: "written-attributes", applies: !s.readOnly, run: testWrittenAttributes},
 	}

@@ -364,9 +364,9 @@ func TestDirectCopyRepeatsOnlyTheFailedParts(t *testing.T) {
 	require.EqualValues(t, size, copied.Size)
 }
 
-// beginAppend returns a Stream that holds the contents of "key" and then data, and replaces only that version.
-func beginAppend(t *testing.T, d *origin.Direct, data []byte) *origin.Stream {
-	old, err := d.Stat(t.Context(), "key")
+// beginAppend returns a Stream that holds the contents of key and then data, and replaces only that version.
+func beginAppend(t *testing.T, d *origin.Direct, key string, data []byte) *origin.Stream {
+	old, err := d.Stat(t.Context(), key)
 	require.NoError(t, err)
 	unchanged := func(current origin.Object, _ string) error {
 		if current.Version != old.Version {
@@ -374,7 +374,7 @@ func beginAppend(t *testing.T, d *origin.Direct, data []byte) *origin.Stream {
 		}
 		return nil
 	}
-	s := d.Create(t.Context(), origin.Write{Key: "key", Approve: unchanged, AtMostOnce: true}, origin.StreamOptions{})
+	s := d.Create(t.Context(), origin.Write{Key: key, Approve: unchanged, AtMostOnce: true}, origin.StreamOptions{})
 	t.Cleanup(s.Abort)
 	require.NoError(t, s.CopyRange(d.Open(old), 0, old.Size))
 	_, err = s.Write(data)
@@ -388,7 +388,7 @@ func TestDirectAppendUsesAServerSideCopy(t *testing.T) {
 	bucket.Put("key", slices.Clone(want))
 	server.SetFaults(s3test.Faults{EqualParts: true, Failures: promptFailures, Probability: 0.1, Seed: testutil.Seed(t)})
 	for range 5 {
-		_, err := beginAppend(t, d, []byte("line\n")).Commit()
+		_, err := beginAppend(t, d, "key", []byte("line\n")).Commit()
 		require.NoError(t, err)
 		want = append(want, "line\n"...)
 	}
@@ -398,31 +398,26 @@ func TestDirectAppendUsesAServerSideCopy(t *testing.T) {
 	require.Less(t, counts.Bytes+counts.BytesIn, int64(16<<10))
 }
 
-func TestDirectAppend(t *testing.T) {
-	inS3 := func(faults s3test.Faults) func(*testing.T) string {
-		return func(t *testing.T) string {
-			server, _ := startWritableS3(t)
-			server.SetFaults(faults)
-			return server.BucketURL("bucket")
-		}
-	}
-	for name, start := range map[string]func(*testing.T) string{
-		"equal parts": inS3(s3test.Faults{EqualParts: true}),
-		"no copy":     inS3(s3test.Faults{NoCopy: true}),
-		"directory":   func(t *testing.T) string { return "file://" + t.TempDir() },
-	} {
-		t.Run(name, func(t *testing.T) { testDirectAppend(t, openDirect(t, start(t), time.Minute)) })
+func TestDirectAppendInLimitedServices(t *testing.T) {
+	for _, faults := range []s3test.Faults{{EqualParts: true}, {NoCopy: true}} {
+		d, server, _ := startDirect(t, time.Minute)
+		server.SetFaults(faults)
+		testDirectAppend(t, d, "key")
 	}
 }
 
+func testAppend(t *testing.T, f fixture) {
+	testDirectAppend(t, openDirect(t, f.url, time.Minute), f.absolute("key"))
+}
+
 // testDirectAppend appends more than a part to a large object, and changes a byte of the original.
-func testDirectAppend(t *testing.T, d *origin.Direct) {
+func testDirectAppend(t *testing.T, d *origin.Direct, key string) {
 	old := append(threeParts(), 1) // its size is odd, so equal parts leave a rest
 	added := old[7 : origin.PartSize(0)+1000]
-	require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: "key"}, old))
-	overtaken := beginAppend(t, d, []byte("late"))
+	require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: key}, old))
+	overtaken := beginAppend(t, d, key, []byte("late"))
 
-	s := beginAppend(t, d, added)
+	s := beginAppend(t, d, key, added)
 	want := slices.Concat(old, added)
 	want[0]++
 	held, err := s.Rewind()
@@ -435,7 +430,11 @@ func testDirectAppend(t *testing.T, d *origin.Direct) {
 	_, err = overtaken.Commit()
 	require.ErrorIs(t, err, origin.ErrConflict)
 
-	obj, err := d.Stat(t.Context(), "key")
+	_, err = beginAppend(t, d, key, []byte("line")).Commit()
+	require.NoError(t, err)
+	want = append(want, "line"...)
+
+	obj, err := d.Stat(t.Context(), key)
 	require.NoError(t, err)
 	got := make([]byte, obj.Size)
 	require.NoError(t, d.Open(obj).ReadAt(t.Context(), got, 0))
