@@ -228,7 +228,7 @@ test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
 	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./internal/frontend/s3gateway
 
 # MosaicML Streaming requires older versions of packages that the other tests use, but works without them.
-test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3
+test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3, and compare kvd with boto3 on a failing bucket
 	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
 	@set -e; for tool in 'aws awscli' 's5cmd s5cmd' 'rclone rclone' 'duckdb duckdb-cli duckdb-extension-httpfs'; do \
 		program=$$(internal/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
@@ -306,8 +306,9 @@ python-smoke: python-env-core ## lint and test the Python package, except what n
 	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_loader|lightning|transformers'
 	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
 
-training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and a two-rank job under accelerate (needs root)
+training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and beside kvd, and a two-rank job under accelerate (needs root)
 	cd python && $(VENV)/pytest 's3clients/test_clients.py::test_boto3[sidecar-http]'
+	cd python && $(VENV)/pytest 's3clients/test_faults.py::test_same_as_boto3[local-errors]'
 	cd python && $(VENV)/pytest 'tests/ml/test_tutorial.py::test_tutorial[bucket]' \
 		tests/ml/test_frameworks.py::test_accelerate
 
