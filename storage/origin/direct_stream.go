@@ -46,12 +46,13 @@ const (
 type partLayout struct {
 	equalSize  int64
 	equalParts int
+	firstSize  int64 // if not zero, it replaces equalSize for the first part
 }
 
 // layoutFor returns the layout for an object of the expected size, which is zero if it is unknown.
 func layoutFor(size int64) partLayout {
 	partSize := PartSize(size)
-	return partLayout{partSize, max(minEqualParts, int(size/partSize)+1)}
+	return partLayout{equalSize: partSize, equalParts: max(minEqualParts, int(size/partSize)+1)}
 }
 
 // appendLayout returns a layout whose first parts hold an object of at least PartSize(0) bytes, but for
@@ -59,11 +60,14 @@ func layoutFor(size int64) partLayout {
 // The object can double before the parts run out.
 func appendLayout(size int64) partLayout {
 	parts := size / PartSize(3*size)
-	return partLayout{size / parts, minEqualParts}
+	return partLayout{equalSize: size / parts, equalParts: minEqualParts}
 }
 
 // partSize returns the size in bytes of a part that is not the last.
 func (l partLayout) partSize(number int) int64 {
+	if number == 1 {
+		return cmp.Or(l.firstSize, l.equalSize)
+	}
 	if number <= l.equalParts {
 		return l.equalSize
 	}
@@ -426,6 +430,10 @@ func (s *Stream) Rewind() (*Contents, error) {
 		held = s.direct.Open(temp)
 		s.upload = nil
 		clear(s.sentParts)
+	}
+	if s.upload != nil && s.hasSent() {
+		// The sent parts must keep their offsets, even if the copy of a whole object is rewritten.
+		s.layout.firstSize = s.parts[0].capacity
 	}
 	s.rewindable = false
 	s.rewound = append(s.rewound, s.parts...)

@@ -95,9 +95,9 @@ func TestOpenStreamsShareOneBudget(t *testing.T) {
 	require.True(t, d.unsent.TryAcquire(window), "the budget is free again")
 }
 
-// A lateBucket is an empty bucket that ignores the first attempts at each request, and delays its answer
+// A lossyBucket is an empty bucket that ignores the first attempts at each request, and delays its answer
 // to the others.
-type lateBucket struct {
+type lossyBucket struct {
 	Driver
 	ignored int
 	delay   time.Duration
@@ -106,7 +106,7 @@ type lateBucket struct {
 	attempts map[string]int
 }
 
-func (b *lateBucket) answer(ctx context.Context, request string) (string, error) {
+func (b *lossyBucket) answer(ctx context.Context, request string) (string, error) {
 	b.mu.Lock()
 	b.attempts[request]++
 	ignore := b.attempts[request] <= b.ignored
@@ -118,35 +118,35 @@ func (b *lateBucket) answer(ctx context.Context, request string) (string, error)
 	return request, ctx.Err()
 }
 
-func (*lateBucket) Close() error { return nil }
+func (*lossyBucket) Close() error { return nil }
 
-func (*lateBucket) Inspect(context.Context, string) (Object, string, error) {
+func (*lossyBucket) Inspect(context.Context, string) (Object, string, error) {
 	return Object{}, "", ErrNotFound
 }
 
-func (b *lateBucket) Read(ctx context.Context, _ Range) (Object, io.ReadCloser, error) {
+func (b *lossyBucket) Read(ctx context.Context, _ Range) (Object, io.ReadCloser, error) {
 	_, err := b.answer(ctx, "read")
 	return Object{Size: 1}, io.NopCloser(bytes.NewReader([]byte{0})), err
 }
 
-func (b *lateBucket) Put(ctx context.Context, _ Write, _ *Payload) (string, error) {
+func (b *lossyBucket) Put(ctx context.Context, _ Write, _ *Payload) (string, error) {
 	return b.answer(ctx, "put")
 }
 
-func (b *lateBucket) CreateUpload(ctx context.Context, _ Write) (string, error) {
+func (b *lossyBucket) CreateUpload(ctx context.Context, _ Write) (string, error) {
 	return b.answer(ctx, "create")
 }
 
-func (b *lateBucket) PutPart(ctx context.Context, _ Upload, p Part, _ *Payload) (string, error) {
+func (b *lossyBucket) PutPart(ctx context.Context, _ Upload, p Part, _ *Payload) (string, error) {
 	return b.answer(ctx, fmt.Sprint("part ", p.Number))
 }
 
-func (b *lateBucket) Complete(ctx context.Context, _ Write, _ Upload, _ []Part) (string, error) {
+func (b *lossyBucket) Complete(ctx context.Context, _ Write, _ Upload, _ []Part) (string, error) {
 	return b.answer(ctx, "complete")
 }
 
 func TestDirectOutlastsLostAndSlowRequests(t *testing.T) {
-	for name, bucket := range map[string]*lateBucket{
+	for name, bucket := range map[string]*lossyBucket{
 		"lost twice":  {ignored: 2},
 		"always slow": {delay: 20 * time.Second},
 	} {
