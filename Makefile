@@ -210,7 +210,7 @@ $(AZURITE_BIN)/azurite-blob:
 		npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(AZURITE_DIR) $(AZURITE)
 
 .PHONY: test-stores
-test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores, which it installs (needs root and fuse3)
+test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
 	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && minio=$$(internal/tools/conda-bin.sh minio minio-server) && \
 		npm=$$(internal/tools/conda-bin.sh npm nodejs) && \
@@ -218,12 +218,17 @@ test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob #
 		$(GOTEST) -tags $(TAGS),e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) \
 		./storage/origin/cloud ./internal/test/e2e ./internal/test/mount
 
+.PHONY: test-bucket
+test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/PREFIX
+	@KVD_TEST_BUCKET='$(URL)' $(GO) test -tags $(TAGS),servers -count=1 -timeout 30m -v -run '^TestOwnBucket$$' $(TEST_FLAGS) \
+		./storage/origin/cloud
+
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
 	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./internal/frontend/s3gateway
 
 # MosaicML Streaming requires older versions of packages that the other tests use, but works without them.
-test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3
+test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3, and compare kvd with boto3 on a failing bucket
 	$(VENV)/uv pip install --python $(VENV)/python --no-deps mosaicml-streaming
 	@set -e; for tool in 'aws awscli' 's5cmd s5cmd' 'rclone rclone' 'duckdb duckdb-cli duckdb-extension-httpfs'; do \
 		program=$$(internal/tools/conda-bin.sh $$tool); PATH=$$PATH:$${program%/*}; \
@@ -302,8 +307,9 @@ python-smoke: python-env-core ## lint and test the Python package, except what n
 	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_loader|lightning|transformers'
 	cd python && $(VENV)/pytest --ignore tests/ml $(PYTEST_FLAGS)
 
-training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and a two-rank job under accelerate (needs root)
+training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and beside kvd, and a two-rank job under accelerate (needs root)
 	cd python && $(VENV)/pytest 's3clients/test_clients.py::test_boto3[sidecar-http]'
+	cd python && $(VENV)/pytest 's3clients/test_faults.py::test_same_as_boto3[local-errors]'
 	cd python && $(VENV)/pytest 'tests/ml/test_tutorial.py::test_tutorial[bucket]' \
 		tests/ml/test_frameworks.py::test_accelerate
 

@@ -257,10 +257,10 @@ func (d memDriver) Put(ctx context.Context, w origin.Write, payload *origin.Payl
 	return version, err
 }
 
-func (d memDriver) Delete(ctx context.Context, key, version string) error {
-	return d.request(ctx, key, 0, func(name string) error {
+func (d memDriver) Delete(ctx context.Context, w origin.Write) error {
+	return d.request(ctx, w.Key, 0, func(name string) error {
 		o := d.objects[name]
-		if o != nil && version != "" && version != o.Version {
+		if o != nil && w.Replaces != "" && w.Replaces != o.Version {
 			return origin.ErrChanged
 		}
 		d.deleteLocked(name)
@@ -306,15 +306,14 @@ func (d memDriver) PutPart(
 	return d.putPart(ctx, u, p.Number, data)
 }
 
-func (d memDriver) CopyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, _ func(),
-) ([]origin.Part, error) {
+func (d memDriver) CopyPart(
+	ctx context.Context, u origin.Upload, p origin.Part, source origin.Range,
+) (string, error) {
 	o, err := d.get(ctx, source.Key, source.Version)
 	if err != nil {
-		return nil, err
+		return "", err
 	}
-	tag, err := d.putPart(ctx, u, 1, o.data)
-	return []origin.Part{{Number: 1, Tag: tag}}, err
+	return d.putPart(ctx, u, p.Number, o.data[source.Offset:][:source.Length])
 }
 
 func (d memDriver) Complete(

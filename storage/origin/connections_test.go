@@ -23,7 +23,7 @@ func TestConnectionsAreSharedWithHungOrigins(t *testing.T) {
 		}
 		var sent atomic.Int64
 		answer := make(chan struct{})
-		hang := operation{timeout: stallTimeout, call: func(context.Context) error {
+		hang := operation{timeout: new(timeoutEstimator).start(readTimeout), call: func(context.Context) error {
 			sent.Add(1)
 			<-answer
 			return nil
@@ -31,9 +31,9 @@ func TestConnectionsAreSharedWithHungOrigins(t *testing.T) {
 		for range origins {
 			o := open()
 			for range callers {
-				go func() { _ = o.attempt(t.Context(), hang, hang) }()
+				go func() { _ = o.attempt(t.Context(), "key", hang, hang) }()
 				synctest.Wait()
-				go func() { _ = o.attemptWrite(t.Context(), hang) }()
+				go func() { _ = o.attemptWrite(t.Context(), "key", hang) }()
 				synctest.Wait()
 			}
 		}

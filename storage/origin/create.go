@@ -7,8 +7,8 @@ import (
 	"fmt"
 )
 
-// ErrNotAtomic means that a store cannot create an object only if there is none.
-var ErrNotAtomic = errors.New("the store cannot create an object atomically")
+// ErrNotAtomic means that a store cannot check the condition of a write as a part of it.
+var ErrNotAtomic = errors.New("the store cannot check a condition atomically")
 
 // Create writes an object unless its key exists, in which case it returns [ErrConflict]. That includes the
 // result of an earlier attempt. Unlike Put, it relies on the store alone, so of several concurrent calls at
@@ -24,7 +24,7 @@ func (o *Origin) Create(ctx context.Context, key string, data []byte) error {
 func (o *Origin) create(ctx context.Context, key string, data []byte) (version string, err error) {
 	c := change{
 		Write:   Write{Key: key, ID: rand.Text(), Exclusive: true},
-		timeout: writeTimeout,
+		timeout: o.writeTimeouts.start(writeTimeout),
 		send: func(ctx context.Context, w Write) (string, error) {
 			payload := newPayload(ctx, data)
 			defer payload.revoke()

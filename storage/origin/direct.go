@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 
 	"github.com/kvd-io/kvd/storage/layout"
@@ -29,13 +30,15 @@ import (
 //
 //   - the change's own result, so it has succeeded;
 //   - the object to be replaced, so the request is repeated, and only one of the two can take effect;
-//   - anything else, which may have replaced the result. Repeating the change would undo that write,
-//     and a conflict would make the caller start over, so the change fails with ErrUncertain.
+//   - anything else, which may have replaced the result. The request is repeated for that version, as
+//     the AWS SDKs would repeat it. The call has not returned, so either write may be the last.
 //
-// A key that is absent both times proves nothing, because the result may have been deleted. A creation
-// is therefore repeated only if the store has responded with an error of its own, or if it completes an
-// upload that cannot be completed twice. Stores ask clients to retry their errors, but do not promise
-// that those had no effect. Only such an error, followed by a deletion, can make a change apply twice.
+// A change with Write.AtMostOnce, such as an append, must not be repeated in the third case, and a
+// conflict would make its caller start over. It fails with ErrUncertain. For such a change, a key that is
+// absent both times proves nothing either, because the result may have been deleted. Its creation is
+// repeated only if the store has responded with an error of its own, or if it completes an upload that
+// cannot be completed twice. Stores ask clients to retry their errors, but do not promise that those had
+// no effect. Only such an error, followed by a deletion, can make it apply twice.
 
 const (
 	// maxRelayedSize is the size in bytes up to which downloading and uploading an object takes less
@@ -52,9 +55,11 @@ const (
 type DirectConfig struct {
 	// Timeout is how long a call may go without progress.
 	Timeout time.Duration
-	// Window limits the bytes that a Stream has in flight. All Streams share twice as much, beyond
-	// one part each.
+	// Window limits the bytes that a Stream has in flight. All Streams together have at most three
+	// times as much in memory: twice in flight, and once in the parts that they cannot send yet.
 	Window int64
+	// SpoolDir is a local directory for the parts that exceed that budget.
+	SpoolDir string
 	// Changed is called after each attempt to change a key, whatever its outcome.
 	Changed func(key string)
 	Logger  *slog.Logger
@@ -67,7 +72,8 @@ type DirectConfig struct {
 type Direct struct {
 	cfg    DirectConfig
 	origin *Origin
-	memory *Memory
+	// These divide the memory budget, in bytes. See DirectConfig.Window.
+	unsent, inFlight *semaphore.Weighted
 
 	waitWarning, conditionWarning, partsWarning rate.Sometimes
 	cleanups                                    sync.WaitGroup
@@ -75,8 +81,7 @@ type Direct struct {
 
 // OpenDirect returns a Direct for all of a store. It performs no I/O.
 func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
-	memory := NewMemory(2 * cfg.Window)
-	o, err := OpenWritable([]Store{store}, store.URL, memory)
+	o, err := OpenWritable([]Store{store}, store.URL, NewMemory(0)) // nothing calls Reserve
 	if err != nil {
 		return nil, err
 	}
@@ -84,8 +89,14 @@ func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
 		dir.direct = true
 	}
 	// The window limits the uploads. A wait for the throttle would count as a lack of progress.
-	o.writeThrottle.limit = maxConcurrency
-	d := &Direct{cfg: cfg, origin: o, memory: memory}
+	o.partitions.base.throttles[writeRequest].limit = maxConcurrency
+	d := &Direct{
+		cfg:      cfg,
+		origin:   o,
+		unsent:   semaphore.NewWeighted(cfg.Window),
+		inFlight: semaphore.NewWeighted(2 * cfg.Window),
+	}
+	o.FitTimeouts(min(cfg.Timeout, time.Minute)) // even without a timeout, a program is waiting
 	d.waitWarning.Interval = time.Minute
 	return d, nil
 }
@@ -105,21 +116,31 @@ func (d *Direct) Close() error {
 }
 
 // CheckWritable creates and deletes a temporary object. It also learns whether a bucket refuses to
-// create that object twice, without which [Write.ProbablyNew] has no effect.
+// create that object twice, without which [Write.ProbablyNew] has no effect. See probeMarkID for a
+// role that may not delete.
 func (d *Direct) CheckWritable(ctx context.Context) error {
 	probe := Write{Key: newTempKey()}
-	if _, err := d.put(ctx, probe); err != nil {
+	var probed bool
+	err := d.step(ctx, func(ctx context.Context) (err error) {
+		probed, err = d.origin.probeWithoutDelete(ctx, probe.Key)
+		return err
+	})
+	if probed || err != nil {
+		return err
+	}
+	if _, err := d.put(ctx, probe, inMemory()); err != nil {
 		return err
 	}
 	if d.inBucket() {
-		again := change{Write: d.prepare(probe), timeout: writeTimeout, send: d.origin.putRequest(nil)}
+		timeout := d.origin.writeTimeouts.start(writeTimeout)
+		again := change{Write: d.prepare(probe), timeout: timeout, send: d.origin.putRequest(inMemory())}
 		err := d.step(ctx, func(ctx context.Context) error {
 			_, err := d.origin.send(ctx, again)
 			return err
 		})
 		d.origin.mark.overwrite.Store(&overwriteTest{began: time.Now(), refused: errors.Is(err, errRaced)})
 	}
-	_, err := d.Delete(ctx, probe)
+	_, err = d.Delete(ctx, probe)
 	return err
 }
 
@@ -180,33 +201,32 @@ func (d *Direct) Delete(ctx context.Context, w Write) (found bool, err error) {
 // if source.Version is no longer current.
 func (d *Direct) Copy(ctx context.Context, w Write, source Object) (version string, err error) {
 	w.Source = source.Key
-	if source.Size > maxRelayedSize {
-		u, err := d.createUpload(ctx, w)
-		if err != nil {
-			return "", err
-		}
-		defer u.abort()
-		parts, err := u.copyParts(ctx, source)
-		if err == nil {
-			return u.complete(ctx, parts)
-		}
-		// A store that cannot copy may give any reason, even that the source has changed.
-		if errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
-			return "", err
-		}
-	}
-	s := d.Create(ctx, w, false)
+	s := d.Create(ctx, w, StreamOptions{Size: source.Size})
 	defer s.Abort()
-	if err := s.CopyRange(d.Open(source), 0, source.Size); err != nil {
+	if source.Size > maxRelayedSize {
+		s.addCopies(source, source.Size)
+	} else if err := s.CopyRange(d.Open(source), 0, source.Size); err != nil {
 		return "", err
 	}
 	return s.Commit()
+}
+
+// checkCondition returns the error of w.Approve for what the key has now.
+func (d *Direct) checkCondition(ctx context.Context, w Write) error {
+	return d.step(ctx, func(ctx context.Context) error {
+		current, writeID, err := d.origin.Inspect(ctx, w.Key)
+		if err != nil && !errors.Is(err, ErrNotFound) {
+			return err
+		}
+		return w.Approve(current, writeID)
+	})
 }
 
 // prepare returns a caller's Write as the Origin needs it.
 func (d *Direct) prepare(w Write) Write {
 	w.ID = NewDirectWriteID()
 	w.Replaces = ""
+	w.retryUncertain = true
 	if w.Approve == nil {
 		w.Approve = func(Object, string) error { return nil }
 	}
@@ -230,17 +250,17 @@ func (d *Direct) prepare(w Write) Write {
 }
 
 // put writes an object with one request, and returns its version.
-func (d *Direct) put(ctx context.Context, w Write, segments ...[]byte) (version string, err error) {
+func (d *Direct) put(ctx context.Context, w Write, data content) (version string, err error) {
 	err = d.commit(ctx, &directChange{write: d.prepare(w)}, func(ctx context.Context, w Write) error {
-		obj, err := d.origin.put(ctx, w, segments...)
+		obj, err := d.origin.put(ctx, w, data)
 		version = obj.Version
 		return d.origin.wrap("write", w.Key, err)
 	})
 	return version, err
 }
 
-var errNotRepeatable = errors.New("the store did not confirm the request, and repeating it could undo " +
-	"another program's change; check the object before you try again")
+var errNotRepeatable = errors.New("the store did not confirm the request, and repeating it could apply " +
+	"it twice; check the object before you try again")
 
 // A directChange decides from the earlier attempts at a change whether another is safe.
 type directChange struct {
@@ -258,11 +278,9 @@ func (c *directChange) approve(current Object, writeID string) error {
 	// In S3, a later write of the same bytes has the same version.
 	unchanged := current.Version == c.replaced.Version && writeID == c.replacedID &&
 		current.ModTime.Equal(c.replaced.ModTime)
-	if c.uncertain && !unchanged {
-		return errNotRepeatable
-	}
-	mayBeDeleted := current.Version == "" && !isHidden(c.write.Key) // other programs leave hidden keys alone
-	if c.unanswered && mayBeDeleted && !c.consumesUpload {
+	mayBeReplaced := c.uncertain && !unchanged
+	mayBeDeleted := c.unanswered && current.Version == "" && !c.consumesUpload
+	if c.write.AtMostOnce && (mayBeReplaced || mayBeDeleted) {
 		return errNotRepeatable
 	}
 	c.replaced = current
@@ -280,8 +298,8 @@ func (c *directChange) record(err error) {
 	}
 }
 
-// commit calls publish until the outcome of a change is known, another attempt would be unsafe, or the
-// timeout has passed.
+// commit has publish go on until the outcome of a change is known, another attempt would be unsafe, or
+// the timeout has passed.
 func (d *Direct) commit(ctx context.Context, c *directChange, publish func(context.Context, Write) error) error {
 	w := c.write
 	w.Approve = c.approve
@@ -289,27 +307,12 @@ func (d *Direct) commit(ctx context.Context, c *directChange, publish func(conte
 	if !isHidden(w.Key) {
 		defer d.cfg.Changed(w.Key)
 	}
-	err := d.step(ctx, func(ctx context.Context) error {
-		attempt := func() error {
-			err := publish(ctx, w)
-			w.ProbablyNew = false // the key may now have the result of this attempt
-			if errors.Is(err, ErrUncertain) {
-				return repeatable{err}
-			}
-			return err
-		}
-		return repeat(ctx, attempt, d.origin.monitor.inOutage)
-	})
+	err := d.step(ctx, func(ctx context.Context) error { return publish(ctx, w) })
 	if err != nil && c.uncertain {
 		return fmt.Errorf("%w: %v", ErrUncertain, err) // the cause may claim that the key is unchanged
 	}
 	return err
 }
-
-// repeatable hides from repeat that the outcome of a write is unknown.
-type repeatable struct{ error }
-
-func (repeatable) Unwrap() error { return ErrUnavailable }
 
 // step calls f with a context whose requests are retried through an outage, and which ends when they
 // have made no progress for the timeout.
@@ -339,14 +342,7 @@ func (d *Direct) cleanUp(remove func(context.Context) error) {
 		ctx, cancel := context.WithTimeout(d.origin.monitor.ctx, cleanupTimeout)
 		defer cancel()
 		ctx = WithRetryPolicy(ctx, func(time.Duration, error) bool { return true })
-		attempt := func() error {
-			err := remove(ctx)
-			if errors.Is(err, ErrUncertain) {
-				return repeatable{err}
-			}
-			return err
-		}
-		if err := repeat(ctx, attempt, d.origin.monitor.inOutage); err != nil {
+		if err := remove(ctx); err != nil {
 			d.cfg.Logger.Warn("failed to remove an unfinished upload; delete it, or let a lifecycle rule do so", "err", err)
 		}
 	})
@@ -387,20 +383,18 @@ func (d *Direct) createUpload(ctx context.Context, w Write) (*directUpload, erro
 }
 
 // putPart is safe for concurrent use.
-func (u *directUpload) putPart(ctx context.Context, p Part, segments [][]byte) (tag string, err error) {
+func (u *directUpload) putPart(ctx context.Context, p Part, data content) (tag string, err error) {
 	err = u.direct.step(ctx, func(ctx context.Context) (err error) {
-		p, err = u.direct.origin.PutPart(ctx, u.upload, p, segments...)
+		p, err = u.direct.origin.putPart(ctx, u.upload, p, data)
 		return err
 	})
 	return p.Tag, err
 }
 
-func (u *directUpload) copyParts(ctx context.Context, source Object) (parts []Part, err error) {
-	err = u.direct.step(ctx, func(ctx context.Context) (err error) {
-		parts, err = u.direct.origin.CopyParts(ctx, u.upload, source)
-		return err
+func (u *directUpload) copyParts(ctx context.Context, source Object, parts []*sizedPart) error {
+	return u.direct.step(ctx, func(ctx context.Context) error {
+		return u.direct.origin.copyParts(ctx, u.upload, source, parts)
 	})
-	return parts, err
 }
 
 func (u *directUpload) complete(ctx context.Context, parts []Part) (version string, err error) {

@@ -53,6 +53,9 @@ type Write struct {
 	// Exclusive is set by [Origin.Create]. A driver that cannot check atomically that the key does not
 	// exist then fails with [ErrNotAtomic].
 	Exclusive bool
+	// RequireCondition means that the user has asked for the condition. A bucket that rejects it then
+	// fails the write with [ErrNotAtomic], instead of getting the request without it.
+	RequireCondition bool
 	// TempDir is set by the Origin to the directory whose UploadDir takes the write's temporary objects.
 	TempDir string
 	// ProbablyNew tells [Origin.Put] that the key is expected not to exist, and that this is the first
@@ -62,9 +65,15 @@ type Write struct {
 	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
 	// nil, the request is conditional on that version. Otherwise the write fails with its error.
 	Approve func(current Object, writeID string) error
+	// AtMostOnce keeps a [Direct] from repeating a request that may have taken effect, if the key has
+	// changed since.
+	AtMostOnce bool
 	// Source is the key that the object is a copy of, if any. A directory gives a new file the permissions
 	// of that one.
 	Source string
+	// CopiesParts means that the write's upload may get parts by a server-side copy, which some
+	// buckets refuse otherwise.
+	CopiesParts bool
 	// These are as in [layout.Attributes], and are stored as far as the store can represent them.
 	ContentType string
 	Metadata    map[string]string
@@ -79,7 +88,10 @@ type Write struct {
 	// that kvd had to delete them. A bucket with soft delete goes on charging for those.
 	PartsDeleted func()
 
-	attempted func(error) // if set, takes the outcome of each request that can change the key
+	// retryUncertain makes the Origin go on after ErrUncertain, for a caller that does not track late
+	// requests. Approve then decides whether another request is safe.
+	retryUncertain bool
+	attempted      func(error) // if set, takes the outcome of each request that can change the key
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can
@@ -101,12 +113,14 @@ type Writer interface {
 	// Inspect is like Stat, but also returns the ID of the write that made the version, if it has one.
 	Inspect(ctx context.Context, key string) (obj Object, writeID string, err error)
 	Put(ctx context.Context, w Write, data *Payload) (version string, err error)
-	Delete(ctx context.Context, key, version string) error
+	// Delete gets an empty w.Replaces only in a bucket, for a key that is known not to exist.
+	Delete(ctx context.Context, w Write) error
 
 	CreateUpload(ctx context.Context, w Write) (id string, err error)
 	PutPart(ctx context.Context, u Upload, p Part, data *Payload) (tag string, err error)
-	// CopyParts calls progress whenever it has copied a part.
-	CopyParts(ctx context.Context, u Upload, source Object, progress func()) ([]Part, error)
+	// CopyPart fills a part with a range of an object. An [Assembler] and a directory get only whole
+	// objects, as the first part, because they can share the data of those.
+	CopyPart(ctx context.Context, u Upload, p Part, source Range) (tag string, err error)
 	Complete(ctx context.Context, w Write, u Upload, parts []Part) (version string, err error)
 	Abort(ctx context.Context, u Upload) error
 }
@@ -133,11 +147,6 @@ const (
 
 	// The limit of S3, which is the lowest.
 	maxParts = 10000
-
-	// A write has stalled if it makes no progress in writeTimeout, which includes the time that the
-	// store takes to make the data durable. Completing an upload gets partTimeout more for each part.
-	writeTimeout = 30 * time.Second
-	partTimeout  = 100 * time.Millisecond
 )
 
 func isHidden(key string) bool {
@@ -176,7 +185,7 @@ func OpenWritable(stores []Store, url string, memory *Memory) (*Origin, error) {
 	return o, nil
 }
 
-// CheckWritable verifies that objects can be written, deleted, listed and read. It creates the
+// CheckWritable verifies that objects can be written, listed and read. It creates the
 // origin's directory if necessary.
 func (o *Origin) CheckWritable(ctx context.Context) error {
 	if err := o.invisibleWrite(ctx, "", o.driver.Prepare); err != nil {
@@ -188,21 +197,30 @@ func (o *Origin) CheckWritable(ctx context.Context) error {
 	return o.Check(ctx)
 }
 
-// ProbeWrite writes and deletes a hidden object. Unlike CheckWritable, it fails if the origin's directory
-// is missing.
+// ProbeWrite writes a hidden object, and deletes it if it may. Unlike CheckWritable, it fails if the
+// origin's directory is missing.
 func (o *Origin) ProbeWrite(ctx context.Context) error {
+	probed, err := o.probeWithoutDelete(ctx, o.probeKey(rand.Text()))
+	if probed || err != nil {
+		return err
+	}
 	return o.WithProbeObject(ctx, func(ProbeObject) error { return nil })
 }
 
-// WithProbeObject writes a hidden object, calls f, and deletes the object.
+func (o *Origin) probeKey(id string) string { return o.markedDir("") + UploadDir + "/probe-" + id }
+
+// WithProbeObject writes a hidden object, calls f, and deletes the object if it may.
 func (o *Origin) WithProbeObject(ctx context.Context, f func(ProbeObject) error) error {
 	id := rand.Text()
-	probe, err := o.put(ctx, Write{Key: o.markedDir("") + UploadDir + "/probe-" + id, ID: id}, []byte(id))
+	probe, err := o.put(ctx, Write{Key: o.probeKey(id), ID: id}, inMemory([]byte(id)))
 	if err != nil {
 		return fmt.Errorf("%s: write a test object: %w", o.url, err)
 	}
 	err = f(ProbeObject{o, probe.Key})
 	deleteErr := o.delete(ctx, Write{Key: probe.Key, Replaces: probe.Version})
+	if errors.Is(deleteErr, ErrDenied) {
+		return err
+	}
 	return cmp.Or(err, o.wrap("delete", probe.Key, deleteErr))
 }
 
@@ -231,25 +249,25 @@ func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) 
 	if err := CheckWriteKey(strings.TrimSuffix(w.Key, "/")); err != nil {
 		return Object{}, o.wrap("write", w.Key, err)
 	}
-	obj, err := o.put(ctx, w, data)
+	obj, err := o.put(ctx, w, inMemory(data))
 	return obj, o.wrap("write", w.Key, err)
 }
 
-func (o *Origin) put(ctx context.Context, w Write, segments ...[]byte) (Object, error) {
+func (o *Origin) put(ctx context.Context, w Write, data content) (Object, error) {
 	return o.publish(ctx, change{
 		Write:        w,
-		timeout:      writeTimeout,
+		timeout:      o.writeTimeouts.start(writeTimeout),
 		done:         w.made,
 		assumeAbsent: w.ProbablyNew && o.refusesOverwrites(ctx, w.Key),
-		send:         o.putRequest(segments),
+		send:         o.putRequest(data),
 	})
 }
 
-func (o *Origin) putRequest(segments [][]byte) func(context.Context, Write) (string, error) {
+func (o *Origin) putRequest(data content) func(context.Context, Write) (string, error) {
 	return func(ctx context.Context, w Write) (string, error) {
-		payload := newPayload(ctx, segments...)
-		defer payload.revoke()
-		return o.driver.Put(ctx, w, payload)
+		return data.lend(ctx, func(ctx context.Context, payload *Payload) (string, error) {
+			return o.driver.Put(ctx, w, payload)
+		})
 	}
 }
 
@@ -273,7 +291,7 @@ func (o *Origin) Complete(ctx context.Context, w Write, u Upload, parts []Part) 
 	completed := false
 	obj, err := o.publish(ctx, change{
 		Write:   w,
-		timeout: writeTimeout + time.Duration(len(parts))*partTimeout,
+		timeout: o.writeTimeouts.start(writeTimeout + time.Duration(len(parts))*partTimeout),
 		done:    w.made,
 		send: func(ctx context.Context, w Write) (string, error) {
 			version, err := o.driver.Complete(ctx, w, u, parts)
@@ -295,10 +313,10 @@ func (o *Origin) Delete(ctx context.Context, w Write) error {
 func (o *Origin) delete(ctx context.Context, w Write) error {
 	_, err := o.publish(ctx, change{
 		Write:   w,
-		timeout: writeTimeout,
+		timeout: o.writeTimeouts.start(writeTimeout),
 		done:    func(current Object, _ string) bool { return current.Version == "" },
 		send: func(ctx context.Context, w Write) (string, error) {
-			return "", o.driver.Delete(ctx, w.Key, w.Replaces)
+			return "", o.driver.Delete(ctx, w)
 		},
 		deletes: true,
 	})
@@ -308,7 +326,7 @@ func (o *Origin) delete(ctx context.Context, w Write) error {
 // A change is a conditional request whose effect is visible in the origin.
 type change struct {
 	Write
-	timeout time.Duration
+	timeout *requestTimeout
 	deletes bool
 	// assumeAbsent makes the first attempt skip the inspection, and rely on its condition alone.
 	assumeAbsent bool
@@ -332,6 +350,11 @@ func (w Write) approve(current Object, writeID string) error {
 var errRaced = fmt.Errorf("%w: the store rejects a condition that appears to hold; "+
 	"check whether another program keeps writing the key", ErrUnavailable)
 
+// repeatable makes repeat go on after an error.
+type repeatable struct{ error }
+
+func (repeatable) Unwrap() error { return ErrUnavailable }
+
 // publish makes a change. Each attempt inspects the key first. That recognizes an earlier attempt
 // whose response was lost, and protects other writers in a store that ignores conditions, except for
 // the moment between the two requests. Neither reason applies to a change with assumeAbsent.
@@ -344,11 +367,12 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		}
 		return o.inspect(ctx, c.Key)
 	}
+	uncertain := false // of the previous request
 	attempt := func() error {
 		current, writeID, err := inspect()
 		if errors.Is(err, ErrNotFound) && (c.deletes || c.Replaces != "") {
 			// S3 answers the same if the whole bucket is missing, except in a listing.
-			_, err = o.requestPage(ctx, func(ctx context.Context) (Page, error) {
+			_, err = o.requestPage(ctx, c.Key, func(ctx context.Context) (Page, error) {
 				return o.driver.List(ctx, Query{Prefix: c.Key, Shallow: true})
 			})
 		}
@@ -369,6 +393,13 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		if c.attempted != nil {
 			c.attempted(err)
 		}
+		// The previous request may have completed the upload since the inspection.
+		overtaken := uncertain && errors.Is(err, ErrNoUpload)
+		uncertain = errors.Is(err, ErrUncertain)
+		// A late request does no harm to a hidden object, whose key is never used again.
+		if (uncertain || overtaken) && (c.retryUncertain || isHidden(c.Key)) {
+			return repeatable{err}
+		}
 		return err
 	}
 	if err := repeat(ctx, attempt, o.monitor.inOutage); err != nil {
@@ -380,7 +411,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 // send sends a change once, and tells an unknown outcome from a failure.
 func (o *Origin) send(ctx context.Context, c change) (version string, err error) {
 	sent := false
-	err = o.attemptWrite(ctx, operation{timeout: c.timeout, call: func(ctx context.Context) (err error) {
+	err = o.attemptWrite(ctx, c.Key, operation{timeout: c.timeout, call: func(ctx context.Context) (err error) {
 		if err := expired(ctx); err != nil {
 			return err
 		}
@@ -413,19 +444,19 @@ func expired(ctx context.Context) error {
 
 // attemptWrite waits for its turn and runs op once. It does not tell the monitor, because an origin
 // that rejects writes may still serve reads.
-func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
-	ticket, err := o.writeThrottle.acquire(ctx)
+func (o *Origin) attemptWrite(ctx context.Context, key string, op operation) error {
+	ticket, err := o.partitions.acquire(ctx, writeRequest, key)
 	if err != nil {
 		return err
 	}
 	if o.awaitPermit != nil {
 		if err := o.awaitPermit(ctx); err != nil {
-			o.writeThrottle.release(ticket, context.Canceled, timing{})
+			o.partitions.release(ticket, context.Canceled, timing{})
 			return err
 		}
 	}
-	took, err := op.run(o.writeThrottle.connections.attach(ctx), func() {})
-	o.writeThrottle.release(ticket, err, took)
+	took, err := op.run(o.partitions.connections.attach(ctx), func() {})
+	o.partitions.release(ticket, err, took)
 	return err
 }
 
@@ -434,7 +465,9 @@ func (o *Origin) invisibleWrite(ctx context.Context, key string, call func(conte
 	if err := o.checkMark(ctx, key); err != nil {
 		return err
 	}
-	return repeat(ctx, func() error { return o.attemptWrite(ctx, operation{call, writeTimeout}) }, o.monitor.inOutage)
+	op := o.writeOperation(call)
+	attempt := func() error { return o.attemptWrite(ctx, key, op) }
+	return repeat(ctx, attempt, o.monitor.inOutage)
 }
 
 // CreateUpload starts an upload for w, whose condition is checked only by Complete. End it with
@@ -459,12 +492,20 @@ func (o *Origin) createUpload(ctx context.Context, w Write) (Upload, error) {
 // PutPart uploads the concatenation of some segments as a part, and returns p with its Tag. A part can
 // be uploaded again with the same bytes. All parts but the last must have at least 5 MiB.
 func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, segments ...[]byte) (Part, error) {
+	return o.putPart(ctx, u, p, inMemory(segments...))
+}
+
+func (o *Origin) putPart(ctx context.Context, u Upload, p Part, data content) (Part, error) {
+	send := func(ctx context.Context, payload *Payload) (string, error) {
+		return o.driver.PutPart(ctx, u, p, payload)
+	}
 	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
-		payload := newPayload(ctx, segments...)
-		defer payload.revoke()
-		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
+		p.Tag, err = data.lend(ctx, send)
 		return err
 	})
+	if failure, ok := errors.AsType[loadFailure](err); ok {
+		return p, failure.error
+	}
 	return p, o.wrap("upload", u.Key, err)
 }
 
@@ -475,7 +516,7 @@ func (o *Origin) PutPartFrom(ctx context.Context, u Upload, p Part, size int64, 
 	if size > maxBufferedPart {
 		return o.streamPart(ctx, u, p, size, load)
 	}
-	release, err := o.Reserve(ctx, int(size))
+	release, err := o.Reserve(ctx, u.Key, int(size))
 	if err != nil {
 		return p, err
 	}
@@ -489,56 +530,12 @@ func (o *Origin) PutPartFrom(ctx context.Context, u Upload, p Part, size int64, 
 }
 
 func (o *Origin) streamPart(ctx context.Context, u Upload, p Part, size int64, load Loader) (Part, error) {
-	release, err := o.Reserve(ctx, streamBytes)
+	release, err := o.Reserve(ctx, u.Key, streamBytes)
 	if err != nil {
 		return p, err
 	}
 	defer release()
-	var loadErr error
-	err = o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
-		ctx, cancel := context.WithCancel(ctx)
-		payload := newStreamedPayload(ctx, size, load)
-		defer payload.revoke()
-		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
-		cancel() // a transport that is still reading may be waiting for load
-		loadErr = payload.loadError()
-		if loadErr != nil {
-			return loadErr // the driver takes a body that fails for a fault of the store
-		}
-		return err
-	})
-	if loadErr != nil {
-		return p, loadErr
-	}
-	return p, o.wrap("upload", u.Key, err)
-}
-
-// CopyParts fills an upload with a copy of source, an object in the origin that is not empty. It
-// returns [ErrChanged] if source.Version is no longer current.
-func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part, error) {
-	if err := CheckKey(source.Key); err != nil {
-		return nil, o.wrap("copy", source.Key, err)
-	}
-	var parts []Part
-	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
-		parts, err = o.driver.CopyParts(ctx, u, source, watchdogOf(ctx).progress)
-		return err
-	})
-	if err == nil {
-		err = o.checkUnchanged(ctx, source) // the store may have ignored the condition
-	}
-	if errors.Is(err, ErrNotFound) {
-		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
-	}
-	return parts, o.wrap("copy", source.Key, err)
-}
-
-func (o *Origin) checkUnchanged(ctx context.Context, obj Object) error {
-	current, _, err := o.inspect(ctx, obj.Key)
-	if err == nil && current.Version != obj.Version {
-		return ErrChanged
-	}
-	return err
+	return o.putPart(ctx, u, p, loadedBy(size, load))
 }
 
 // Abort discards the parts of an upload. It succeeds if the upload has already ended.

@@ -34,6 +34,13 @@ func (o *WriteOptions) approve(current uint64) error {
 	return nil
 }
 
+// atMostOnce reports whether a direct write must fail if it could otherwise apply twice. That holds for
+// appends, and for every condition but client.IfUnchanged(0), which only protects another's file.
+func (o *WriteOptions) atMostOnce() bool {
+	isLog := o.Log != nil && *o.Log
+	return o.IfVersion != 0 || (o.IfAbsent && (o.InOrigin || isLog))
+}
+
 // directWrite returns the request for a change of a key. It refuses the options that a cluster
 // refuses for an origin.
 func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
@@ -46,11 +53,13 @@ func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
 	w := origin.Write{
 		Key:         string(key),
 		ProbablyNew: opts.IfAbsent,
+		AtMostOnce:  opts.atMostOnce(),
 		ContentType: opts.Attributes.ContentType,
 		Metadata:    opts.Attributes.Metadata,
 		Headers:     opts.Attributes.Headers,
 	}
 	if opts.conditional() {
+		w.RequireCondition = opts.InOrigin
 		w.Approve = func(current origin.Object, _ string) error { return opts.approve(versionOf(current)) }
 	}
 	return w, nil
@@ -68,7 +77,8 @@ func (f *directFinder) create(ctx context.Context, p *put) (*origin.Stream, erro
 	if err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
-	return f.origin.Create(ctx, w, tuning.MayRewind(ctx)), nil
+	opts := origin.StreamOptions{Size: tuning.ExpectedSize(ctx), Rewindable: tuning.MayRewind(ctx)}
+	return f.origin.Create(ctx, w, opts), nil
 }
 
 func (f *directFinder) commit(p *put, s *origin.Stream) (Info, error) {

@@ -198,8 +198,8 @@ func (d *bucketDriver) Put(ctx context.Context, w origin.Write, payload *origin.
 	return o.Version, d.request(ctx, "put "+w.Key, func() error { return d.replace(w.Key, w.Replaces, o) })
 }
 
-func (d *bucketDriver) Delete(ctx context.Context, key, version string) error {
-	return d.request(ctx, "delete "+key, func() error { return d.replace(key, version, nil) })
+func (d *bucketDriver) Delete(ctx context.Context, w origin.Write) error {
+	return d.request(ctx, "delete "+w.Key, func() error { return d.replace(w.Key, w.Replaces, nil) })
 }
 
 func (d *bucketDriver) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
@@ -236,15 +236,14 @@ func (d *bucketDriver) PutPart(
 	return d.putPart(ctx, u, p.Number, data)
 }
 
-func (d *bucketDriver) CopyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, _ func(),
-) ([]origin.Part, error) {
+func (d *bucketDriver) CopyPart(
+	ctx context.Context, u origin.Upload, p origin.Part, source origin.Range,
+) (string, error) {
 	o := d.get(source.Key)
 	if o == nil || o.Version != source.Version {
-		return nil, origin.ErrChanged
+		return "", origin.ErrChanged
 	}
-	tag, err := d.putPart(ctx, u, 1, o.data)
-	return []origin.Part{{Number: 1, Tag: tag}}, err
+	return d.putPart(ctx, u, p.Number, o.data[source.Offset:][:source.Length])
 }
 
 func (d *bucketDriver) Complete(

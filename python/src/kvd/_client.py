@@ -118,7 +118,7 @@ class Client:
         endpoints: str | Iterable[str] | None = None,
         consistency: Consistency | None = None,
         revision: StrPath | None = None,
-        timeout: Duration = 30,
+        timeout: Duration = 60,
         transport: Transport = "auto",
         require_rdma: bool = False,
         cluster_id: str | None = None,
@@ -806,7 +806,7 @@ class Client:
         *small, (key, value) = pairs
         results = self._put(small, options)
         try:
-            with Writer(self._pool, key, options) as writer:
+            with Writer(self._pool, key, {**options, "size": len(value)}) as writer:
                 writer.write(value)
         except Error as error:
             return [*results, error]

@@ -20,11 +20,11 @@ const maxMetadataBytes = 2048 - len(writeIDKey) - 128
 // A writeAPI is an api that can change its bucket. Its methods are those of origin.Writer.
 type writeAPI interface {
 	put(ctx context.Context, w origin.Write, data *origin.Payload) (version string, err error)
-	delete(ctx context.Context, key, version string) error
+	delete(ctx context.Context, w origin.Write) error
 	// createUpload may keep parts under uploadDir.
 	createUpload(ctx context.Context, w origin.Write, uploadDir string) (id string, err error)
 	putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (tag string, err error)
-	copyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error)
+	copyPart(ctx context.Context, u origin.Upload, p origin.Part, source origin.Range) (tag string, err error)
 	complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (version string, err error)
 	abort(ctx context.Context, u origin.Upload) error
 }
@@ -88,8 +88,9 @@ func (b writableBucket) Put(ctx context.Context, w origin.Write, data *origin.Pa
 	return b.receipt(ctx, func() (string, error) { return b.writer.put(ctx, b.absolute(w), data) })
 }
 
-func (b writableBucket) Delete(ctx context.Context, key, version string) error {
-	return b.authorized(ctx, func() error { return b.writer.delete(ctx, b.prefix+key, version) })
+func (b writableBucket) Delete(ctx context.Context, w origin.Write) error {
+	w.Key = b.prefix + w.Key
+	return b.authorized(ctx, func() error { return b.writer.delete(ctx, w) })
 }
 
 func (b writableBucket) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
@@ -105,16 +106,11 @@ func (b writableBucket) PutPart(
 	return tag, uploadError(err)
 }
 
-func (b writableBucket) CopyParts(
-	ctx context.Context, u origin.Upload, source origin.Object, progress func(),
-) ([]origin.Part, error) {
+func (b writableBucket) CopyPart(
+	ctx context.Context, u origin.Upload, p origin.Part, source origin.Range,
+) (string, error) {
 	source.Key = b.prefix + source.Key
-	var parts []origin.Part
-	err := b.authorized(ctx, func() (err error) {
-		parts, err = b.writer.copyParts(ctx, b.absoluteUpload(u), source, progress)
-		return err
-	})
-	return parts, err
+	return b.receipt(ctx, func() (string, error) { return b.writer.copyPart(ctx, b.absoluteUpload(u), p, source) })
 }
 
 func (b writableBucket) Complete(

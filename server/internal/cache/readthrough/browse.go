@@ -141,7 +141,7 @@ func (s segment) list(ctx context.Context, store *meteredOrigin) (*kvdv1.BrowseR
 	// A listing may wait a long time for the origin. Charge its buffers to that origin's own
 	// memory limit instead of the node-wide one, so that a slow origin cannot use up the memory
 	// that unrelated requests need.
-	release, err := store.reserve(ctx, s.size*itemBytes)
+	release, err := store.reserve(ctx, s.prefix, s.size*itemBytes)
 	if err != nil {
 		return nil, err
 	}
