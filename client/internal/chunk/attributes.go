@@ -28,7 +28,7 @@ func (r *Reader) Attributes(ctx context.Context, q AttributesQuery) (attributes 
 	const size = layout.AttributesHeadSize
 	span := layout.Span{ID: scope.AttributesID(q.Manifest.ID, q.ModTime), ChunkLen: size, Length: size}
 	parts := []part{{Span: span, valueKey: q.Key, dst: make([]byte, size)}}
-	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
+	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
 		p := parts[0]
 		if s := n.Live(); !q.Verify && readable(s) && ctx.Err() == nil {
 			uncounted := NewReader(r.cluster) // attributes are not data
@@ -39,7 +39,7 @@ func (r *Reader) Attributes(ctx context.Context, q AttributesQuery) (attributes 
 			return
 		}
 		var result *kvdv1.DescribeResponse_Result
-		result, p.Err = requestAttributes(ctx, n, scope.Namespace, q)
+		result, p.Err = requestAttributes(ctx, n, scope.Namespace, q, waiting)
 		attributes = string(result.GetAttributes())
 		verified = result.GetVerified()
 		if !q.Verify && errors.Is(p.Err, conn.ErrOriginUnavailable) {
@@ -50,7 +50,7 @@ func (r *Reader) Attributes(ctx context.Context, q AttributesQuery) (attributes 
 }
 
 func requestAttributes(
-	ctx context.Context, n *session.Node, namespace uint32, q AttributesQuery,
+	ctx context.Context, n *session.Node, namespace uint32, q AttributesQuery, waiting func(),
 ) (*kvdv1.DescribeResponse_Result, error) {
 	query := &kvdv1.AttributesQuery{
 		Version:        []byte(q.Manifest.OriginVersion),
@@ -63,7 +63,7 @@ func requestAttributes(
 	}
 	var resp *kvdv1.DescribeResponse
 	err := n.CallCache(ctx, func(call *conn.CacheCall) (err error) {
-		resp, err = call.Describe(req)
+		resp, err = call.Describe(req, waiting)
 		return err
 	})
 	if err != nil {

@@ -28,9 +28,9 @@ func (r *Reader) Describe(ctx context.Context, lookups []Lookup, willRead bool) 
 	for i := range lookups {
 		parts[i] = part{request: i, valueKey: lookups[i].Key}
 	}
-	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
+	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
 		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Read: willRead}
-		requestDescriptions(ctx, n, req, parts, lookups)
+		requestDescriptions(ctx, n, req, parts, lookups, waiting)
 	})
 	for i := range parts {
 		lookups[i].Err = parts[i].Err
@@ -38,7 +38,7 @@ func (r *Reader) Describe(ctx context.Context, lookups []Lookup, willRead bool) 
 }
 
 func requestDescriptions(
-	ctx context.Context, n *session.Node, req *kvdv1.DescribeRequest, parts []*part, lookups []Lookup,
+	ctx context.Context, n *session.Node, req *kvdv1.DescribeRequest, parts []*part, lookups []Lookup, waiting func(),
 ) {
 	for _, p := range parts {
 		l := &lookups[p.request]
@@ -51,7 +51,7 @@ func requestDescriptions(
 	var resp *kvdv1.DescribeResponse
 	start := time.Now()
 	err := n.CallCache(ctx, func(call *conn.CacheCall) (err error) {
-		resp, err = call.Describe(req)
+		resp, err = call.Describe(req, waiting)
 		return err
 	})
 	n.NoteLookup(time.Since(start))

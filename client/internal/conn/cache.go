@@ -60,13 +60,19 @@ func receive[T interface{ GetDone() bool }](c *CacheCall, recv func() (T, error)
 	}
 }
 
-// Describe returns one result per key.
-func (c *CacheCall) Describe(req *kvdv1.DescribeRequest) (*kvdv1.DescribeResponse, error) {
+// Describe returns one result per key. It calls waiting for each heartbeat.
+func (c *CacheCall) Describe(req *kvdv1.DescribeRequest, waiting func()) (*kvdv1.DescribeResponse, error) {
 	stream, err := c.client.Describe(c.ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := receive(c, stream.Recv)
+	resp, err := receive(c, func() (*kvdv1.DescribeResponse, error) {
+		resp, err := stream.Recv()
+		if err == nil && !resp.GetDone() {
+			waiting()
+		}
+		return resp, err
+	})
 	if err == nil && len(resp.GetResults()) != len(req.GetKeys()) {
 		err = errMalformed
 	}

@@ -112,8 +112,8 @@ func (st *store) shareLookup(ctx context.Context, key string, want freshness, wi
 	}
 	question := "key " + key
 	return view.get(ctx, question, func(ctx context.Context) (answer, error) {
-		seen := view.last(question).description.Exists() || st.hasFirstChunk(key)
-		o, err := st.lookUp(ctx, key, willRead && !seen)
+		mayBeCached := view.last(question).description.Exists() || st.mayHaveFirstChunk(key)
+		o, err := st.lookUp(ctx, key, willRead && !mayBeCached)
 		if errors.Is(err, origin.ErrNotFound) {
 			return answer{}, nil
 		}
@@ -125,8 +125,12 @@ func (st *store) shareLookup(ctx context.Context, key string, want freshness, wi
 	})
 }
 
-// hasFirstChunk reports whether the disk tier probably has the start of some version of an object.
-func (st *store) hasFirstChunk(key string) bool {
+// mayHaveFirstChunk reports whether the disk tier or a previous owner probably has the start of some
+// version of an object.
+func (st *store) mayHaveFirstChunk(key string) bool {
+	if st.hasPreviousOwners && !st.previousOwners.tripped() {
+		return true
+	}
 	first := diskcache.Key{Namespace: st.namespace, Placement: st.scope.Placement([]byte(key), 0)}
 	return st.disk.ContainsAnyVersion(first)
 }

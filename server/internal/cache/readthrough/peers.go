@@ -135,8 +135,10 @@ const (
 // chunk.
 type circuitBreaker struct{ misses, skipped atomic.Int64 }
 
+func (b *circuitBreaker) tripped() bool { return b.misses.Load() >= maxConsecutiveMisses }
+
 func (b *circuitBreaker) allow() bool {
-	return b.misses.Load() < maxConsecutiveMisses || b.skipped.Add(1)%probeEvery == 0
+	return !b.tripped() || b.skipped.Add(1)%probeEvery == 0
 }
 
 func (b *circuitBreaker) record(found bool) {
