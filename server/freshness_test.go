@@ -253,6 +253,18 @@ func TestSlowOriginIsNoOutage(t *testing.T) {
 	})
 }
 
+func TestLostRequestIsNoOutage(t *testing.T) {
+	withCleanRecord(t, func(_ *testing.T, w *recordsFixture) {
+		for i := range 3 { // each node leads once, so one of them is also the key's owner
+			w.rotateLeaders(cacheShards, i)
+			w.write("run/latest", 9+i)
+			w.delay.Store(int64(time.Hour))
+			time.AfterFunc(5*time.Second, func() { w.delay.Store(0) })
+			w.requireValue("run/latest", randomValue(9+i))
+		}
+	})
+}
+
 func TestChangeAfterAssumptionConflicts(t *testing.T) {
 	for name, fail := range map[string]func(*recordsFixture){
 		"down": func(w *recordsFixture) { w.down.Store(true) },

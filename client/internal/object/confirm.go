@@ -49,19 +49,15 @@ func (o *liveOrigin) confirm(
 	}
 	for batch := range slices.Chunk(expired, layout.MaxCacheBatch) {
 		names := namesOf(batch)
-		ask := func(ctx context.Context) ([]read.Result, error) { return o.askLeader(ctx, f, names, p) }
-		results, err := askUnlessDown(ctx, o, patience, ask)
-		if err != nil && !errors.Is(err, conn.ErrOrigin) {
-			return nil, err
-		}
-		for i, l := range batch {
-			r := read.Result{Err: err}
-			if err == nil {
-				r = results[i]
-			}
-			if r.Err != nil {
+		ask := func(ctx context.Context) []read.Result { return o.askLeader(ctx, f, names, p) }
+		for i, r := range o.askEachUnlessDown(ctx, patience, len(names), ask) {
+			l := batch[i]
+			if errors.Is(r.Err, conn.ErrOrigin) {
 				o.assume(l.name, l.result.Version, r.Err)
 				continue
+			}
+			if r.Err != nil {
+				return nil, r.Err
 			}
 			o.assumed.Delete(l.name)
 			if r.Version != l.result.Version {
@@ -72,8 +68,8 @@ func (o *liveOrigin) confirm(
 	return outdated, nil
 }
 
-// askLeader returns for each key the version of its confirmed record, or why the origin has not answered.
-func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string, p purpose) ([]read.Result, error) {
+// askLeader returns for each key the version of its confirmed record, or an error.
+func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string, p purpose) []read.Result {
 	namespace := o.cluster.Namespace()
 	asked := o.horizon.now()
 	req := &kvdv1.ConfirmRequest{NamespaceId: namespace.ID}
@@ -90,11 +86,11 @@ func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string,
 		resp, err = r.WriteBack.Confirm(ctx, req)
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
-	if err != nil {
-		return nil, err
+	if err == nil && len(resp.GetResults()) != len(names) {
+		err = fmt.Errorf("confirm: %w: %s has not answered for each key", conn.ErrIncompatible, addr)
 	}
-	if len(resp.GetResults()) != len(names) {
-		return nil, fmt.Errorf("confirm: %w: %s has not answered for each key", conn.ErrIncompatible, addr)
+	if err != nil {
+		return failures(len(names), err)
 	}
 	results := make([]read.Result, len(names))
 	for i, r := range resp.GetResults() {
@@ -106,7 +102,7 @@ func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string,
 		confirmed := asked.backdate(time.Duration(r.GetAgeNs()), f.cutoff(names[i], p))
 		o.addConfirmation(names[i], confirmation{r.GetVersion(), confirmed.sent})
 	}
-	return results, nil
+	return results
 }
 
 // trackChange takes the key of a change that is about to be sent, and returns a function for the

@@ -101,13 +101,9 @@ func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p 
 // renew replaces results that come from expired answers, unless the origin is down.
 func (o *liveOrigin) renew(ctx context.Context, f freshness, expired []lookup, p purpose) {
 	names := namesOf(expired)
-	ask := func(ctx context.Context) ([]read.Result, error) { return o.describe(ctx, f, names, p), nil }
-	results, err := askUnlessDown(ctx, o, f.patience(p), ask)
-	for i, l := range expired {
-		r := read.Result{Err: err}
-		if err == nil {
-			r = results[i]
-		}
+	ask := func(ctx context.Context) []read.Result { return o.describe(ctx, f, names, p) }
+	for i, r := range o.askEachUnlessDown(ctx, f.patience(p), len(names), ask) {
+		l := expired[i]
 		if errors.Is(r.Err, conn.ErrOriginUnavailable) {
 			o.assume(l.name, l.result.Version, r.Err)
 			continue

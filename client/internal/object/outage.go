@@ -2,12 +2,16 @@ package object
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/owner"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // Outages of the origin
@@ -21,12 +25,15 @@ import (
 // replaces only the assumed version.
 
 const (
-	// maxSilence is how long the origin must be silent before a call uses an earlier answer. It is
-	// long, because one slow request must not make a job resume from an old checkpoint.
-	maxSilence = 10 * time.Second
+	// maxSilence is how long the origin must be silent before a call uses an earlier answer. It
+	// lets a node repeat a lost request, which must not make a job resume from an old checkpoint.
+	maxSilence = 15 * time.Second
 	// maxBriefSilence replaces it for a call that accepts a somewhat old result anyway, and may be part
 	// of a save.
 	maxBriefSilence = time.Second
+	// recheckDelay is the pause before a new outage is verified. An idle node reports one after a
+	// single lost request, until it has probed the origin.
+	recheckDelay = time.Second
 	// minWait leaves a node the time to answer by itself while the origin is silent.
 	minWait = 50 * time.Millisecond
 	// A request is overdue while it runs on without its caller, for at most overdueTimeout. No
@@ -51,6 +58,7 @@ type silenceTimer struct {
 	mu         sync.Mutex
 	overdue    int
 	lastAnswer time.Time
+	lastOutage time.Time // when one was last verified
 	since      time.Time // zero unless a request is overdue, and nothing was answered after it was sent
 }
 
@@ -98,6 +106,43 @@ func (t *silenceTimer) observe(age time.Duration) {
 	t.since = time.Time{}
 }
 
+// verifyOutage calls attempt, and again after a pause if that reports the start of an outage.
+func (t *silenceTimer) verifyOutage(ctx context.Context, attempt func() (down bool)) {
+	if !attempt() {
+		return
+	}
+	t.mu.Lock()
+	known := t.lastOutage.After(t.lastAnswer) && time.Since(t.lastOutage) < maxSilence
+	t.mu.Unlock()
+	if !known && syncutil.Sleep(ctx, recheckDelay) && !attempt() {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.lastOutage = time.Now()
+}
+
+// askEachUnlessDown is like askUnlessDown for a batch of n keys, each of which has its own outcome.
+func (o *liveOrigin) askEachUnlessDown(
+	ctx context.Context, patience time.Duration, n int, ask func(context.Context) []read.Result,
+) []read.Result {
+	results, err := askUnlessDown(ctx, o, patience, func(ctx context.Context) ([]read.Result, error) {
+		results := ask(ctx)
+		for _, r := range results {
+			if errors.Is(r.Err, conn.ErrOriginUnavailable) {
+				return results, r.Err
+			}
+		}
+		return results, nil
+	})
+	if results == nil {
+		return failures(n, err)
+	}
+	return results
+}
+
+func failures(n int, err error) []read.Result { return slices.Repeat([]read.Result{{Err: err}}, n) }
+
 // askUnlessDown calls ask for a caller that has an earlier answer. It returns conn.ErrOriginUnavailable
 // instead of waiting through an outage. ask then runs on to update that answer, and so must not use
 // the caller's memory.
@@ -117,7 +162,10 @@ func askUnlessDown[T any](
 		defer close(done)
 		detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), overdueTimeout)
 		defer cancel()
-		result, err = ask(owner.FailFast(detached))
+		o.silence.verifyOutage(o.cluster.Context(), func() bool {
+			result, err = ask(owner.FailFast(detached))
+			return errors.Is(err, conn.ErrOriginUnavailable)
+		})
 	}()
 	select {
 	case <-done:

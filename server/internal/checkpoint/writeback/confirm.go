@@ -110,6 +110,8 @@ func (l *leader) confirm(
 		switch {
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
+		case errors.Is(err, origin.ErrInvalidKey): // the tombstone of a write that the origin rejected
+			return result, nil
 		case err != nil:
 			result.Error = readthrough.ItemError(err)
 			return result, nil
