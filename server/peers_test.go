@@ -440,15 +440,19 @@ func (c *cacheFixture) readThrough(node int, item client.Item) *kvdv1.FetchRespo
 func TestJoinersAskThePreviousOwners(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(80)
-		c.sdk = c.at(c.warm(client.WarmOptions{}).Revision)
+		revision := c.warm(client.WarmOptions{}).Revision
 		for range 3 {
 			i := c.grow(c.nodes[0].Address())
 			c.cfgs[i].Stores = c.cfgs[0].Stores
 			require.NoError(t, c.start(i))
 		}
 		time.Sleep(2 * time.Second)
+		c.driver.bytesRead.Store(0)
+		require.NotZero(t, c.epoch(c.sdk, keys[:25]...).Peer, "a live reader")
+		require.Zero(t, c.driver.bytesRead.Load())
+		c.sdk = c.at(revision)
 		c.driver.requests.Store(0)
-		require.NotZero(t, c.epoch(c.sdk, keys[:40]...).Peer)
+		require.NotZero(t, c.epoch(c.sdk, keys[25:50]...).Peer)
 		require.Zero(t, c.warm(client.WarmOptions{}).FetchedBytes)
 		require.Zero(t, c.driver.requests.Load())
 		require.Equal(t, client.ChunkStats{Memory: 80}, c.epoch(c.sdk, keys...), "the new owners have kept the chunks")

@@ -320,7 +320,6 @@ func TestColdReadOutlastsPauses(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("shard.tar", 1000)
 		stalled := c.dialStalling(c.nodes[0])
-		c.sdk = c.snapshot("")
 		resumed := make(chan struct{})
 		c.driver.onRead.Store(new(func(origin.Range) { <-resumed }))
 		go func() {

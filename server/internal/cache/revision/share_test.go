@@ -29,7 +29,9 @@ func newTimedListings(t *testing.T) *timedListings {
 		go f()
 		return true
 	}
-	return &timedListings{sharedListings: sharedListings{ctx: t.Context(), spawn: spawn, running: map[listingKey]*flight{}}}
+	return &timedListings{
+		sharedListings: sharedListings{ctx: t.Context(), spawn: spawn, running: map[listingKey]*flight{}},
+	}
 }
 
 // ask returns when the listing that answers a caller began.
