@@ -74,7 +74,7 @@ func TestClientsConnectOnlyToTheNodesTheyNeed(t *testing.T) {
 		c.write("model", size)
 		c.write("sample", 100<<10)
 		c.warm(client.WarmOptions{})
-		items := c.list("")
+		items := c.pinned("")
 		model, sample := items[0], items[1]
 
 		reader := c.dialCounted("elsewhere")
@@ -84,7 +84,7 @@ func TestClientsConnectOnlyToTheNodesTheyNeed(t *testing.T) {
 		require.LessOrEqual(t, reader.nodes(t), 2, "and the owner")
 		_, err = reader.Get(c.ctx, []byte("absent"))
 		require.ErrorIs(t, err, client.ErrNotFound)
-		require.Less(t, reader.nodes(t), nodes, "and the replicas of the catalog and the index")
+		require.Less(t, reader.nodes(t), nodes, "and the replicas of the catalog")
 		reader.requireOneSided(t)
 
 		rank := c.dialCounted("host 7")

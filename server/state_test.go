@@ -544,7 +544,7 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 		c.mustStart(caches[0])
 		c.cfg.Endpoints = append(c.cfg.Endpoints, c.nodes[caches[0]].Address())
 		c.requireSamples("v1", 20)
-		setHook(c.files, failWith(nil))
+		setHook(c.files, nil)
 		c.requireSamples("", 21) // the listing equals a stored revision
 
 		// The successor is the later cluster, whatever its clock says.

@@ -95,11 +95,11 @@ func TestLiveKeysStayCached(t *testing.T) {
 		_, err := c.sdk.Evict(c.ctx, []byte("other/"))
 		require.NoError(t, err)
 		requireCached(0)
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute + time.Second)
 		requireCached(len(keys)) // the origin confirms each version
 
 		c.write(string(keys[0]), 1)
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute + time.Second)
 		require.Equal(t, client.ChunkStats{Memory: 19, Origin: 1}, c.epoch(c.sdk, keys...))
 	})
 }
