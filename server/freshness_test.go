@@ -288,6 +288,52 @@ func TestChangeAfterAssumptionConflicts(t *testing.T) {
 	}
 }
 
+func TestAssumptionOutlastsTheOutage(t *testing.T) {
+	for _, test := range []struct {
+		name, key string
+		before    func(*recordsFixture) // the save
+		want      error
+	}{
+		{
+			name:   "a stat corrects the record",
+			key:    "run/latest",
+			before: func(w *recordsFixture) { w.info("run/latest") },
+			want:   client.ErrOriginConflict,
+		},
+		{
+			name:   "a listing lacked the key",
+			key:    "run/900/model",
+			before: func(*recordsFixture) {},
+			want:   client.ErrOriginConflict,
+		},
+		{name: "the assumption was right", key: "run/101/model", before: func(*recordsFixture) {}},
+		{
+			name: "the job reads the true value",
+			key:  "run/latest",
+			before: func(w *recordsFixture) {
+				w.requireValue("run/latest", randomValue(9))
+			},
+		},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
+				w.names("run/")
+				w.write("run/latest", 9)
+				w.write("run/900/model", 9)
+				w.down.Store(true)
+				require.Equal(t, []string{"run/latest"}, w.names("run/"))
+				w.requireValue("run/latest", []byte("100"))
+				w.down.Store(false)
+				time.Sleep(time.Minute)
+
+				test.before(w)
+				w.store(test.key, []byte("101"))
+				require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), test.want)
+			})
+		})
+	}
+}
+
 func TestOldAnswerCannotContradictRecord(t *testing.T) {
 	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
 		reader := frontend.CacheListings(w.dial("runs"), time.Minute)

@@ -35,6 +35,7 @@ type firstPage struct {
 	items    []Item
 	skipped  Skipped
 	complete bool
+	assumed  bool // it has been used during an outage
 }
 
 // find returns the item of one of the listing's keys or subdirectories, or nil if there is none. ok is
@@ -97,6 +98,29 @@ func (c answerCache) key(name string) (keyAnswer, bool) {
 		return keyAnswer{stamp: page.stamp}, true
 	}
 	return item.answer(), true
+}
+
+// assumedVersion returns the version that a key has in a listing which was used during an outage, unless
+// there is a later answer. confirmed is the time of the last one about the key's record.
+func (c answerCache) assumedVersion(name string, confirmed instant) (version uint64, ok bool) {
+	latest, _ := c.key(name)
+	child := name // the entry of the directory that leads to the key
+	for _, prefix := range slices.Backward(dirset.Ancestors(name)) {
+		for _, recursive := range []bool{false, true} {
+			page, _ := c.pages.Get(directory{prefix, recursive})
+			if page == nil || !page.assumed || max(latest.sent, confirmed) > page.sent {
+				continue
+			}
+			if item, _ := page.find(name); item != nil {
+				return item.Version, true
+			}
+			if page.lacks(name) && (recursive || page.lacks(child)) {
+				return 0, true
+			}
+		}
+		child = prefix
+	}
+	return 0, false
 }
 
 // page returns the latest answer about a directory, or nil. It may follow from a listing above it.

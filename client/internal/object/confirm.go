@@ -52,14 +52,14 @@ func (o *liveOrigin) confirm(
 		ask := func(ctx context.Context) []read.Result { return o.askLeader(ctx, f, names, p) }
 		for i, r := range o.askEachUnlessDown(ctx, patience, len(names), ask) {
 			l := batch[i]
-			if errors.Is(r.Err, conn.ErrOrigin) {
+			if errors.Is(r.Err, conn.ErrOriginUnavailable) || errors.Is(r.Err, conn.ErrOriginCredentials) {
 				o.assume(l.name, l.result.Version, r.Err)
 				continue
 			}
 			if r.Err != nil {
 				return nil, r.Err
 			}
-			o.assumed.Delete(l.name)
+			o.checkAssumption(l.name, r.Version, p)
 			if r.Version != l.result.Version {
 				outdated = append(outdated, l)
 			}
@@ -99,7 +99,9 @@ func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string,
 			continue
 		}
 		results[i].Version = r.GetVersion()
-		confirmed := asked.backdate(time.Duration(r.GetAgeNs()), f.cutoff(names[i], p))
+		age := time.Duration(r.GetAgeNs())
+		o.silence.observe(age)
+		confirmed := asked.backdate(age, f.cutoff(names[i], p))
 		o.addConfirmation(names[i], confirmation{r.GetVersion(), confirmed.sent})
 	}
 	return results
@@ -129,6 +131,10 @@ func (ns *Namespace) withAssumption(key []byte, p *kvdv1.Precondition) *kvdv1.Pr
 		return p
 	}
 	version, assumed := f.origin.assumed.Get(string(key))
+	if !assumed {
+		confirmed, _ := f.origin.confirmed.Get(string(key))
+		version, assumed = f.origin.answers.assumedVersion(string(key), confirmed.sent)
+	}
 	if !assumed {
 		return p
 	}

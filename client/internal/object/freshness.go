@@ -163,7 +163,7 @@ func (f freshness) cutoff(name string, p purpose) instant {
 // absenceCutoff is like cutoff for the answer that a key does not exist.
 func (f freshness) absenceCutoff(name string) instant {
 	if f.ages.absence > 0 {
-		return max(f.start-instant(f.ages.absence), f.validFrom(name))
+		return f.start - instant(f.ages.absence)
 	}
 	return f.cutoff(name, forList)
 }

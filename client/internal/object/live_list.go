@@ -20,6 +20,8 @@ type overlay struct {
 
 func (o overlay) covers(key []byte) bool { return o.last == nil || bytes.Compare(key, o.last) <= 0 }
 
+func (o overlay) endsBy(key []byte) bool { return o.last != nil && bytes.Compare(o.last, key) <= 0 }
+
 type overlayItem struct {
 	Item
 	// deleted is set for a tombstone, and for a common prefix under which there are only tombstones.
@@ -109,14 +111,14 @@ type pair struct {
 func (m *merger) merge(ctx context.Context, f freshness) (err error) {
 	below := m.query
 	below.markers = true // their records need them
-	if len(m.pending.items) > 0 || !m.query.markers {
-		below.Limit = 0 // any number of items may be omitted
+	if below.Limit > 0 {
+		below.Limit += len(m.pending.items) // each may hide an item
 	}
 	more := true
 	listErr := m.finder.origin.list(ctx, f, below, func(page []Item) bool {
-		covered := len(page) == 0 || m.pending.covers(page[len(page)-1].Key)
+		reachesEnd := len(page) > 0 && m.pending.endsBy(page[len(page)-1].Key)
 		more, err = m.emit(ctx, f, m.pairUp(page))
-		return more && covered
+		return more && !reachesEnd
 	})
 	if err := errors.Join(err, listErr); err != nil || !more {
 		return err

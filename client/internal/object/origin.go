@@ -81,7 +81,9 @@ func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p 
 		*l.result = o.resultOf(l.name, a.Description)
 		if a.sent < f.cutoffOf(l.name, a.Description, p) {
 			expired = append(expired, l)
+			continue
 		}
+		o.checkAssumption(l.name, l.result.Version, p)
 	}
 	if len(unknown) == 0 && len(expired) == 0 {
 		return
@@ -89,7 +91,7 @@ func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p 
 	defer o.countWait(time.Now())
 	if len(unknown) > 0 {
 		for i, r := range o.describe(ctx, f, namesOf(unknown), p) {
-			*unknown[i].result = r
+			o.deliver(unknown[i], r, p)
 		}
 	}
 	// A batch must end well before it would count as silence.
@@ -108,8 +110,15 @@ func (o *liveOrigin) renew(ctx context.Context, f freshness, expired []lookup, p
 			o.assume(l.name, l.result.Version, r.Err)
 			continue
 		}
-		o.assumed.Delete(l.name)
-		*l.result = r
+		o.deliver(l, r, p)
+	}
+}
+
+// deliver sets the result of a lookup to a new answer, or to the failure to get one.
+func (o *liveOrigin) deliver(l lookup, r read.Result, p purpose) {
+	*l.result = r
+	if r.Err == nil || errors.Is(r.Err, conn.ErrNotFound) {
+		o.checkAssumption(l.name, r.Version, p)
 	}
 }
 
@@ -204,6 +213,9 @@ func (o *liveOrigin) firstPage(ctx context.Context, f freshness, dir directory, 
 		return first, err
 	}
 	o.cluster.WarnStale(dir.prefix, err)
+	assumed := *last
+	assumed.assumed = true
+	o.answers.addPage(dir, &assumed)
 	return last, nil
 }
 
@@ -250,20 +262,17 @@ func (o *liveOrigin) fetchFirstPage(ctx context.Context, f freshness, dir direct
 func (o *liveOrigin) browse(ctx context.Context, f freshness, q Query, yield func([]Item) bool) error {
 	for {
 		listed := 0
-		omitted := 0
 		more := true
 		_, err := o.browseWithMarkers(ctx, f, q, func(page []Item) bool {
 			if len(page) > 0 {
 				q.StartAfter = bytes.Clone(page[len(page)-1].Key)
 			}
 			listed += len(page)
-			wanted := q.filter(page)
-			omitted += len(page) - len(wanted)
-			more = yield(wanted)
+			more = yield(q.filter(page))
 			return more
 		})
-		// Markers count toward the node's limit.
-		if err != nil || !more || listed != q.Limit || omitted == 0 {
+		// The limit only sizes the requests.
+		if err != nil || !more || q.Limit == 0 || listed < q.Limit {
 			return err
 		}
 	}

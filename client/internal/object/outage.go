@@ -22,7 +22,8 @@ import (
 // checkpoint to resume from.
 //
 // Such a result is an assumption. The client's next change of that key says so, and its upload then
-// replaces only the assumed version.
+// replaces only the assumed version. That also holds after the outage, since a job that has resumed
+// from an old checkpoint saves much later.
 
 const (
 	// maxSilence is how long the origin must be silent before a call uses an earlier answer. It
@@ -184,5 +185,13 @@ func (o *liveOrigin) assume(name string, version uint64, cause error) {
 	o.cluster.WarnStale(name, cause)
 	if o.cluster.Namespace().WritesBack {
 		o.assumed.Put(name, version)
+	}
+}
+
+// checkAssumption takes a key's confirmed version. That ends an assumption if it was right, or if the
+// caller is about to read the true value. A stat alone does not, since many writes begin with one.
+func (o *liveOrigin) checkAssumption(name string, version uint64, p purpose) {
+	if assumed, ok := o.assumed.Get(name); ok && (assumed == version || p == forRead) {
+		o.assumed.Delete(name)
 	}
 }

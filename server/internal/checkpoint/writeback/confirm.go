@@ -43,6 +43,9 @@ import (
 const (
 	// confirmConcurrency is the number of a request's keys that are looked up at a time.
 	confirmConcurrency = 128
+	// minAge is the least age of a result that the origin had no part in. Clients take an age of zero
+	// as a sign that an outage has ended.
+	minAge = time.Nanosecond
 	// recentUploads is the number of uploads whose times a leader remembers.
 	recentUploads = 1 << 14
 )
@@ -92,13 +95,17 @@ func (l *leader) confirm(
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}
-		result := &kvdv1.ConfirmResponse_Result{Version: r.Version}
+		result := &kvdv1.ConfirmResponse_Result{Version: r.Version, AgeNs: int64(minAge)}
 		agrees := func(d layout.Description) bool { return origin.SameObject(name, d.Version, r.OriginVersion) }
-		if r.Version == 0 || r.Dirty || (found != nil && agrees(*found)) {
+		if r.Version == 0 || r.Dirty {
+			return result, nil
+		}
+		if found != nil && agrees(*found) {
+			result.AgeNs = 0
 			return result, nil
 		}
 		if uploaded, ok := l.uploader.uploadTimes.Get(r.Version); ok && uploaded.After(oldest) {
-			result.AgeNs = int64(max(arrived.Sub(uploaded), 0))
+			result.AgeNs = int64(max(arrived.Sub(uploaded), minAge))
 			return result, nil
 		}
 

@@ -133,6 +133,12 @@ func IsPlaceholder(v engine.Value) bool {
 	return ok && m.Cached()
 }
 
+// IsForeign reports whether v is the stub of an object that was not written through the cluster. That of
+// a written value has at least its ETag as an attribute.
+func IsForeign(v engine.Value) bool {
+	return IsPlaceholder(v) && !IsTombstone(v) && len(v.Attributes) == 0
+}
+
 func manifestOf(v engine.Value) (m layout.Manifest, ok bool) {
 	if v.Flags&layout.FlagManifest == 0 {
 		return m, false

@@ -153,14 +153,16 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	if op.GetArrival().GetTerm() == s.applyingTerm {
 		c.After = min(c.After, op.GetArrival().GetCommit())
 	}
-	old, _, stored, err := b.Stat(namespace, c.Key)
+	old, _, stored, err := statWithManifest(b, namespace, c.Key)
 	if err != nil {
 		return err
 	}
-	// If the cluster stores nothing under the key, the precondition refers to the origin's object.
-	// Record which version of that object the client saw.
-	if p := op.GetPrecondition(); !stored && p != nil {
-		if err := putRecord(b, auxOrigin, c.Key, &kvdv1.OriginState{Seen: p.GetUnwrittenVersion()}); err != nil {
+	// If the cluster stores nothing under the key, the precondition refers to the origin's object. So
+	// does an unconfirmed one if the record has been corrected since.
+	p := op.GetPrecondition()
+	corrected := p.GetUnconfirmed() && IsForeign(old) && old.Version != p.GetUnwrittenVersion()
+	if p != nil && (!stored || corrected) {
+		if err := recordSeen(b, c.Key, p.GetUnwrittenVersion()); err != nil {
 			return err
 		}
 	}
@@ -183,6 +185,17 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 		putRecord(b, auxKeyChanges, c.Key, &kvdv1.KeyChanges{First: c.Index, Last: c.Index}),
 		s.saveChange(b, namespace, c),
 	)
+}
+
+// recordSeen records which version of the origin's object a client saw before it changed a key.
+func recordSeen(b *engine.Batch, key []byte, version uint64) error {
+	known, err := loadOriginState(b, key)
+	if err != nil {
+		return err
+	}
+	state := nextOriginState(known, nil)
+	state.Seen = version
+	return putRecord(b, auxOrigin, key, state)
 }
 
 // conditionOf returns which version of an object in the origin the upload of a change with

@@ -382,8 +382,7 @@ func (c *cursor) item() (*kvdv1.ListResponse_Item, error) {
 	if record.Version == item.Version {
 		item.OriginVersion = []byte(record.OriginVersion)
 	}
-	// The stub of a written value has at least its ETag as an attribute.
-	item.Foreign = fsm.IsPlaceholder(next.Value) && len(next.Value.Attributes) == 0
+	item.Foreign = fsm.IsForeign(next.Value)
 	return item, nil
 }
 
