@@ -164,7 +164,7 @@ func (s *simulation) createNamespaces() {
 		if s.listed {
 			c, err := s.dialKvctl(s.t.Context(), name)
 			require.NoError(s.t, err)
-			_, err = c.At(s.t.Context(), "")
+			_, err = c.Listing(s.t.Context(), nil)
 			require.NoError(s.t, errors.Join(err, c.Close()))
 		}
 	}
