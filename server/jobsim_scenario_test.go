@@ -32,7 +32,7 @@ type scenario struct {
 	// rollsBack says that the namespaces roll back by themselves once the holders of a file are
 	// gone.
 	rollsBack bool
-	// listed says that a revision of each is stored at first, which must hide no later file.
+	// listed says that each is listed while it is still empty, which must hide no later file.
 	listed bool
 	// pieceChunks is the size of a piece. A client sends four chunks at a time, so a larger one
 	// stays open.

@@ -45,7 +45,9 @@ func (c *cachedDir) fillFromPeers(t *testing.T, cl *client.Client) {
 	stream, err := kvdv1.NewCacheClient(conn).Fetch(ctx)
 	require.NoError(t, err)
 
-	for item, err := range cl.List(ctx, nil, client.KeysOnly()) {
+	view, err := cl.At(ctx, "") // only the items of a revision have handles
+	require.NoError(t, err)
+	for item, err := range view.List(ctx, nil, client.KeysOnly()) {
 		require.NoError(t, err)
 		key := item.Key
 		want := c.values[slices.IndexFunc(c.keys, func(k []byte) bool { return bytes.Equal(k, key) })]

@@ -248,9 +248,12 @@ func (f *s3Fixture) testRestarts(t *testing.T) {
 		objects[key] = f.upload(t, key, 100)
 	}
 	f.mustRun(t, "-n", "images", "warm", "train/")
+	warmed, err := f.open(t, "images").Listing(t.Context(), []byte("train/"))
+	require.NoError(t, err)
 	restartAndRead := func() {
 		f.restartAll(t)
-		c := f.open(t, "images")
+		c, err := f.open(t, "images").At(t.Context(), warmed.Revision(), client.ForPrefix([]byte("train/")))
+		require.NoError(t, err)
 		var listed [][]byte
 		for item, err := range c.List(t.Context(), []byte("train/"), client.KeysOnly()) {
 			require.NoError(t, err)
