@@ -241,10 +241,14 @@ func TestSaveWhileTheBucketHangs(t *testing.T) {
 	ns := b.namespace()
 	m := ns.mount("--timeout=4s")
 	shell(t, m.dir, "mkdir r; echo a >r/a; ls . r")
+	patient := ns.mount("--timeout=30s")
+	shell(t, patient.dir, "ls . r")
 	b.flushed(ns)
 	b.server.SetFaults(s3test.Faults{Latency: time.Minute})
 	defer b.server.SetFaults(s3test.Faults{})
-	require.Equal(t, "a\nc\na\nck\n", shell(t, m.dir, "echo c >r/tmp; mv r/tmp r/ck; sleep 1.5; cat r/a r/ck; ls r"))
+	require.Equal(t, "c\na\nck\n", shell(t, m.dir, "echo c >r/tmp; mv r/tmp r/ck; sleep 1.5; cat r/ck; ls r"))
+	// The bucket may have a newer version of an uploaded file, so opening one waits longer for its answer.
+	require.Equal(t, "a\n", readFile(t, patient.path("r/a")))
 }
 
 func TestSlowListingArrivesInTheBackground(t *testing.T) {

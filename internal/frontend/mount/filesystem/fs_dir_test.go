@@ -228,11 +228,13 @@ func TestDirectoryWithASkippedNameIsNotRenamed(t *testing.T) {
 // The kernel repeats a call that fails with ESTALE, and would then report that the destination is not empty.
 func TestDirectoryRenameReportsAReplacedObjectAsEIO(t *testing.T) {
 	b := startBucket(t)
-	b.Put("dir/f", []byte("listed"))
+	// The bucket cannot copy an object of this class, so the mount has to read it.
+	b.PutWithHeader("dir/f", []byte("listed"), http.Header{"X-Amz-Storage-Class": {"GLACIER"}})
 	// This endpoint describes the object, but refuses to serve that version.
 	inconsistent := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodGet && strings.HasSuffix(r.URL.Path, "dir/f") {
-			r.Header.Set("If-Match", `"replaced"`)
+			w.WriteHeader(http.StatusPreconditionFailed)
+			return
 		}
 		b.server.ServeHTTP(w, r)
 	}))

@@ -23,8 +23,9 @@ func DefaultTTL(writable bool) time.Duration {
 // A writable client treats versions like listings, except that an open always asks the origin.
 type TTLShares struct{ Short, Long time.Duration }
 
-// SplitTTL returns the shares of a TTL.
+// SplitTTL returns the shares of a TTL. Both are positive, because the client gives zero another meaning.
 func SplitTTL(ttl time.Duration) TTLShares {
+	ttl = max(ttl, 2*time.Nanosecond)
 	short := min(ttl/2, time.Second)
 	return TTLShares{Short: short, Long: ttl - short}
 }
