@@ -71,7 +71,7 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 		return f.origin.list(ctx, f.freshness(head, start), q, yield)
 	}
 	q.Consistency = forRecords(q.Consistency)
-	m := merger{finder: f, query: q, yield: yield}
+	m := merger{finder: f, query: q, batchSize: q.pageSize(), yield: yield}
 	for !m.done {
 		m.pending, err = f.readOverlay(ctx, m.query)
 		if err != nil {
@@ -99,6 +99,9 @@ type merger struct {
 	pending overlay // has the records that are left of one page
 	yield   func([]Item) bool
 	done    bool
+	// batchSize is the number of pairs to confirm next. It starts at the caller's limit, so that testing
+	// whether a directory exists does not confirm all of its files.
+	batchSize int
 }
 
 // A pair holds what the two sides have under one name. One of them may be nil.
@@ -176,6 +179,18 @@ func hidesMarker(following []overlayItem, it Item) bool {
 
 // emit yields the items of some pairs, unless one has an outdated record. It reports whether to go on.
 func (m *merger) emit(ctx context.Context, f freshness, pairs []pair) (more bool, err error) {
+	for {
+		batch := pairs[:min(len(pairs), m.batchSize)]
+		pairs = pairs[len(batch):]
+		m.batchSize = min(2*m.batchSize, listPageSize)
+		more, err = m.emitBatch(ctx, f, batch)
+		if !more || len(pairs) == 0 {
+			return more, err
+		}
+	}
+}
+
+func (m *merger) emitBatch(ctx context.Context, f freshness, pairs []pair) (more bool, err error) {
 	outdated, err := m.finder.origin.confirm(ctx, f, m.compare(pairs), forList, m.query.Consistency)
 	if err != nil || len(outdated) > 0 {
 		return false, err

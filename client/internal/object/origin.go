@@ -133,7 +133,7 @@ func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, 
 			MaxAbsenceAge: f.nodeAge(name, f.absenceCutoff(name)),
 		}
 	}
-	o.chunks.Describe(ctx, queries, p == forRead)
+	o.chunks.Describe(ctx, queries, p == forRead && slices.ContainsFunc(names, o.mayBeSmall))
 	results := make([]read.Result, len(names))
 	for i, q := range queries {
 		if q.Err != nil {
@@ -147,6 +147,13 @@ func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, 
 		results[i] = o.resultOf(name, q.Description)
 	}
 	return results
+}
+
+// mayBeSmall reports whether a key's first chunk may be all of it, and so is worth fetching with its
+// description. A large file is often opened only to be replaced, touched or read in part.
+func (o *liveOrigin) mayBeSmall(name string) bool {
+	last, _ := o.answers.key(name)
+	return last.Size <= layout.ChunkSize
 }
 
 func (o *liveOrigin) resultOf(name string, d layout.Description) read.Result {
