@@ -4,7 +4,6 @@ package mount
 
 import (
 	"fmt"
-	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -178,17 +177,18 @@ func TestReadingListedFilesCostsOnlyTheListing(t *testing.T) {
 }
 
 func TestReaderKeepsWhatItSawDuringAnOutage(t *testing.T) {
+	testutil.Slow(t)
 	forEachSite(t, func(t *testing.T, s site) {
 		s.Put("latest", []byte("1"))
 		s.Put("unseen/file", nil)
-		m := s.mount("", "--timeout=3s", "--ttl", shortTTL.String())
-		require.Equal(t, "1", readFile(t, m.path("latest")))
+		m := s.mount("", "--timeout=30s", "--ttl", shortTTL.String())
+		require.Equal(t, "1", shell(t, m.dir, "cat latest"))
 		s.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 		outlastTTL()
 		require.Equal(t, "1", readFile(t, m.path("latest")))
 		require.Contains(t, m.log(), "using earlier")
-		_, err := os.Stat(m.path("unseen/file"))
-		require.ErrorIs(t, err, syscall.EIO, "an unknown name must not pass for a missing one")
+		// An unknown name must not pass for a missing one, so the call waits until it is killed.
+		require.Contains(t, shell(t, m.dir, "timeout -s KILL 2 stat unseen/file || echo status $?"), "status 137")
 	})
 }
 

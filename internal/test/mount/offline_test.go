@@ -3,6 +3,7 @@
 package mount
 
 import (
+	"bufio"
 	"regexp"
 	"syscall"
 	"testing"
@@ -83,10 +84,21 @@ func TestLocalCacheNeedsNoOrigin(t *testing.T) {
 	readAllAndStop(t, mount(commit))
 	readAllAndStop(t, mount(commit, "--snapshot"))
 	for _, url := range changing {
-		out, err := kvdCommand("mount", url, tempDir(t), "--snapshot").CombinedOutput()
-		require.Error(t, err)
-		remedy := regexp.MustCompile(`use --revision (\w+)`).FindSubmatch(out)
-		require.NotNil(t, remedy, "%s", out)
-		readAllAndStop(t, mount(url, "--revision", string(remedy[1])))
+		readAllAndStop(t, mount(url, "--revision", suggestedRevision(t, url)))
 	}
+}
+
+// suggestedRevision returns the stored revision that a snapshot names while it waits for its origin.
+func suggestedRevision(t *testing.T, url string) string {
+	waiting := kvdCommand("mount", url, tempDir(t), "--snapshot", "--background")
+	stderr, err := waiting.StderrPipe()
+	require.NoError(t, err)
+	require.NoError(t, waiting.Start())
+	warning, err := bufio.NewReader(stderr).ReadString('\n')
+	require.NoError(t, err)
+	require.NoError(t, waiting.Process.Signal(syscall.SIGTERM))
+	require.Error(t, waiting.Wait())
+	remedy := regexp.MustCompile(`--revision.*: ([0-9a-f]{16}) `).FindStringSubmatch(warning)
+	require.NotNil(t, remedy, warning)
+	return remedy[1]
 }

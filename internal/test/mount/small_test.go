@@ -46,6 +46,7 @@ func TestRequestsPerSmallFile(t *testing.T) {
 	t.Run("cluster", func(t *testing.T) {
 		b := newBucket(t)
 		ns := b.namespace()
+		b.server.SetFaults(s3test.Faults{Latency: 10 * time.Millisecond}) // so that the uploads fall behind
 		flush := func() { require.NoError(t, ns.Flush(t.Context(), nil, nil)) }
 		require.Less(t, untar(t, b, ns.mount(), flush), 1.02)
 	})
