@@ -8,7 +8,6 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
@@ -33,14 +32,8 @@ func (c Catalog) Next() uint64 {
 	return c.Sequence
 }
 
-// Invalidate makes nodes forget the sizes and versions that they have cached for live readers, and
-// ask the origin again.
+// Invalidate makes live clients stop using the origin's earlier answers about written directories.
 func (c Catalog) Invalidate() { c.Head.Invalidations++ }
-
-// IsExternal reports whether a key lies in a directory that another namespace writes to.
-func (c Catalog) IsExternal(key []byte) bool {
-	return dirset.Set(c.GetHead().GetExternal()).Contains(string(key))
-}
 
 // Revision returns the revision with an ID, or nil.
 func (c Catalog) Revision(id string) *kvdv1.Revision {

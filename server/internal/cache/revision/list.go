@@ -21,8 +21,12 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// sortMemory is how many bytes of entries a listing job sorts in memory before it spills them to a file.
-const sortMemory = 8 << 20
+const (
+	// sortMemory is how many bytes of entries a listing job sorts in memory before it spills them to a file.
+	sortMemory = 8 << 20
+	// sequentialSortMemory is the same for a job beyond maxParallelListings.
+	sequentialSortMemory = 1 << 20
+)
 
 // awaitListing returns the finished job of a listing that began after the client asked. It passes
 // intermediate states to report.
@@ -180,20 +184,14 @@ func (s *Service) publish(ctx context.Context, r *run, l listing) error {
 	})
 }
 
-// A listingQueue identifies a group of jobs of which at most maxListings list at once. Each namespace has
-// its own groups, so that an origin that hangs does not block other namespaces.
-type listingQueue struct {
-	namespace uint32
-	kind      kvdv1.Job_Kind
-}
-
-func (s *Service) listingSlots(q listingQueue) *semaphore.Weighted {
+// listingSlots returns the semaphore that enforces a namespace's maxParallelListings.
+func (s *Service) listingSlots(namespace uint32) *semaphore.Weighted {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.mu.listings[q] == nil {
-		s.mu.listings[q] = semaphore.NewWeighted(maxListings)
+	if s.mu.listings[namespace] == nil {
+		s.mu.listings[namespace] = semaphore.NewWeighted(maxParallelListings)
 	}
-	return s.mu.listings[q]
+	return s.mu.listings[namespace]
 }
 
 // sortError converts an error of an index.Sorter or of its scratch file to a status error.
@@ -213,12 +211,14 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	if err != nil {
 		return nil, err
 	}
-	slots := s.listingSlots(listingQueue{r.ns.GetId(), r.job.Kind})
-	if err := slots.Acquire(ctx, 1); err != nil {
-		return nil, err
+	slots := s.listingSlots(r.ns.GetId())
+	parallel := slots.TryAcquire(1)
+	memory := sequentialSortMemory
+	if parallel {
+		defer slots.Release(1)
+		memory = sortMemory
 	}
-	defer slots.Release(1)
-	sorter := index.NewSorter(scratch, r.ns.GetOrigin(), sortMemory)
+	sorter := index.NewSorter(scratch, r.ns.GetOrigin(), memory)
 	// If the origin becomes unavailable, the job retries for as long as it has already spent
 	// listing, because failing would waste that much work. The job then fails, and the client tries
 	// another node. If the origin is rate limiting, the job retries for all of maxOutage, because a
@@ -265,7 +265,12 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 			p.Revision = boundRevision(r.job)
 		})
 	}
-	if err := walk(ctx, store, string(r.job.Prefix), visit, restart); err != nil {
+	if parallel {
+		err = walk(ctx, store, string(r.job.Prefix), visit, restart)
+	} else {
+		err = walkSequentially(origin.WithSnapshot(ctx), store, string(r.job.Prefix), visit)
+	}
+	if err != nil {
 		return nil, err
 	}
 	built, err := sorter.Finish(ctx)

@@ -25,9 +25,9 @@ import (
 )
 
 const (
-	// maxListings limits the listing jobs of one kind and namespace that a node works on at once,
-	// and thus their memory.
-	maxListings = 16
+	// maxParallelListings limits the listings of a namespace that a node runs at full speed, and thus
+	// their memory. Any others run sequentially, because waiting would let one URL stop the jobs of another.
+	maxParallelListings = 16
 	// reportInterval is how often a job's state is read from the catalog for a waiting client.
 	reportInterval = 250 * time.Millisecond
 	// tagTimeout limits the wait for a changed tag to be saved in the bucket. The client receives
@@ -98,7 +98,7 @@ type Service struct {
 	mu struct {
 		sync.Mutex
 		runs     map[uint64]*run // the jobs running on this node, by attempt ID
-		listings map[listingQueue]*semaphore.Weighted
+		listings map[uint32]*semaphore.Weighted
 		stopped  bool
 	}
 	running sync.WaitGroup
@@ -118,7 +118,7 @@ func New(cfg Config) *Service {
 		}, []string{"namespace", "state"}),
 	}
 	s.mu.runs = map[uint64]*run{}
-	s.mu.listings = map[listingQueue]*semaphore.Weighted{}
+	s.mu.listings = map[uint32]*semaphore.Weighted{}
 	s.shared = sharedListings{ctx: cfg.Life.Context(), spawn: s.spawn, running: map[listingKey]*flight{}}
 	return s
 }

@@ -256,3 +256,17 @@ func TestRevisionIsFoundOrRefused(t *testing.T) {
 		require.Equal(t, err == nil, f.catalog().Revision(f.initial) != nil)
 	})
 }
+
+func TestLongListingsDoNotDelayAnother(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := newFixture(t)
+		for range maxParallelListings + 1 {
+			_, resume := f.startPausedListing(f.leader)
+			defer resume()
+			require.Nil(t, f.afterScan.Load(), "the listing has reached the origin")
+		}
+		f.setObjects("other")
+		require.NoError(t, f.list())
+		require.EqualValues(t, 1, f.catalog().Latest(nil).GetObjects())
+	})
+}

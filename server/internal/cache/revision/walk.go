@@ -61,6 +61,13 @@ func walk(
 		return err
 	}
 	restart()
+	return walkSequentially(ctx, o, prefix, visit)
+}
+
+// walkSequentially is like walk, but holds only one page at a time.
+func walkSequentially(
+	ctx context.Context, o readthrough.Scanner, prefix string, visit func([]origin.Object) error,
+) error {
 	sequential := &walker{origin: o, visit: visit}
 	return sequential.list(ctx, prefix)
 }

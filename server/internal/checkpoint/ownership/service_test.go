@@ -137,7 +137,7 @@ func (f *fixture) catalog(ns *kvdv1.NamespaceInfo) catalog.Catalog {
 
 // isExternal reports whether the readers of a namespace ask the origin for sharedKey.
 func (f *fixture) isExternal(ns *kvdv1.NamespaceInfo) bool {
-	return f.catalog(ns).IsExternal([]byte(sharedKeyIn(ns)))
+	return dirset.Set(f.catalog(ns).Head.External).Contains(sharedKeyIn(ns))
 }
 
 func TestReadersKnowOfADirectoryBeforeItsFirstWrite(t *testing.T) {
