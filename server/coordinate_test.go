@@ -84,6 +84,7 @@ func TestIdleWaitersSendNoRPCs(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 		}
+		time.Sleep(time.Second) // so that the writes cause a second check, which learns of new hash indexes
 		writeToAllShards()
 		time.Sleep(5 * time.Second)
 		require.NotEmpty(t, rpcs.take())
