@@ -96,7 +96,7 @@ func TestKvctlWriteBack(t *testing.T) {
 	origin.SetFaults(s3test.Faults{Latency: 4 * time.Second})
 	run("put", "slow", "x")
 	try("flush", "--wait=1s").failed(t, 5, "s3://bucket/runs/", "1 change")
-	try("warm", "--timeout=3s").failed(t, 5, "the job continues")
+	try("warm", "clean/", "--timeout=3s").failed(t, 5, "s3://bucket/runs/")
 	origin.SetFaults(s3test.Faults{})
 	run("flush")
 
