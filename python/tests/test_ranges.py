@@ -42,7 +42,7 @@ def test_errors_name_the_key(cache, write, key):
 
 def test_revision_never_returns_another_version(cache, write, key):
     write({"a": bytes(100)})
-    revision = cache.at(next(cache.list(key + "/")).revision)
+    revision = cache.at(prefix=key + "/")
     write({"a": b"x" * 101})
     with pytest.raises(kvd.ChangedError, match=f"{key}/a"):
         revision.get_ranges([(f"{key}/a", 0, 1)])

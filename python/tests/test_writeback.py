@@ -171,15 +171,20 @@ def test_fsspec_transaction_uploads_in_order(cluster, runs, write, origin, key):
 def test_conflict(cluster, runs, write, origin, key):
     version = runs.put("latest", b"1")
     runs.flush()
+    write({"latest": b"10"})
+    with pytest.raises(kvd.ConflictError):
+        runs.put("latest", b"2", if_version=version)
+
+    with runs.open("latest", "ab") as file:  # logs are uploaded late
+        file.write(b"2")
     write({"latest": b"theirs"})
-    runs.put("latest", b"2", if_version=version)
     with pytest.raises(kvd.OriginConflictError, match="latest"):
         runs.flush()
     assert (origin / key / "latest").read_bytes() == b"theirs"
-    assert runs.get("latest") == b"2"
+    assert runs.get("latest") == b"102"
     cluster.kvctl("-n", runs.namespace, "resolve", "latest", "--overwrite")
     runs.flush()
-    assert (origin / key / "latest").read_bytes() == b"2"
+    assert (origin / key / "latest").read_bytes() == b"102"
 
 
 @pytest.mark.parametrize(
