@@ -128,6 +128,7 @@ class KeyList(Source):
         self._offsets = array.array("Q", [0])
         # For each revision that versions come from, the common prefix of their keys.
         self._listed_in: dict[str | None, bytes] = {}
+        self._live_etags: dict[str, str] = {}  # by key, until `fixed` has checked them
         common: bytes | None = None
         packed = bytearray()
         digest = hashlib.sha256()
@@ -141,6 +142,8 @@ class KeyList(Source):
                 listed = self._listed_in.get(item.revision)
                 self._listed_in[item.revision] = _common_prefix(listed, key)
                 digest.update(item.etag.encode() + b"\0")
+            elif isinstance(item, Info) and client.origin:
+                self._live_etags[item.key] = item.etag
             self._offsets.append(len(packed))
         self.prefix = (common or b"").decode(errors="ignore").encode()  # of whole characters
         self._packed = bytes(packed)
@@ -154,10 +157,12 @@ class KeyList(Source):
         the directory that contains them.
         """
         view = self._choose_revision(client)
-        if view is None:
-            return self
-        keys = self._in(view)
-        keys._check_versions()
+        keys = self
+        if view is not None:
+            self._check_live_etags(client, view)
+            keys = self._in(view)
+            keys._check_versions()
+        keys._live_etags = {}
         return keys
 
     def _choose_revision(self, client: Client) -> Client | None:
@@ -177,6 +182,21 @@ class KeyList(Source):
             name = decode_key(directory)
             raise NotFoundError(f"no keys start with {name!r} in {client.namespace!r}")
         return listing.client
+
+    def _check_live_etags(self, client: Client, view: Client) -> None:
+        """Raise `InvalidError` unless `view` has the versions that a live listing has shown."""
+        unmatched = dict(self._live_etags)
+        # A file that was written through kvd has another ETag in a revision. A new revision has
+        # that file if the live client still sees the same, and it is uploaded.
+        for reader in view, client:
+            for item in reader.list(self.prefix) if unmatched else ():
+                if not item.dirty and unmatched.get(item.key) == item.etag:
+                    del unmatched[item.key]
+        for key in unmatched:
+            raise InvalidError(
+                f"revision {view.revision} lacks the version of {key!r} that was listed; flush any "
+                "writes, and list the keys at a revision, as with client.at().list()"
+            )
 
     def _check_versions(self) -> None:
         """Raise `InvalidError` if the versions were listed from other objects than the client's."""

@@ -109,7 +109,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         UnknownRevisionError: The revision does not exist.
         NotListedError: The revision does not list the whole prefix.
         InvalidError: The prefix has names that kvd cannot serve, or lacks the slash that would tell
-            a directory from its siblings; or `keys` were listed in another revision.
+            a directory from its siblings; or `keys` were listed with other versions.
     """
 
     def __init__(

@@ -102,10 +102,16 @@ def test_listed_keys_must_match_the_revision(cache, prefix, grow):
 def test_keys_of_a_live_listing_get_a_revision(origin, key, write, writable):
     write({"a": b"1"})
     with kvd.Client(f"file://{origin}/{key}", writable=writable) as client:
-        dataset = Dataset(client, client.list())
+        if writable:
+            client.put("b", b"2")
+            client.flush()
+        listed = list(client.list())
+        dataset = Dataset(client, listed)
         write({"a": b"22"})
         with pytest.raises(kvd.ChangedError):
             dataset[0]
+        with pytest.raises(kvd.InvalidError, match="lacks the version of 'a'"):
+            Dataset(client, listed)
 
 
 def test_each_dataset_takes_one_listing(s3_url, s3, write):

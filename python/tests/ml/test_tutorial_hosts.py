@@ -104,8 +104,8 @@ def test_job_moves_into_a_cluster_out_of_it_and_back(minio, hosts, tmp_path, mon
 
     def saved_epoch():
         checkpoint = minio.get_object(Bucket="tutorial", Key="runs/model.pt")["Body"].read()
-        position, _ = torch.load(io.BytesIO(checkpoint))
-        return position["epoch"]
+        state, _ = torch.load(io.BytesIO(checkpoint))
+        return state["epoch"] + state["position"] / state["size"]
 
     bucket = "s3://tutorial"
     file = f"{bucket}/runs/shapes.rev"
