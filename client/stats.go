@@ -1,8 +1,6 @@
 package client
 
 import (
-	"time"
-
 	"github.com/kvd-io/kvd/client/internal/chunk"
 )
 
@@ -29,9 +27,6 @@ type Stats struct {
 	ChunkBytes uint64
 	// ChunkRPCBytes is the part of ChunkBytes that gRPC carried instead of one-sided READs.
 	ChunkRPCBytes uint64
-	// LookupTime is the total time for which calls have waited to learn which version of a key the origin
-	// has. The lookup of an uncached object includes its first chunk. A view of a revision needs none.
-	LookupTime time.Duration
 	// StagingFailures counts the chunks that were requested again over gRPC, because the memory in
 	// which a node had put them could not be read or failed its checksum.
 	StagingFailures uint64
@@ -141,7 +136,6 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Chunks.Disk -= earlier.Chunks.Disk
 	d.Chunks.Peer -= earlier.Chunks.Peer
 	d.Chunks.Origin -= earlier.Chunks.Origin
-	d.LookupTime -= earlier.LookupTime
 	d.ChunkBytes -= earlier.ChunkBytes
 	d.ChunkRPCBytes -= earlier.ChunkRPCBytes
 	d.StagingFailures -= earlier.StagingFailures
@@ -204,7 +198,6 @@ func (c *Client) Stats() Stats {
 		s.Gets = append(s.Gets, GetCount{Consistency: Consistency(g.Consistency), Transport: g.Transport, Count: g.Count})
 	}
 	s.addChunks(c.chunks.Stats())
-	s.LookupTime = c.objects.LookupTime()
 	sessions := c.cluster.Stats()
 	s.TopologyUpdates = sessions.TopologyUpdates
 	for _, f := range sessions.TransportFallbacks {

@@ -85,7 +85,6 @@ func TestLiveBatchIsConcurrent(t *testing.T) {
 		start := time.Now() // on the virtual clock
 		c.epoch(c.sdk, keys...)
 		require.Less(t, time.Since(start), 2*time.Second)
-		require.Positive(t, c.sdk.Stats().LookupTime)
 	})
 }
 

@@ -42,7 +42,6 @@ func (o *liveOrigin) confirm(
 	if len(expired) == 0 {
 		return nil, nil
 	}
-	defer o.countWait(time.Now())
 	patience := f.patience(p)
 	if consistency == read.Stale { // it must work without a leader
 		patience = maxBriefSilence
@@ -81,9 +80,11 @@ func (o *liveOrigin) askLeader(ctx context.Context, f freshness, names []string,
 	call := session.LeaderCall{Cluster: o.cluster, Shard: shard, Op: "confirm", Bulk: true}
 	var resp *kvdv1.ConfirmResponse
 	var addr string
-	err := call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) (err error) {
+	err := call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) (err error) {
 		addr = r.Addr
+		start := time.Now()
 		resp, err = r.WriteBack.Confirm(ctx, req)
+		n.NoteLookup(time.Since(start))
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
 	if err == nil && len(resp.GetResults()) != len(names) {

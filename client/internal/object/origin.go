@@ -6,7 +6,6 @@ import (
 	"errors"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -31,7 +30,6 @@ type liveOrigin struct {
 
 	confirmed *gencache.Cache[string, confirmation]
 	assumed   *gencache.Cache[string, uint64] // see assume
-	waited    atomic.Int64                    // see Namespace.LookupTime
 }
 
 func newLiveOrigin(l Layers) *liveOrigin {
@@ -44,16 +42,6 @@ func newLiveOrigin(l Layers) *liveOrigin {
 		assumed:   gencache.New[string, uint64](maxRememberedKeys, nil),
 	}
 }
-
-// LookupTime returns the total time for which calls have waited to learn a key's current version.
-func (ns *Namespace) LookupTime() time.Duration {
-	if f, ok := ns.finder.(*liveFinder); ok {
-		return time.Duration(f.origin.waited.Load())
-	}
-	return 0
-}
-
-func (o *liveOrigin) countWait(start time.Time) { o.waited.Add(int64(time.Since(start))) }
 
 // A lookup is one key of a call, and the place of its result.
 type lookup struct {
@@ -85,10 +73,6 @@ func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p 
 		}
 		o.checkAssumption(l.name, l.result.Version, p)
 	}
-	if len(unknown) == 0 && len(expired) == 0 {
-		return
-	}
-	defer o.countWait(time.Now())
 	if len(unknown) > 0 {
 		for i, r := range o.describe(ctx, f, namesOf(unknown), p) {
 			o.deliver(unknown[i], r, p)

@@ -286,7 +286,7 @@ func (c *cache) mayHaveData(ctx context.Context, namespace string, u admin.Usage
 	if u.ReadFromOrigin > 0 || u.Keys > 0 || u.DiskTierBytes > 0 {
 		return true
 	}
-	// Usage counts only current revisions, but others can have tags too.
+	// Usage counts only the latest revisions, but others can have tags too.
 	cfg := clientConfig(c.dir)
 	cfg.Namespace = namespace
 	sdk, err := client.Dial(ctx, cfg)
