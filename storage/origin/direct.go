@@ -53,7 +53,7 @@ const (
 
 // DirectConfig configures a [Direct]. All fields are required.
 type DirectConfig struct {
-	// Timeout is how long a call may go without progress.
+	// Timeout is how long a call may go without progress. Completing an upload gets more for each part.
 	Timeout time.Duration
 	// Window limits the bytes that a Stream has in flight. All Streams together have at most three
 	// times as much in memory: twice in flight, and once in the parts that they cannot send yet.
@@ -265,7 +265,8 @@ var errNotRepeatable = errors.New("the store did not confirm the request, and re
 // A directChange decides from the earlier attempts at a change whether another is safe.
 type directChange struct {
 	write          Write
-	consumesUpload bool // the store refuses the request once it has taken effect
+	consumesUpload bool          // the store refuses the request once it has taken effect
+	extraTime      time.Duration // is added to the timeout
 
 	replaced   Object // what the key had before the latest request
 	replacedID string // of the write that made replaced
@@ -307,7 +308,8 @@ func (d *Direct) commit(ctx context.Context, c *directChange, publish func(conte
 	if !isHidden(w.Key) {
 		defer d.cfg.Changed(w.Key)
 	}
-	err := d.step(ctx, func(ctx context.Context) error { return publish(ctx, w) })
+	timeout := max(d.cfg.Timeout, d.cfg.Timeout+c.extraTime) // the sum may overflow
+	err := d.stepWithTimeout(ctx, timeout, func(ctx context.Context) error { return publish(ctx, w) })
 	if err != nil && c.uncertain {
 		return fmt.Errorf("%w: %v", ErrUncertain, err) // the cause may claim that the key is unchanged
 	}
@@ -317,7 +319,11 @@ func (d *Direct) commit(ctx context.Context, c *directChange, publish func(conte
 // step calls f with a context whose requests are retried through an outage, and which ends when they
 // have made no progress for the timeout.
 func (d *Direct) step(ctx context.Context, f func(context.Context) error) error {
-	watched, timer := withProgressTimer(ctx, d.cfg.Timeout)
+	return d.stepWithTimeout(ctx, d.cfg.Timeout, f)
+}
+
+func (d *Direct) stepWithTimeout(ctx context.Context, timeout time.Duration, f func(context.Context) error) error {
+	watched, timer := withProgressTimer(ctx, timeout)
 	defer timer.close()
 	var failure atomic.Pointer[error]
 	err := f(WithRetryPolicy(watched, func(_ time.Duration, err error) bool {
@@ -331,7 +337,7 @@ func (d *Direct) step(ctx context.Context, f func(context.Context) error) error 
 		return err
 	}
 	cause := *cmp.Or(failure.Load(), &errStalled)
-	return fmt.Errorf("%s: no progress for %v (%w): %w", d.URL(), d.cfg.Timeout, context.DeadlineExceeded, cause)
+	return fmt.Errorf("%s: no progress for %v (%w): %w", d.URL(), timeout, context.DeadlineExceeded, cause)
 }
 
 // cleanUp removes something that a write has left. It waits for that only briefly.
@@ -399,7 +405,7 @@ func (u *directUpload) copyParts(ctx context.Context, source Object, parts []*si
 
 func (u *directUpload) complete(ctx context.Context, parts []Part) (version string, err error) {
 	_, keepsParts := u.direct.origin.driver.(Assembler)
-	c := &directChange{write: u.write, consumesUpload: !keepsParts}
+	c := &directChange{write: u.write, consumesUpload: !keepsParts, extraTime: completionTime(parts)}
 	err = u.direct.commit(ctx, c, func(ctx context.Context, w Write) error {
 		obj, err := u.direct.origin.Complete(ctx, w, u.upload, parts)
 		version = obj.Version

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -168,6 +169,64 @@ func TestDirectOutlastsLostAndSlowRequests(t *testing.T) {
 			}
 			require.Equal(t, bucket.ignored+1, bucket.attempts["complete"], name)
 		})
+	}
+}
+
+// A slowCompleter is a bucket that completes an upload in silence.
+type slowCompleter struct {
+	lossyBucket
+	takes     time.Duration
+	continues bool // it goes on after a request is canceled, and no longer knows the upload
+	deleted   bool // another program deletes the result at once
+
+	writeID string
+	done    time.Time
+}
+
+func (b *slowCompleter) Inspect(context.Context, string) (Object, string, error) {
+	if b.writeID == "" || b.deleted || time.Now().Before(b.done) {
+		return Object{}, "", ErrNotFound
+	}
+	return Object{Version: "1"}, b.writeID, nil
+}
+
+func (b *slowCompleter) Complete(ctx context.Context, w Write, _ Upload, _ []Part) (string, error) {
+	if b.writeID != "" {
+		return "", ErrNoUpload
+	}
+	if b.continues {
+		b.writeID = w.ID
+		b.done = time.Now().Add(b.takes)
+	}
+	syncutil.Sleep(ctx, b.takes)
+	return "1", ctx.Err()
+}
+
+func (*slowCompleter) Abort(context.Context, Upload) error { return ErrNoUpload }
+
+func TestDirectWaitsForASilentCompletion(t *testing.T) {
+	for _, timeout := range []time.Duration{time.Minute, math.MaxInt64} {
+		for name, c := range map[string]struct {
+			bucket *slowCompleter
+			parts  int
+			want   error
+		}{
+			"many parts": {&slowCompleter{takes: 100 * time.Second}, 7680, nil},
+			"continues":  {&slowCompleter{takes: 55 * time.Second, continues: true}, 3, nil},
+			"deleted":    {&slowCompleter{takes: 20 * time.Second, continues: true, deleted: true}, 3, ErrUncertain},
+		} {
+			testutil.Bubble(t, func(t *testing.T) {
+				d := openDirect(t, Store{
+					URL:    "s3://b/",
+					Open:   func(string) (Driver, error) { return c.bucket, nil },
+					Locate: func(string) Location { return Location{Bucket: "b"} },
+				}, 1)
+				d.cfg.Timeout = timeout
+				u := &directUpload{direct: d, write: d.prepare(Write{Key: "key", AtMostOnce: true})}
+				_, err := u.complete(t.Context(), make([]Part, c.parts))
+				require.ErrorIs(t, err, c.want, name)
+			})
+		}
 	}
 }
 

@@ -54,6 +54,17 @@ func (e *timeoutEstimator) start(usual time.Duration) *requestTimeout {
 	return &requestTimeout{estimator: e, least: usual}
 }
 
+// startCompletion is like start for the completion of an upload. The limit does not apply to the time for
+// its parts, because a store may join those in silence, and start over in each attempt.
+func (e *timeoutEstimator) startCompletion(parts []Part) *requestTimeout {
+	t := e.start(writeTimeout)
+	t.least += completionTime(parts)
+	return t
+}
+
+// completionTime returns how much longer than another write the completion of an upload may take.
+func completionTime(parts []Part) time.Duration { return time.Duration(len(parts)) * partTimeout }
+
 // startProbe returns the timeout of a monitor's probes. Those overlap, so none is delayed by a lost one,
 // and they can wait long enough to learn that the store is only slow.
 func (e *timeoutEstimator) startProbe() *requestTimeout {

@@ -291,7 +291,7 @@ func (o *Origin) Complete(ctx context.Context, w Write, u Upload, parts []Part) 
 	completed := false
 	obj, err := o.publish(ctx, change{
 		Write:   w,
-		timeout: o.writeTimeouts.start(writeTimeout + time.Duration(len(parts))*partTimeout),
+		timeout: o.writeTimeouts.startCompletion(parts),
 		done:    w.made,
 		send: func(ctx context.Context, w Write) (string, error) {
 			version, err := o.driver.Complete(ctx, w, u, parts)
@@ -367,7 +367,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		}
 		return o.inspect(ctx, c.Key)
 	}
-	uncertain := false // of the previous request
+	var pendingUntil time.Time // until when the store may be working on a request that it has not answered
 	attempt := func() error {
 		current, writeID, err := inspect()
 		if errors.Is(err, ErrNotFound) && (c.deletes || c.Replaces != "") {
@@ -393,9 +393,12 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		if c.attempted != nil {
 			c.attempted(err)
 		}
-		// The previous request may have completed the upload since the inspection.
-		overtaken := uncertain && errors.Is(err, ErrNoUpload)
-		uncertain = errors.Is(err, ErrUncertain)
+		uncertain := errors.Is(err, ErrUncertain)
+		if uncertain {
+			pendingUntil = time.Now().Add(max(c.timeout.next(), maxTimeout))
+		}
+		// An earlier request may have ended the upload, although its object is not visible yet.
+		overtaken := errors.Is(err, ErrNoUpload) && time.Now().Before(pendingUntil)
 		// A late request does no harm to a hidden object, whose key is never used again.
 		if (uncertain || overtaken) && (c.retryUncertain || isHidden(c.Key)) {
 			return repeatable{err}

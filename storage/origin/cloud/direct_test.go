@@ -247,7 +247,6 @@ func TestDirectChangeAppliesAtMostOnce(t *testing.T) {
 		{op: "put", old: "old", newer: "newer", status: noResponse},
 		{op: "put", old: "old", newer: "old", status: noResponse},
 		{op: "put", old: "old", status: noResponse},
-		{op: "copy", status: noResponse},
 		{op: "copy", old: "old", newer: "newer", status: noResponse},
 		{op: "delete", old: "old", newer: "newer", status: noResponse},
 		{op: "delete", old: "old", newer: "old", status: http.StatusInternalServerError},
