@@ -71,6 +71,8 @@ func (r *Reader) ReadAtContext(ctx context.Context, p []byte, off int64) (int, e
 
 // HasPrefix reports whether r's value starts with all of prefix's, as it does if it was only appended
 // to since prefix was opened. It compares the bytes, except for those that both values share as chunks.
+// Without a cluster, an append to a value of 16 MiB or more does not download it, so if prefix results from
+// such an append by this client, the comparison leaves out the bytes that the bucket has copied.
 func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 	return r.value.HasPrefix(ctx, prefix.value)
 }

@@ -109,11 +109,12 @@ type Stream struct {
 	write      Write
 	rewindable bool
 
-	layout  partLayout
-	parts   []*streamPart
-	rewound []*streamPart // the parts that Rewind has returned
-	size    int64
-	hash    *xxh3.Hasher // nil if some bytes have not passed through Write
+	layout     partLayout
+	parts      []*streamPart
+	rewound    []*streamPart // the parts that Rewind has returned
+	size       int64
+	hash       *xxh3.Hasher // of the bytes from hashOffset on; nil if some have not passed through Write
+	hashOffset int64
 
 	upload    *directUpload // nil until a part is sent
 	sentParts map[int]bool  // the numbers of the parts in upload
@@ -153,12 +154,14 @@ func (d *Direct) Create(ctx context.Context, w Write, opts StreamOptions) *Strea
 // Size returns the length in bytes of the object so far.
 func (s *Stream) Size() int64 { return s.size }
 
-// Digest returns the [layout.Digest] of the object so far, or zero if it is unknown.
-func (s *Stream) Digest() [16]byte {
-	if s.hash == nil {
-		return [16]byte{}
+// Digest returns the [layout.Digest] of the object from an offset to its end, or zero if it is unknown.
+// The offset is the number of bytes that the store copies, which the Stream never sees.
+func (s *Stream) Digest() (offset int64, digest [16]byte) {
+	onlyCopies := s.hashOffset > 0 && s.hashOffset == s.size
+	if s.hash == nil || onlyCopies {
+		return 0, [16]byte{}
 	}
-	return s.hash.Sum128().Bytes()
+	return s.hashOffset, s.hash.Sum128().Bytes()
 }
 
 // Write implements [io.Writer]. It blocks while the window is full.
@@ -214,7 +217,7 @@ func (s *Stream) addCopies(source Object, n int64) {
 		s.size += p.size
 	}
 	s.write.CopiesParts = true
-	s.hash = nil
+	s.hashOffset = s.size
 }
 
 // addPart adds a part after the last, which must be full.
@@ -440,6 +443,7 @@ func (s *Stream) Rewind() (*Contents, error) {
 	s.parts = nil
 	s.size = 0
 	s.hash = xxh3.New()
+	s.hashOffset = 0
 	return held, nil
 }
 

@@ -48,6 +48,13 @@ type ownWrite struct {
 	etag    string // of the source of a copy
 	modTime int64  // Unix milliseconds
 	digest  [16]byte
+	suffix  *suffixDigest // replaces digest after an append for which the bucket has copied the old bytes
+}
+
+// A suffixDigest is the layout.Digest of a value from an offset to its end. It is immutable.
+type suffixDigest struct {
+	offset int64
+	digest [16]byte
 }
 
 // ErrNoCache means that the local cache cannot start, so a direct namespace must read without it.

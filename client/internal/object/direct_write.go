@@ -90,16 +90,21 @@ func (f *directFinder) commit(p *put, s *origin.Stream) (Info, error) {
 	if err != nil {
 		return Info{}, fromOrigin(err)
 	}
-	return f.remember(p, version, Info{Size: s.Size(), Digest: s.Digest()}), nil
+	offset, digest := s.Digest()
+	if offset > 0 {
+		return f.remember(p, version, Info{Size: s.Size()}, &suffixDigest{offset, digest}), nil
+	}
+	return f.remember(p, version, Info{Size: s.Size(), Digest: digest}, nil), nil
 }
 
 // remember records that p has written a version with the given contents, and describes the result.
-func (f *directFinder) remember(p *put, originVersion string, contents Info) Info {
+func (f *directFinder) remember(p *put, originVersion string, contents Info, suffix *suffixDigest) Info {
 	own := ownWrite{
 		version: layout.ObjectVersion(originVersion, contents.Size),
 		etag:    cmp.Or(contents.ETag, layout.OriginETag(originVersion, contents.Size)),
 		modTime: unixMillis(p.ModTime),
 		digest:  contents.Digest,
+		suffix:  suffix,
 	}
 	f.own.Add(string(p.key), own)
 	f.writes.Add(1)
@@ -135,7 +140,7 @@ func (f *directFinder) copy(ctx context.Context, p *put, source *Reader) (Info, 
 	if err != nil {
 		return Info{}, fromOrigin(err)
 	}
-	return f.remember(p, version, source.info), nil
+	return f.remember(p, version, source.info, source.suffix.Load()), nil
 }
 
 // touch changes the modification time that this client reports for the value that r reads.
@@ -147,7 +152,7 @@ func (f *directFinder) touch(p *put, r *Reader) (Info, error) {
 	if p.ModTime.IsZero() {
 		p.ModTime = time.Now()
 	}
-	return f.remember(p, r.object.Manifest.OriginVersion, r.info), nil
+	return f.remember(p, r.object.Manifest.OriginVersion, r.info, r.suffix.Load()), nil
 }
 
 // deletionVersion is the version of every deletion in a direct namespace. Those of objects are odd.

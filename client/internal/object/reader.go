@@ -32,6 +32,8 @@ type Reader struct {
 	contents *origin.Contents
 	// moved continues for a Reader whose value's bytes have moved since it was opened; see follow.
 	moved atomic.Pointer[Reader]
+	// suffix, if set, lets HasPrefix recognize a large log of a direct namespace after it is replaced.
+	suffix atomic.Pointer[suffixDigest]
 }
 
 // Open returns a Reader of the key's current value, and keeps its chunks from being collected until the
@@ -65,6 +67,9 @@ func (ns *Namespace) newReader(ctx context.Context, o Object, info Info) *Reader
 	r.ctx, r.cancel = context.WithCancelCause(ctx)
 	if o.Manifest != nil {
 		r.stream = chunk.NewStream(r.ctx, ns.chunks, ns.layers.ReadAhead, o.Key, o.Manifest)
+	}
+	if ns.direct != nil && o.Manifest != nil {
+		r.suffix.Store(ns.direct.annotate(originObject(o.Key, o.Manifest)).suffix)
 	}
 	return r
 }
@@ -209,8 +214,11 @@ func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 		return false, nil
 	}
 	if prefix.ns.direct != nil && prefix.info.Digest != [16]byte{} { // nothing may have kept its bytes
-		digest, err := r.digest(ctx, size)
+		digest, err := r.digest(ctx, 0, size)
 		return digest == prefix.info.Digest, err
+	}
+	if suffix := prefix.suffix.Load(); suffix != nil {
+		return r.extendsSuffix(ctx, suffix, size)
 	}
 	// Unrelated values nearly always differ at once, so the first read is small.
 	step := int64(4 << 10)
@@ -238,12 +246,28 @@ func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
 	return true, nil
 }
 
-// digest returns the layout.Digest of the first n bytes of the value.
-func (r *Reader) digest(ctx context.Context, n int64) ([16]byte, error) {
+// extendsSuffix reports whether r has the suffix of a value of the given size, at the same offset. The
+// client has never seen the bytes before that, and the bucket may no longer have them. If so, r gets a
+// suffix too, because another host may replace it before this one has appended.
+func (r *Reader) extendsSuffix(ctx context.Context, suffix *suffixDigest, size int64) (bool, error) {
+	digest, err := r.digest(ctx, suffix.offset, size)
+	if err != nil || digest != suffix.digest {
+		return false, err
+	}
+	extended, err := r.digest(ctx, suffix.offset, r.Size())
+	if err != nil {
+		return false, err
+	}
+	r.suffix.Store(&suffixDigest{suffix.offset, extended})
+	return true, nil
+}
+
+// digest returns the layout.Digest of the value's bytes from start up to end.
+func (r *Reader) digest(ctx context.Context, start, end int64) ([16]byte, error) {
 	hash := xxh3.New()
-	buf := make([]byte, min(n, moveBytes))
-	for off := int64(0); off < n; off += int64(len(buf)) {
-		buf = buf[:min(n-off, moveBytes)]
+	buf := make([]byte, min(end-start, moveBytes))
+	for off := start; off < end; off += int64(len(buf)) {
+		buf = buf[:min(end-off, moveBytes)]
 		if _, err := r.ReadAtContext(ctx, buf, off); err != nil {
 			return [16]byte{}, err
 		}

@@ -209,6 +209,26 @@ func TestDirectMountsShareALargeLog(t *testing.T) {
 	requireSame(t, want+"theirsourstheirs", b.objects()["log"])
 }
 
+func TestDirectMountsShareALogThatTheBucketCopies(t *testing.T) {
+	b := newBucket(t)
+	want := random(17 * mib)
+	b.Put("log", []byte(want))
+	log := b.mount("", "--writable").open("log", appendFlags)
+	appendText := func() error {
+		_, err := log.WriteString("ours")
+		return errors.Join(err, log.Sync())
+	}
+	for range 3 {
+		require.NoError(t, appendText())
+		b.Put("log", []byte(b.objects()["log"]+"theirs"))
+		want += "ourstheirs"
+	}
+	requireSame(t, want, b.objects()["log"])
+
+	b.Put("log", make([]byte, 18*mib))
+	require.ErrorIs(t, appendText(), syscall.ESTALE)
+}
+
 func TestDirectMountAppendsWithoutADownload(t *testing.T) {
 	b := newBucket(t)
 	want := random(32 * mib)

@@ -21,6 +21,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -387,9 +388,13 @@ func TestDirectAppendUsesAServerSideCopy(t *testing.T) {
 	bucket.Put("key", slices.Clone(want))
 	server.SetFaults(s3test.Faults{EqualParts: true, Failures: promptFailures, Probability: 0.1, Seed: testutil.Seed(t)})
 	for range 5 {
-		_, err := beginAppend(t, d, "key", []byte("line\n")).Commit()
+		s := beginAppend(t, d, "key", []byte("line\n"))
+		_, err := s.Commit()
 		require.NoError(t, err)
+		offset, digest := s.Digest()
+		require.LessOrEqual(t, offset, int64(len(want)))
 		want = append(want, "line\n"...)
+		require.Equal(t, layout.Digest(want[offset:]), digest)
 	}
 	obj, _ := bucket.Get("key")
 	require.True(t, bytes.Equal(want, obj.Bytes()))
