@@ -68,7 +68,8 @@ type DirectConfig struct {
 // Direct reads and writes an origin for a client that has no cluster. It is safe for concurrent use.
 //
 // Its methods assign the ID of a [Write] and ignore Replaces. Without Approve, a Write replaces
-// whatever the key has. After an error other than [ErrUncertain], the key is unchanged.
+// whatever the key has. After an error other than [ErrUncertain], the key is unchanged, except that
+// without AtMostOnce, Approve may have refused an object that had already replaced the write's own.
 type Direct struct {
 	cfg    DirectConfig
 	origin *Origin
@@ -272,6 +273,7 @@ type directChange struct {
 	replacedID string // of the write that made replaced
 	uncertain  bool   // a request may have taken effect
 	unanswered bool   // the store has not responded to such a request
+	refused    bool   // the caller's Approve has returned an error
 }
 
 // approve implements [Write.Approve].
@@ -286,7 +288,9 @@ func (c *directChange) approve(current Object, writeID string) error {
 	}
 	c.replaced = current
 	c.replacedID = writeID
-	return c.write.Approve(current, writeID)
+	err := c.write.Approve(current, writeID)
+	c.refused = err != nil
+	return err
 }
 
 // record takes the outcome of a request.
@@ -294,7 +298,7 @@ func (c *directChange) record(err error) {
 	if errors.Is(err, ErrUncertain) || errors.Is(err, ErrInternal) {
 		c.uncertain = true
 	}
-	if errors.Is(err, ErrUncertain) && !errors.Is(err, ErrOverloaded) {
+	if errors.Is(err, ErrUncertain) {
 		c.unanswered = true
 	}
 }
@@ -310,6 +314,9 @@ func (d *Direct) commit(ctx context.Context, c *directChange, publish func(conte
 	}
 	timeout := max(d.cfg.Timeout, d.cfg.Timeout+c.extraTime) // the sum may overflow
 	err := d.stepWithTimeout(ctx, timeout, func(ctx context.Context) error { return publish(ctx, w) })
+	if c.refused && !w.AtMostOnce {
+		return err // the key has another's write, and the caller may start over
+	}
 	if err != nil && c.uncertain {
 		return fmt.Errorf("%w: %v", ErrUncertain, err) // the cause may claim that the key is unchanged
 	}

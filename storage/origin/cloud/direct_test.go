@@ -189,6 +189,9 @@ func TestDirectCopiesItsTemporaryObject(t *testing.T) {
 // noResponse stands for the status of a request whose connection is closed instead.
 const noResponse = 0
 
+// ownUnavailable stands for an HTTP 503 from the service itself. Other statuses could be a proxy's.
+const ownUnavailable = 1
+
 // failFirstChange returns a Direct whose first visible request is passed to before, and then fails.
 func failFirstChange(t *testing.T, server *s3test.Server, status int, before func(*http.Request)) *origin.Direct {
 	var failed atomic.Bool
@@ -204,6 +207,10 @@ func failFirstChange(t *testing.T, server *s3test.Server, status int, before fun
 		before(r)
 		if status == noResponse {
 			panic(http.ErrAbortHandler)
+		}
+		if status == ownUnavailable {
+			w.Header().Set("X-Amz-Request-Id", "1")
+			status = http.StatusServiceUnavailable
 		}
 		w.WriteHeader(status)
 	}))
@@ -243,7 +250,9 @@ func TestDirectChangeAppliesAtMostOnce(t *testing.T) {
 		{op: "put", newer: "newer", status: noResponse},
 		{op: "put", newer: "newer", status: http.StatusInternalServerError},
 		{op: "put", newer: "newer", status: http.StatusServiceUnavailable},
+		{op: "put", newer: "newer", status: ownUnavailable},
 		{op: "put", status: noResponse},
+		{op: "put", status: http.StatusServiceUnavailable},
 		{op: "put", status: http.StatusGatewayTimeout},
 		{op: "put", old: "old", newer: "newer", status: noResponse},
 		{op: "put", old: "old", newer: "old", status: noResponse},
@@ -280,7 +289,7 @@ func TestDirectRetriesAChangeThatHadNoEffect(t *testing.T) {
 		status int
 	}{
 		{op: "put", exists: false, status: http.StatusInternalServerError},
-		{op: "put", exists: false, status: http.StatusServiceUnavailable},
+		{op: "put", exists: false, status: ownUnavailable},
 		{op: "put", exists: true, status: http.StatusServiceUnavailable},
 		{op: "put", exists: true, status: noResponse},
 		{op: "large put", exists: false, status: noResponse},
@@ -314,6 +323,21 @@ func TestDirectRepeatsAnUnconditionalChange(t *testing.T) {
 			require.True(t, !exists || string(obj.Bytes()) == "ours")
 		}
 	}
+}
+
+func TestDirectReportsAConflictAfterALostRequest(t *testing.T) {
+	_, server, bucket := startDirect(t, time.Minute)
+	d := failFirstChange(t, server, noResponse, func(*http.Request) { bucket.Put("key", []byte("theirs")) })
+	absent := func(current origin.Object, _ string) error {
+		if current.Version != "" {
+			return origin.ErrConflict
+		}
+		return nil
+	}
+	err := putDirect(t.Context(), d, origin.Write{Key: "key", Approve: absent}, []byte("ours"))
+	require.ErrorIs(t, err, origin.ErrConflict)
+	require.NotErrorIs(t, err, origin.ErrUncertain)
+	requireOnly(t, bucket, []byte("theirs"))
 }
 
 // promptFailures are those that the AWS SDKs retry, and that take no time.

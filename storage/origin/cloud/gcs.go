@@ -142,6 +142,8 @@ func (b *gcsBucket) convertError(resp *http.Response) error {
 		return proxyError(resp.StatusCode)
 	case resp.StatusCode == http.StatusNotFound && mentions("the specified bucket does not exist"):
 		return errNoBucket
+	case resp.StatusCode == http.StatusServiceUnavailable && mentions(`"backenderror"`):
+		return serviceUnavailable{statusError(resp.StatusCode, "")}
 	case rejected && mentions(`ratelimitexceeded"`):
 		return origin.Answered(explain(origin.ErrOverloaded, "check the project's limit on requests"))
 	case rejected && mentions("requester pays"):

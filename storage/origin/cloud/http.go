@@ -273,6 +273,13 @@ func proxyError(status int) error {
 		"of it, and the endpoint", origin.ErrMisconfigured, describeStatus(status, "")))
 }
 
+// A serviceUnavailable is an HTTP 503 that is known to come from the store and not from a proxy. As after
+// an HTTP 500, the request may have taken effect, but cannot do so later.
+type serviceUnavailable struct{ error }
+
+func (e serviceUnavailable) Unwrap() error      { return origin.Answered(e.error) }
+func (serviceUnavailable) Is(target error) bool { return target == origin.ErrInternal }
+
 // statusError converts an HTTP status and the provider's error code, which may be empty.
 func statusError(status int, code string) error {
 	response := describeStatus(status, code)

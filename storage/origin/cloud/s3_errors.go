@@ -45,8 +45,12 @@ func (o s3Options) convertError(err error) error {
 	}
 	// The SDK makes up a code for a response that has none.
 	hasCode := code != "" && code != "NotFound" && code != "UnknownError"
-	if status == http.StatusNotFound && !hasCode && response.Response.Header.Get("X-Amz-Request-Id") == "" {
+	fromService := response.Response.Header.Get("X-Amz-Request-Id") != ""
+	if status == http.StatusNotFound && !hasCode && !fromService {
 		return proxyError(status)
+	}
+	if status == http.StatusServiceUnavailable && fromService && !slices.Contains(s3ThrottlingCodes, code) {
+		return serviceUnavailable{o.statusError(status, code, message)}
 	}
 	return o.statusError(status, code, message)
 }
