@@ -76,8 +76,8 @@ type Direct struct {
 	// These divide the memory budget, in bytes. See DirectConfig.Window.
 	unsent, inFlight *semaphore.Weighted
 
-	waitWarning, conditionWarning, partsWarning rate.Sometimes
-	cleanups                                    sync.WaitGroup
+	waitWarning, conditionWarning, partsWarning, copyWarning rate.Sometimes
+	cleanups                                                 sync.WaitGroup
 }
 
 // OpenDirect returns a Direct for all of a store. It performs no I/O.

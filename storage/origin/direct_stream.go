@@ -326,6 +326,11 @@ func (s *Stream) copyParts() error {
 		return cmp.Or(context.Cause(s.ctx), err)
 	}
 	// A store that cannot copy may give any reason, even that the source has changed.
+	if err != nil && s.direct.inBucket() && !errors.Is(err, ErrChanged) {
+		s.direct.copyWarning.Do(func() {
+			s.direct.cfg.Logger.Warn("the store refuses to copy an object, so kvd downloads and uploads it", "err", err)
+		})
+	}
 	for _, p := range copies {
 		s.parts[p.Number-1].sent = err == nil
 	}

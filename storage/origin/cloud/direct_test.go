@@ -426,6 +426,23 @@ func TestDirectAppendUsesAServerSideCopy(t *testing.T) {
 	require.Less(t, counts.Bytes+counts.BytesIn, int64(16<<10))
 }
 
+func TestDirectAppendHasAChecksum(t *testing.T) {
+	_, server, bucket := startDirect(t, time.Minute)
+	bucket.Put("key", make([]byte, 2*origin.PartSize(0)))
+	var checksum atomic.Value
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Query().Has("partNumber") && r.ContentLength > 0 {
+			checksum.Store(r.Header.Get("Content-Md5"))
+		}
+		server.ServeHTTP(w, r)
+	}))
+	t.Cleanup(proxy.Close)
+	d := openDirect(t, "s3://bucket?anonymous=true&endpoint="+proxy.URL, time.Minute)
+	_, err := beginAppend(t, d, "key", []byte("abc")).Commit()
+	require.NoError(t, err)
+	require.Equal(t, "kAFQmDzST7DWlj99KOF/cg==", checksum.Load())
+}
+
 func TestDirectAppendInLimitedServices(t *testing.T) {
 	for _, faults := range []s3test.Faults{{EqualParts: true}, {NoCopy: true}} {
 		d, server, _ := startDirect(t, time.Minute)

@@ -2,6 +2,9 @@ package cloud
 
 import (
 	"context"
+	"crypto/md5"
+	"encoding/base64"
+	"io"
 	"net/http"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -104,6 +107,14 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 	if err != nil {
 		return "", err
 	}
+	var contentMD5 *string
+	if b.checksums && !upload.checksummed { // an upload with copied parts takes no other checksum
+		hash := md5.New()
+		if _, err := io.Copy(hash, data.Open()); err != nil {
+			return "", err
+		}
+		contentMD5 = new(base64.StdEncoding.EncodeToString(hash.Sum(nil)))
+	}
 	var out *s3.UploadPartOutput
 	err = b.do(ctx, func(c *s3.Client) (err error) {
 		out, err = c.UploadPart(ctx, &s3.UploadPartInput{
@@ -114,6 +125,7 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 			Body:          data.Open(),
 			ContentLength: new(data.Size()),
 			ChecksumCRC32: checksum,
+			ContentMD5:    contentMD5,
 		}, signing)
 		return err
 	})
