@@ -27,11 +27,14 @@ type partBuffer struct {
 	spoolDir string
 	// mayBeSmall makes the first segment grow as needed.
 	mayBeSmall bool
+	// heldBack, if set, is spooled before this buffer is. It would keep its memory until the end of the
+	// file, while each later part went through the disk.
+	heldBack *partBuffer
 
 	segments [][]byte // all but the last have segmentSize bytes
 	inMemory int64
 	charged  int64    // to budget
-	spool    *os.File // has the bytes after inMemory; may be nil
+	spool    *os.File // has the bytes after inMemory, at their offsets in the part; may be nil
 	spooled  int64
 }
 
@@ -39,7 +42,13 @@ type partBuffer struct {
 func (b *partBuffer) write(data []byte) error {
 	for len(data) > 0 {
 		if b.spool != nil || !b.grow(len(data)) {
-			return spoolError(b.writeSpool(data))
+			if b.heldBack == nil || b.heldBack.inMemory == 0 {
+				return spoolError(b.writeSpool(data))
+			}
+			if err := b.heldBack.moveToSpool(); err != nil {
+				return spoolError(err)
+			}
+			continue
 		}
 		last := &b.segments[len(b.segments)-1]
 		n := min(len(data), cap(*last)-len(*last))
@@ -52,7 +61,7 @@ func (b *partBuffer) write(data []byte) error {
 
 // grow makes room in the last segment for some of n more bytes, and reports whether the budget allows that.
 func (b *partBuffer) grow(n int) bool {
-	if b.inMemory%segmentSize == 0 {
+	if b.inMemory == int64(len(b.segments))*segmentSize {
 		b.segments = append(b.segments, nil)
 	}
 	last := &b.segments[len(b.segments)-1]
@@ -79,19 +88,39 @@ func newSegment(size int) []byte {
 	return make([]byte, 0, size)
 }
 
-func (b *partBuffer) writeSpool(data []byte) (err error) {
-	if b.spool == nil {
-		if b.spool, err = os.CreateTemp(b.spoolDir, "kvd-spool-"); err != nil {
-			return err
-		}
-		// A crash then leaves nothing to clean up.
-		if err := os.Remove(b.spool.Name()); err != nil {
+// openSpool creates the spool file, unless it exists.
+func (b *partBuffer) openSpool() (err error) {
+	if b.spool != nil {
+		return nil
+	}
+	if b.spool, err = os.CreateTemp(b.spoolDir, "kvd-spool-"); err != nil {
+		return err
+	}
+	return os.Remove(b.spool.Name()) // a crash then leaves nothing to clean up
+}
+
+func (b *partBuffer) writeSpool(data []byte) error {
+	if err := b.openSpool(); err != nil {
+		return err
+	}
+	n, err := b.spool.WriteAt(data, b.inMemory+b.spooled)
+	b.spooled += int64(n)
+	return err
+}
+
+// moveToSpool releases the buffer's memory, but keeps its bytes.
+func (b *partBuffer) moveToSpool() error {
+	if err := b.openSpool(); err != nil {
+		return err
+	}
+	for i, segment := range b.segments {
+		if _, err := b.spool.WriteAt(segment, int64(i)*segmentSize); err != nil {
 			return err
 		}
 	}
-	n, err := b.spool.Write(data)
-	b.spooled += int64(n)
-	return err
+	b.spooled += b.inMemory
+	b.freeMemory()
+	return nil
 }
 
 // spoolError does not wrap err, which would seem to be about the file that the caller writes.
@@ -103,7 +132,7 @@ func spoolError(err error) error {
 		"or choose another directory with TMPDIR or a mount's --spool-dir", err)
 }
 
-// from returns at least one of the bytes from an offset on. They are valid until free is called.
+// from returns at least one of the bytes from an offset on. They are valid until the memory is freed.
 func (b *partBuffer) from(off int64) ([]byte, error) {
 	if off < b.inMemory {
 		return b.segments[off/segmentSize][off%segmentSize:], nil
@@ -111,8 +140,7 @@ func (b *partBuffer) from(off int64) ([]byte, error) {
 	if b.spool == nil {
 		return nil, fs.ErrClosed
 	}
-	off -= b.inMemory
-	data := make([]byte, min(spoolReadSize, b.spooled-off))
+	data := make([]byte, min(spoolReadSize, b.inMemory+b.spooled-off))
 	_, err := b.spool.ReadAt(data, off)
 	return data, spoolError(err)
 }
@@ -123,14 +151,20 @@ func (b *partBuffer) uncharge() {
 	b.charged = 0
 }
 
-// free empties the buffer. It can be repeated.
-func (b *partBuffer) free() {
+func (b *partBuffer) freeMemory() {
 	b.uncharge()
 	for _, segment := range b.segments {
 		if cap(segment) == segmentSize {
 			segmentPool.Put((*[segmentSize]byte)(segment[:segmentSize]))
 		}
 	}
+	b.segments = nil
+	b.inMemory = 0
+}
+
+// free empties the buffer. It can be repeated.
+func (b *partBuffer) free() {
+	b.freeMemory()
 	if b.spool != nil {
 		_ = b.spool.Close() // its bytes are not needed
 	}

@@ -203,6 +203,9 @@ func (s *Stream) nextPart() *streamPart {
 	p.Part = Part{Number: len(s.parts) + 1, Offset: s.size}
 	p.capacity = s.layout.partSize(p.Number)
 	p.buffer = partBuffer{budget: s.direct.unsent, spoolDir: s.direct.cfg.SpoolDir, mayBeSmall: s.size == 0}
+	if p.Number > 1 && !s.parts[0].sent && s.parts[0].source == nil {
+		p.buffer.heldBack = &s.parts[0].buffer
+	}
 	return p
 }
 

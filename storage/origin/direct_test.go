@@ -96,6 +96,26 @@ func TestOpenStreamsShareOneBudget(t *testing.T) {
 	require.True(t, d.unsent.TryAcquire(window), "the budget is free again")
 }
 
+func TestStreamSpoolsItsFirstPartBeforeOthers(t *testing.T) {
+	data := make([]byte, 2*PartSize(0)+segmentSize+1)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	for _, window := range []int64{PartSize(0) / 2, PartSize(0), PartSize(0) + segmentSize} {
+		dir := t.TempDir()
+		d := openDirect(t, DirStore(dir), window)
+		s := d.Create(t.Context(), Write{Key: "key"}, StreamOptions{})
+		_, err := s.Write(data)
+		require.NoError(t, err)
+		require.Zero(t, s.lastPart().buffer.spooled)
+		_, err = s.Commit()
+		require.NoError(t, err)
+		s.Abort()
+		stored, err := os.ReadFile(filepath.Join(dir, "key"))
+		require.NoError(t, err)
+		require.True(t, bytes.Equal(data, stored))
+		require.True(t, d.unsent.TryAcquire(window), "the budget is free again")
+	}
+}
+
 // A lossyBucket is an empty bucket that ignores the first attempts at each request, and delays its answer
 // to the others.
 type lossyBucket struct {
