@@ -79,7 +79,11 @@ func (f *file) growLocked(r *client.Reader) (bool, error) {
 	if !ok {
 		return false, err
 	}
-	return f.switchVersion(r, size, func() bool { return f.base == base && !f.dirtyLocked() }), nil
+	from := size
+	if f.tree.mayComparePartly(base) {
+		from = 0
+	}
+	return f.switchVersion(r, from, func() bool { return f.base == base && !f.dirtyLocked() }), nil
 }
 
 // switchVersion makes the inode represent the version of the file that r reads. The old and new

@@ -323,6 +323,9 @@ func (f *file) rebaseLocked(r *client.Reader) error {
 			_ = r.Close()
 			return err
 		}
+		if r.Info().ETag != f.base.Info().ETag && f.tree.mayComparePartly(f.base) {
+			go f.dropCache(f.node, 0) // The kernel may wait for reads that need f.mu.
+		}
 		_ = f.base.Close()
 	}
 	f.base = r
@@ -352,6 +355,12 @@ func (t tree) extends(r, old *client.Reader) (bool, error) {
 	ctx, cancel := t.context()
 	defer cancel()
 	return r.HasPrefix(ctx, old)
+}
+
+// mayComparePartly reports whether extends may check only the end of old, as client.Reader.HasPrefix
+// describes. The kernel must then drop its pages of old, in case the bytes before that have changed.
+func (t tree) mayComparePartly(old *client.Reader) bool {
+	return t.direct && old.Info().Digest == [16]byte{}
 }
 
 // hasReplaced reports whether key is known to have another version than old.
