@@ -53,7 +53,7 @@ func TestOriginReplacedByLink(t *testing.T) {
 				require.ErrorIs(t, err, errLinkInPath)
 				_, err = d.CreateUpload(ctx, Write{Key: "key"})
 				require.ErrorIs(t, err, errLinkInPath)
-				require.ErrorIs(t, d.Delete(ctx, "key", ""), errLinkInPath)
+				require.ErrorIs(t, d.Delete(ctx, Write{Key: "key", Replaces: ""}), errLinkInPath)
 				require.ErrorIs(t, d.Prepare(ctx), errLinkInPath)
 			}
 			require.Equal(t, before, modesUnder(t, dir+"/bob"))

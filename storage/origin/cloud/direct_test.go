@@ -102,7 +102,7 @@ func TestDirectReportsNoConflictIfItMayHaveWritten(t *testing.T) {
 		bucket.Put("key", []byte("theirs"))
 		return onlyIfAbsent(current, id)
 	}
-	err := putDirect(t.Context(), d, origin.Write{Key: "key", Approve: overtaken}, []byte("ours"))
+	err := putDirect(t.Context(), d, origin.Write{Key: "key", Approve: overtaken, AtMostOnce: true}, []byte("ours"))
 	require.ErrorIs(t, err, origin.ErrUncertain)
 	require.NotErrorIs(t, err, origin.ErrConflict)
 }
@@ -328,13 +328,7 @@ func TestDirectRepeatsAnUnconditionalChange(t *testing.T) {
 func TestDirectReportsAConflictAfterALostRequest(t *testing.T) {
 	_, server, bucket := startDirect(t, time.Minute)
 	d := failFirstChange(t, server, noResponse, func(*http.Request) { bucket.Put("key", []byte("theirs")) })
-	absent := func(current origin.Object, _ string) error {
-		if current.Version != "" {
-			return origin.ErrConflict
-		}
-		return nil
-	}
-	err := putDirect(t.Context(), d, origin.Write{Key: "key", Approve: absent}, []byte("ours"))
+	err := putDirect(t.Context(), d, origin.Write{Key: "key", Approve: onlyIfAbsent}, []byte("ours"))
 	require.ErrorIs(t, err, origin.ErrConflict)
 	require.NotErrorIs(t, err, origin.ErrUncertain)
 	requireOnly(t, bucket, []byte("theirs"))
