@@ -112,8 +112,12 @@ func (st *store) shareLookup(ctx context.Context, key string, want freshness, wi
 	}
 	question := "key " + key
 	return view.get(ctx, question, func(ctx context.Context) (answer, error) {
-		mayBeCached := view.last(question).description.Exists() || st.mayHaveFirstChunk(key)
+		mayBeCached := view.last(question).description.Exists() || (willRead && st.mayHaveFirstChunk(key))
 		o, err := st.lookUp(ctx, key, willRead && !mayBeCached)
+		if mayBeCached && errors.Is(err, origin.ErrNotFound) {
+			// The response to a HEAD has no body, so only a GET tells a deleted object from a missing bucket.
+			o, err = st.lookUp(ctx, key, true)
+		}
 		if errors.Is(err, origin.ErrNotFound) {
 			return answer{}, nil
 		}

@@ -1,0 +1,70 @@
+package server
+
+import (
+	"context"
+	"io"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// A removableDriver answers as S3 does while its bucket is missing.
+type removableDriver struct {
+	origin.Driver
+	missing *atomic.Bool
+}
+
+func (d removableDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
+	if d.missing.Load() {
+		return origin.Object{}, origin.ErrNotFound
+	}
+	return d.Driver.Stat(ctx, key)
+}
+
+func (d removableDriver) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	if d.missing.Load() {
+		return origin.Object{}, nil, origin.ErrMisconfigured
+	}
+	return d.Driver.Read(ctx, r)
+}
+
+func TestMissingBucketIsNotADeletedObject(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		bucket := NewMemBucket(false, func(string, []byte, bool) {})
+		require.NoError(t, bucket.Add("sample", []byte("cat")))
+		store := bucket.Store("lab", func(_ context.Context, _ string, _ int, serve func() error) error {
+			time.Sleep(time.Millisecond)
+			return serve()
+		})
+		var missing atomic.Bool
+		open := store.Open
+		store.Open = func(path string) (origin.Driver, error) {
+			driver, err := open(path)
+			return removableDriver{Driver: driver, missing: &missing}, err
+		}
+		cfg := StartWithStore(t, 1, store)
+		cfg.Namespace = store.URL
+		c, err := client.Dial(t.Context(), cfg)
+		require.NoError(t, err)
+		defer c.Close()
+		get := func() error {
+			frontend.Reopen(c)
+			_, err := c.Get(t.Context(), []byte("sample"))
+			return err
+		}
+		require.NoError(t, get())
+
+		missing.Store(true)
+		require.ErrorIs(t, get(), client.ErrOrigin)
+
+		missing.Store(false)
+		require.NoError(t, bucket.Remove("sample"))
+		require.ErrorIs(t, get(), client.ErrNotFound)
+	})
+}
