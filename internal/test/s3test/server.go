@@ -190,6 +190,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusNotFound, "NoSuchBucket")
 	case isWrite:
 		s.serveWrite(w, write, faults, failure)
+	case r.URL.Query().Has("uploadId"):
+		notImplemented.send(w)
 	case key != "" && r.URL.Query().Has("tagging"):
 		serveTags(w, r, bucket, key)
 	case key != "":

@@ -27,15 +27,19 @@ func testCopy(t *testing.T, f fixture) {
 	ctx := t.Context()
 	o := f.openWritable()
 	require.NoError(t, o.CheckWritable(ctx))
+	key := oddKey
+	if f.cannotPass(t, "copy/percent") {
+		key = "run 1/a+bé"
+	}
 	data := randomBytes(17<<20 + 3)
-	source, err := o.Put(ctx, origin.Write{Key: oddKey, ID: "source"}, data)
+	source, err := o.Put(ctx, origin.Write{Key: key, ID: "source"}, data)
 	require.NoError(t, err)
 	source.Size = int64(len(data))
 
 	w := origin.Write{Key: "copy", ID: "copy", CopiesParts: true}
 	upload, err := o.CreateUpload(ctx, w)
 	require.NoError(t, err)
-	_, err = o.CopyParts(ctx, upload, origin.Object{Key: oddKey, Size: source.Size, Version: "7777"})
+	_, err = o.CopyParts(ctx, upload, origin.Object{Key: key, Size: source.Size, Version: "7777"})
 	require.ErrorIs(t, err, origin.ErrChanged)
 	parts, err := o.CopyParts(ctx, upload, source)
 	require.NoError(t, err)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/md5"
 	"encoding/base64"
+	"errors"
 	"io"
 	"net/http"
 
@@ -184,10 +185,40 @@ func (b *s3Bucket) complete(ctx context.Context, w origin.Write, u origin.Upload
 			return err
 		})
 	})
-	if err != nil {
+	switch {
+	case errors.Is(err, origin.ErrInternal) && b.wasAborted(ctx, w, upload):
+		return "", origin.ErrNoUpload
+	case err != nil:
 		return "", err
+	case unquote(out.ETag) == "" && out.Key != nil:
+		return b.versionMadeBy(ctx, w), nil // Ceph 16 confirms a completion without its ETag
 	}
 	return unquote(out.ETag), nil
+}
+
+// versionMadeBy returns the version of w's key, or "" unless that is known to be the result of w.
+func (b *s3Bucket) versionMadeBy(ctx context.Context, w origin.Write) string {
+	current, writeID, err := b.head(ctx, w.Key)
+	if err != nil || writeID != w.ID {
+		return ""
+	}
+	return current.Version
+}
+
+// wasAborted reports whether an upload is known to have ended without changing its key. Ceph 16
+// answers its completion with an internal error, which would otherwise be retried forever.
+func (b *s3Bucket) wasAborted(ctx context.Context, w origin.Write, upload s3Upload) bool {
+	in := s3.ListPartsInput{Bucket: &b.name, Key: &w.Key, UploadId: &upload.id, MaxParts: new(int32(1))}
+	err := b.do(ctx, func(c *s3.Client) error {
+		_, err := c.ListParts(ctx, &in)
+		return err
+	})
+	if !errors.Is(uploadError(err), origin.ErrNoUpload) {
+		return false
+	}
+	current, writeID, err := b.head(ctx, w.Key)
+	answered := err == nil || errors.Is(err, origin.ErrNotFound)
+	return answered && current.Version == w.Replaces && writeID != w.ID
 }
 
 func (b *s3Bucket) abort(ctx context.Context, u origin.Upload) error {

@@ -85,6 +85,8 @@ func TestServerCeph(t *testing.T) {
 		"conditions/create from parts":  ignored,
 		"conditions/replace from parts": ignored,
 		"conditions/delete":             ignored,
+		"copy/percent":                  "Ceph 16 does not find a source whose name has a percent sign",
+		"names/not-xml":                 "Ceph 16 echoes the prefix of a listing without encoding it",
 	}
 	conform(t, s)
 }
