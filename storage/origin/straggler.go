@@ -21,10 +21,10 @@ const (
 	// A read is a straggler if it has waited for its next progressBytes for stragglerFactor times
 	// as long as nine in ten recent reads did for their first. minStragglerWait keeps a busy host
 	// from being taken for a slow bucket.
-	stragglerFactor  = 4
-	minStragglerWait = 400 * time.Millisecond
+	stragglerFactor  = 3
+	minStragglerWait = 250 * time.Millisecond
 	// stragglerInterval is the time between the checks of a read that has waited that long.
-	stragglerInterval = 100 * time.Millisecond
+	stragglerInterval = 50 * time.Millisecond
 
 	// The comparison needs minLatencies recent reads, and uses at most maxLatencies.
 	minLatencies = 16
