@@ -100,8 +100,10 @@ func IfAbsent() WriteOption { return IfVersion(0) }
 
 // IfVersion makes a write fail with [ErrConflict] unless the key has the given version, or is absent if
 // that is zero. In a namespace that [Client.WritesBack], the upload has the same condition: if another
-// program has changed or deleted the object in the origin, uploads stop until "kvctl resolve". Without a
-// cluster, the write fails with [ErrOrigin] if the bucket rejects such conditions.
+// program has changed or deleted the object in the origin, uploads stop until "kvctl resolve". If the
+// bucket rejects or ignores conditions, a cluster still enforces them among its clients, but misses
+// a change that another program makes at the moment of the upload. Without a cluster, the write
+// then fails with [ErrOrigin], except that a delete whose condition is ignored logs a warning.
 func IfVersion(version uint64) WriteOption {
 	o := IfUnchanged(version)
 	o.explicit = true

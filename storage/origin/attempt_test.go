@@ -211,7 +211,7 @@ func TestHungOriginsLeaveMemory(t *testing.T) {
 
 // simulate makes n reads through each of three nodes, 256 at a time, of an origin with a latency of
 // 30 ms. It returns the rate of reads and the share of requests that were refused.
-func simulate(t *testing.T, n int64, refuse func() bool) (perSecond, refused float64) {
+func simulate(t *testing.T, n int64, key func(int64) string, refuse func() bool) (perSecond, refused float64) {
 	d := &scripted{}
 	d.set(func(context.Context, string) error {
 		refused := refuse()
@@ -226,7 +226,7 @@ func simulate(t *testing.T, n int64, refuse func() bool) (perSecond, refused flo
 		for range 256 {
 			readers.Go(func() {
 				for i := started.Add(1); i <= n; i = started.Add(1) {
-					for read(t.Context(), o, fmt.Sprintf("%d/%d", i%100, i)) != nil {
+					for read(t.Context(), o, key(i)) != nil {
 						time.Sleep(time.Second)
 					}
 				}
@@ -240,17 +240,25 @@ func simulate(t *testing.T, n int64, refuse func() bool) (perSecond, refused flo
 	return perSecond, refused
 }
 
-func TestThrottle(t *testing.T) {
+func TestThrottleOfOneObject(t *testing.T) {
+	testThrottle(t, func(int64) string { return "key" })
+}
+
+func TestThrottleOfManyObjects(t *testing.T) {
+	testThrottle(t, func(i int64) string { return fmt.Sprintf("%d/%d", i%100, i) })
+}
+
+func testThrottle(t *testing.T, key func(int64) string) {
 	t.Run("grows", func(t *testing.T) {
 		testutil.Bubble(t, func(t *testing.T) {
-			perSecond, _ := simulate(t, 3000, func() bool { return false })
+			perSecond, _ := simulate(t, 3000, key, func() bool { return false })
 			require.Greater(t, perSecond, 15_000.0)
 		})
 	})
 	t.Run("finds a rate limit", func(t *testing.T) {
 		testutil.Bubble(t, func(t *testing.T) {
 			limiter := rate.NewLimiter(300, 30)
-			perSecond, refused := simulate(t, 3000, func() bool { return !limiter.Allow() })
+			perSecond, refused := simulate(t, 3000, key, func() bool { return !limiter.Allow() })
 			// The backoff is random. A hundred runs gave 231 to 298 reads a second, and up to 6% refusals.
 			require.Greater(t, perSecond, 180.0)
 			require.Less(t, refused, 0.1)
@@ -259,7 +267,7 @@ func TestThrottle(t *testing.T) {
 	t.Run("is not starved by random refusals", func(t *testing.T) {
 		testutil.Bubble(t, func(t *testing.T) {
 			var requests atomic.Int64
-			perSecond, _ := simulate(t, 10_000, func() bool { return requests.Add(1)%10 == 0 })
+			perSecond, _ := simulate(t, 10_000, key, func() bool { return requests.Add(1)%10 == 0 })
 			require.Greater(t, perSecond, 1000.0)
 		})
 	})

@@ -204,7 +204,9 @@ func (d *Direct) Copy(ctx context.Context, w Write, source Object) (version stri
 	w.Source = source.Key
 	s := d.Create(ctx, w, StreamOptions{Size: source.Size})
 	defer s.Abort()
-	if source.Size > maxRelayedSize {
+	// More stores enforce the condition of a put than that of a completion.
+	prefersPut := w.RequireCondition && source.Size < 2*PartSize(0)
+	if source.Size > maxRelayedSize && !prefersPut {
 		s.addCopies(source, source.Size)
 	} else if err := s.CopyRange(d.Open(source), 0, source.Size); err != nil {
 		return "", err
@@ -237,8 +239,8 @@ func (d *Direct) prepare(w Write) Write {
 	}
 	w.ConditionDropped = func() {
 		d.conditionWarning.Do(func() {
-			d.cfg.Logger.Warn("the bucket rejects conditional writes, so kvd may overwrite a change that another " +
-				"program makes to an object at the same moment")
+			d.cfg.Logger.Warn("the bucket ignores or rejects conditional writes, so kvd may overwrite a change that " +
+				"another program makes to an object at the same moment")
 		})
 	}
 	w.PartsDeleted = func() {

@@ -242,6 +242,7 @@ func TestDirectWaitsForASilentCompletion(t *testing.T) {
 					Locate: func(string) Location { return Location{Bucket: "b"} },
 				}, 1)
 				d.cfg.Timeout = timeout
+				d.origin.enforced.Store(completeChange, true)
 				u := &directUpload{direct: d, write: d.prepare(Write{Key: "key", AtMostOnce: true})}
 				_, err := u.complete(t.Context(), make([]Part, c.parts))
 				require.ErrorIs(t, err, c.want, name)

@@ -3,6 +3,7 @@ package origin
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -68,14 +69,20 @@ func (o *Origin) putMark(ctx context.Context, dir, id string) error {
 		payload := newPayload(ctx, []byte(markContents))
 		defer payload.revoke()
 		_, err := o.driver.Put(ctx, Write{Key: dir + markKey(id), ID: id}, payload)
-		if errors.Is(err, ErrChanged) {
+		if errors.Is(err, ErrChanged) && !errors.Is(err, ErrMisconfigured) {
 			return nil // another node was faster
 		}
 		return err
 	}
 	op := o.writeOperation(put)
 	attempt := func() error { return o.attemptWrite(ctx, dir+markKey(id), op) }
-	return repeat(ctx, attempt, o.monitor.inOutage)
+	err := repeat(ctx, attempt, o.monitor.inOutage)
+	if errors.Is(err, ErrChanged) {
+		// The mark exists, but the store has called the request invalid, and may do so for every write.
+		replace := Write{Key: dir + markKey(id), ID: rand.Text(), Approve: func(Object, string) error { return nil }}
+		_, err = o.put(ctx, replace, inMemory([]byte(markContents)))
+	}
+	return err
 }
 
 // RequireMark makes Inspect and all writes call [Origin.CheckMark] for the mark with the given ID. Call

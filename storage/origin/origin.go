@@ -30,6 +30,7 @@ import (
 	"io"
 	"io/fs"
 	"iter"
+	"sync"
 	"sync/atomic"
 )
 
@@ -51,6 +52,8 @@ type Origin struct {
 
 	order  atomic.Int32           // see orderUnknown
 	served atomic.Pointer[string] // the key of the latest request that succeeded
+
+	enforced sync.Map // for each changeKind that has been tested, whether its conditions are enforced
 }
 
 // Open returns the origin at a canonical URL (see objecturl.URL.Dir), in the narrowest store that
@@ -116,7 +119,7 @@ func (o *Origin) Fault() *Fault { return o.monitor.fault() }
 func (o *Origin) outage(key string, probe operation) error {
 	err := o.monitor.outage(probe)
 	perPrefix := errors.Is(err, ErrOverloaded) && !errors.Is(err, ErrRateLimited)
-	if perPrefix && !o.partitions.isThrottled(key) {
+	if perPrefix && !o.partitions.isThrottled(key, partitionLifetime) {
 		return nil
 	}
 	return err
@@ -195,7 +198,7 @@ func (o *Origin) ReadFirst(
 // requestData is like request for the bytes of an object. Only a bucket's stragglers are sent again:
 // a file system call cannot be canceled, and the Hub has a quota of requests.
 func (o *Origin) requestData(ctx context.Context, key string, read readFunc) error {
-	isThrottled := func() bool { return o.partitions.isThrottled(key) }
+	isThrottled := func() bool { return o.partitions.isThrottled(key, refusalPause) }
 	return o.request(ctx, key, func(ctx context.Context) error {
 		received := watchdogOf(ctx).received
 		if o.location.Bucket == "" {

@@ -22,13 +22,19 @@ import (
 // however many subdirectories it has, and a limit on the whole bucket leads to one for all keys.
 //
 // The price of the bound is that a directory with more than maxPartitions throttled entries counts
-// as throttled itself.
+// as throttled itself. Once its refusals stay within fewer entries, its partition is removed, and
+// the next refusals build narrower ones.
 
 const (
 	maxPartitions = 8
 	// partitionLifetime is how long a partition outlasts its latest refusal. It exceeds
 	// unpacedAfter, within which a pacer runs into a limit that still exists.
 	partitionLifetime = 30 * time.Second
+	// It takes splitRefusals, over at least splitAfter, to show that a partition is too wide.
+	splitRefusals = 4 * maxPartitions
+	splitAfter    = 10 * time.Second
+	// refusalPause is how long a refusal keeps the other reads of its directory from being sent twice.
+	refusalPause = time.Second
 )
 
 // A requestKind selects a throttle. Writes have their own, so that long uploads do not keep reads
@@ -48,6 +54,30 @@ type partition struct {
 	throttles [requestKinds]*throttle
 	memory    *share
 	refused   time.Time // guarded by partitions.mu
+	streak    streak    // guarded by partitions.mu
+}
+
+// A streak is a sequence of refusals for at most maxPartitions entries of a directory.
+type streak struct {
+	began    time.Time
+	entries  map[string]bool
+	refusals int
+}
+
+// add records a refusal for a path within the directory. It may begin a new streak.
+func (s *streak) add(path string) {
+	entry, _, _ := strings.Cut(path, "/")
+	if s.refusals == 0 || (len(s.entries) == maxPartitions && !s.entries[entry]) {
+		*s = streak{began: time.Now(), entries: map[string]bool{}}
+	}
+	s.entries[entry] = true
+	s.refusals++
+}
+
+// isObsolete reports whether the refusals have ended, or concern only a part of the partition.
+func (p *partition) isObsolete() bool {
+	tooWide := p.isDir && p.streak.refusals >= splitRefusals && p.refused.Sub(p.streak.began) >= splitAfter
+	return tooWide || time.Since(p.refused) > partitionLifetime
 }
 
 func (p *partition) contains(key string) bool {
@@ -85,6 +115,17 @@ func (s *partitions) newPartition(name string) *partition {
 	return p
 }
 
+// newThrottled returns a partition in which only the refused kind of request starts at a low limit.
+func (s *partitions) newThrottled(refused requestKind, name string) *partition {
+	p := s.newPartition(name)
+	for kind := range requestKinds {
+		if kind != refused {
+			p.throttles[kind].limit = s.base.throttles[kind].currentLimit()
+		}
+	}
+	return p
+}
+
 // find returns the partition that a key is in at present.
 func (s *partitions) find(key string) *partition {
 	s.mu.Lock()
@@ -93,7 +134,7 @@ func (s *partitions) find(key string) *partition {
 }
 
 func (s *partitions) findLocked(key string) *partition {
-	s.removeLocked(func(p *partition) bool { return time.Since(p.refused) > partitionLifetime })
+	s.removeLocked((*partition).isObsolete)
 	for _, p := range s.throttled {
 		if p.contains(key) {
 			return p
@@ -112,29 +153,31 @@ func (s *partitions) removeLocked(unwanted func(*partition) bool) {
 	})
 }
 
-// isThrottled reports whether the store has recently refused requests for a directory that contains
-// the key.
-func (s *partitions) isThrottled(key string) bool {
+// isThrottled reports whether a key is outside the default partition, or the store has refused a
+// request for a directory that contains it within the given time.
+func (s *partitions) isThrottled(key string, within time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.ContainsFunc(s.throttled, func(p *partition) bool {
-		return strings.HasPrefix(key, dirPrefix(p.name))
+		isNear := strings.HasPrefix(key, dirPrefix(p.name))
+		return p.contains(key) || (isNear && time.Since(p.refused) <= within)
 	})
 }
 
 // recordRefusal takes a key out of the default partition, or prolongs the life of its partition.
-func (s *partitions) recordRefusal(key string) {
+func (s *partitions) recordRefusal(kind requestKind, key string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if p := s.findLocked(key); p != s.base {
 		p.refused = time.Now()
+		p.streak.add(strings.TrimPrefix(key, p.name))
 		return
 	}
-	s.throttled = append(s.throttled, s.newPartition(key))
+	s.throttled = append(s.throttled, s.newThrottled(kind, key))
 	if len(s.throttled) <= maxPartitions {
 		return
 	}
-	merged := s.newPartition(deepestSharedDir(s.throttled))
+	merged := s.newThrottled(kind, deepestSharedDir(s.throttled))
 	merged.isDir = true
 	s.removeLocked(func(p *partition) bool { return merged.contains(p.name) })
 	s.throttled = append(s.throttled, merged)
@@ -198,7 +241,7 @@ func (s *partitions) acquire(ctx context.Context, kind requestKind, key string) 
 // release records the outcome of a request.
 func (s *partitions) release(t ticket, err error, took timing) {
 	if errors.Is(err, ErrOverloaded) {
-		s.recordRefusal(t.key)
+		s.recordRefusal(t.kind, t.key)
 		if t.partition == s.base {
 			err = context.Canceled // the refusal says nothing about the keys that remain there
 		}

@@ -54,11 +54,13 @@ func TestThrottledPrefixDoesNotSlowOthers(t *testing.T) {
 	for name, c := range map[string]struct {
 		hot       []string
 		perSecond int
+		burst     bool // many datasets are refused once at the start
 	}{
-		"flat":        {hot: []string{"data/hot/%d-%d"}, perSecond: 20},
-		"classes":     {hot: []string{"data/hot/train/%d/%d"}, perSecond: 20},
-		"two jobs":    {hot: []string{"data/hot/%d/%d", "data/hot2/%d/%d"}, perSecond: 40},
-		"all refused": {hot: []string{"data/hot/%d/%d"}, perSecond: 0},
+		"flat":          {hot: []string{"data/hot/%d-%d"}, perSecond: 20},
+		"classes":       {hot: []string{"data/hot/train/%d/%d"}, perSecond: 20},
+		"two jobs":      {hot: []string{"data/hot/%d/%d", "data/hot2/%d/%d"}, perSecond: 40},
+		"all refused":   {hot: []string{"data/hot/%d/%d"}, perSecond: 0},
+		"after a burst": {hot: []string{"data/hot/%d/%d", "data/hot2/%d/%d"}, perSecond: 40, burst: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {
@@ -80,12 +82,19 @@ func TestThrottledPrefixDoesNotSlowOthers(t *testing.T) {
 				calm := job{format: "data/calm/%d/%d", readers: 4}
 				alone := calm.run(t.Context(), o, period)
 
+				warmUp := period
+				if c.burst {
+					for i := range maxPartitions + 1 {
+						o.partitions.recordRefusal(readRequest, fmt.Sprintf("data/%d/a", i))
+					}
+					warmUp = 2 * partitionLifetime
+				}
 				var hot sync.WaitGroup
 				var hotReads atomic.Int64
 				for _, format := range c.hot {
-					hot.Go(func() { hotReads.Add(job{format: format, readers: 200}.run(t.Context(), o, 2*period)) })
+					hot.Go(func() { hotReads.Add(job{format: format, readers: 200}.run(t.Context(), o, warmUp+period)) })
 				}
-				time.Sleep(period)
+				time.Sleep(warmUp)
 				refusals.Store(0)
 				beside := calm.run(t.Context(), o, period)
 				hot.Wait()
@@ -103,19 +112,45 @@ func TestThrottledPrefixDoesNotSlowOthers(t *testing.T) {
 func TestPartitionsFollowRefusals(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		s := newPartitions(NewMemory(0), nil)
-		s.recordRefusal("data/") // a listing
+		s.recordRefusal(readRequest, "data/") // a listing
 		require.Same(t, s.base, s.find("data/a"))
 		for i := range 100 {
-			s.recordRefusal(fmt.Sprintf("data/hot/%d/a", i))
+			s.recordRefusal(readRequest, fmt.Sprintf("data/hot/%d/a", i))
 		}
 		require.Equal(t, "data/hot/", s.find("data/hot/new").name)
 		require.Same(t, s.base, s.find("data/hotter"))
 
 		for i := range 100 {
-			s.recordRefusal(fmt.Sprintf("%d/a", i))
+			s.recordRefusal(readRequest, fmt.Sprintf("%d/a", i))
 		}
 		require.Equal(t, []*partition{s.find("new")}, s.throttled)
 		time.Sleep(partitionLifetime + time.Second)
 		require.Same(t, s.base, s.find("new"))
+	})
+}
+
+func TestThrottledDirectoryKeepsItsPartition(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		s := newPartitions(NewMemory(0), nil)
+		s.base.throttles[readRequest].limit = maxConcurrency
+		for i := range 200 {
+			s.recordRefusal(writeRequest, fmt.Sprint("data/", i))
+			time.Sleep(time.Second)
+			require.Equal(t, i >= maxPartitions, s.find("data/new") != s.base)
+		}
+		throttles := s.find("data/new").throttles
+		require.Equal(t, initialConcurrency, throttles[writeRequest].limit)
+		require.Equal(t, maxConcurrency, throttles[readRequest].limit, "no read was refused")
+	})
+}
+
+func TestStrayRefusalBrieflyConcernsItsDirectory(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		s := newPartitions(NewMemory(0), nil)
+		s.recordRefusal(readRequest, "a")
+		require.True(t, s.isThrottled("b", refusalPause))
+		time.Sleep(2 * refusalPause)
+		require.False(t, s.isThrottled("b", refusalPause))
+		require.True(t, s.isThrottled("a", refusalPause))
 	})
 }

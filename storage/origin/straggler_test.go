@@ -61,11 +61,13 @@ func (d *lateBucket) epoch(t *testing.T, refused string) (took time.Duration, ex
 	testutil.Bubble(t, func(t *testing.T) {
 		o := newOrigin("s3://b/", Location{Bucket: "b"}, d, NewMemory(0))
 		defer o.Close()
+		go func() {
+			for refused != "" && syncutil.Sleep(t.Context(), refusalPause/4) {
+				o.partitions.recordRefusal(readRequest, refused)
+			}
+		}()
 		start := time.Now()
 		for range epochReads / batchSize {
-			if refused != "" {
-				o.partitions.recordRefusal(refused)
-			}
 			var batch sync.WaitGroup
 			for range batchSize {
 				batch.Go(func() {

@@ -68,6 +68,12 @@ func newThrottle(connections *Connections) *throttle {
 	return t
 }
 
+func (t *throttle) currentLimit() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.limit
+}
+
 // reset undoes all cuts.
 func (t *throttle) reset() {
 	t.mu.Lock()

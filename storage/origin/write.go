@@ -53,8 +53,8 @@ type Write struct {
 	// Exclusive is set by [Origin.Create]. A driver that cannot check atomically that the key does not
 	// exist then fails with [ErrNotAtomic].
 	Exclusive bool
-	// RequireCondition means that the user has asked for the condition. A bucket that rejects it then
-	// fails the write with [ErrNotAtomic], instead of getting the request without it.
+	// RequireCondition means that the user has asked for the condition. If a bucket rejects or
+	// ignores it, the write fails with [ErrNotAtomic]. See checkEnforced for deletes.
 	RequireCondition bool
 	// TempDir is set by the Origin to the directory whose UploadDir takes the write's temporary objects.
 	TempDir string
@@ -82,7 +82,7 @@ type Write struct {
 	// does not have that class.
 	ClassDropped func(class string)
 	// ConditionDropped, if set, is called when a bucket gets the object without a condition, because it
-	// rejects those. A change that another program made just before is then overwritten.
+	// does not enforce it. A change that another program made just before is then overwritten.
 	ConditionDropped func()
 	// PartsDeleted, if set, is called when a bucket has kept the parts of a completed upload as objects, so
 	// that kvd had to delete them. A bucket with soft delete goes on charging for those.
@@ -298,6 +298,7 @@ func (o *Origin) Complete(ctx context.Context, w Write, u Upload, parts []Part) 
 			completed = err == nil
 			return version, err
 		},
+		kind: completeChange,
 	})
 	if err == nil && !completed { // the object may have come from another upload
 		return obj, o.Abort(ctx, u)
@@ -318,7 +319,7 @@ func (o *Origin) delete(ctx context.Context, w Write) error {
 		send: func(ctx context.Context, w Write) (string, error) {
 			return "", o.driver.Delete(ctx, w)
 		},
-		deletes: true,
+		kind: deleteChange,
 	})
 	return err
 }
@@ -327,7 +328,7 @@ func (o *Origin) delete(ctx context.Context, w Write) error {
 type change struct {
 	Write
 	timeout *requestTimeout
-	deletes bool
+	kind    changeKind
 	// assumeAbsent makes the first attempt skip the inspection, and rely on its condition alone.
 	assumeAbsent bool
 	// done reports whether the key's current state is the result of the change.
@@ -359,6 +360,9 @@ func (repeatable) Unwrap() error { return ErrUnavailable }
 // whose response was lost, and protects other writers in a store that ignores conditions, except for
 // the moment between the two requests. Neither reason applies to a change with assumeAbsent.
 func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
+	if err := o.checkEnforced(ctx, c.kind, c.Write); err != nil {
+		return Object{}, err
+	}
 	result := Object{Key: c.Key}
 	inspect := func() (Object, string, error) {
 		if c.assumeAbsent {
@@ -370,7 +374,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 	var pendingUntil time.Time // until when the store may be working on a request that it has not answered
 	attempt := func() error {
 		current, writeID, err := inspect()
-		if errors.Is(err, ErrNotFound) && (c.deletes || c.Replaces != "") {
+		if errors.Is(err, ErrNotFound) && (c.kind == deleteChange || c.Replaces != "") {
 			// S3 answers the same if the whole bucket is missing, except in a listing.
 			_, err = o.requestPage(ctx, c.Key, func(ctx context.Context) (Page, error) {
 				return o.driver.List(ctx, Query{Prefix: c.Key, Shallow: true})

@@ -158,10 +158,19 @@ func testConditions(t *testing.T, f fixture) {
 		{name: "replace from parts", exists: true, change: complete},
 		{name: "delete", exists: true, change: func(w origin.Write) error { return o.Delete(ctx, w) }},
 	} {
+		required := origin.Write{Key: "required " + c.name, ID: "id", RequireCondition: true}
+		warned := false
+		required.ConditionDropped = func() { warned = true }
+		requiredErr := c.change(required)
 		if f.cannotPass(t, "conditions/"+c.name) {
+			if !warned {
+				require.ErrorIs(t, requiredErr, origin.ErrNotAtomic, c.name)
+			}
 			continue
 		}
 		t.Run(c.name, func(t *testing.T) {
+			require.NoError(t, requiredErr)
+			require.False(t, warned)
 			if c.exists {
 				f.put(c.name, []byte("old"))
 			}

@@ -192,7 +192,7 @@ const noResponse = 0
 // ownUnavailable stands for an HTTP 503 from the service itself. Other statuses could be a proxy's.
 const ownUnavailable = 1
 
-// failFirstChange returns a Direct whose first visible request is passed to before, and then fails.
+// failFirstChange returns a Direct whose first change of "key" is passed to before, and then fails.
 func failFirstChange(t *testing.T, server *s3test.Server, status int, before func(*http.Request)) *origin.Direct {
 	var failed atomic.Bool
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -200,7 +200,7 @@ func failFirstChange(t *testing.T, server *s3test.Server, status int, before fun
 		if r.URL.Query().Has("uploadId") {
 			visible = r.Method == http.MethodPost
 		}
-		if !visible || failed.Swap(true) {
+		if !visible || r.URL.Path != "/bucket/key" || failed.Swap(true) {
 			server.ServeHTTP(w, r)
 			return
 		}
@@ -425,7 +425,7 @@ func TestDirectAppendHasAChecksum(t *testing.T) {
 	bucket.Put("key", make([]byte, 2*origin.PartSize(0)))
 	var checksum atomic.Value
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Query().Has("partNumber") && r.ContentLength > 0 {
+		if r.URL.Path == "/bucket/key" && r.URL.Query().Has("partNumber") && r.ContentLength > 0 {
 			checksum.Store(r.Header.Get("Content-Md5"))
 		}
 		server.ServeHTTP(w, r)

@@ -22,7 +22,7 @@ import (
 // condition fails instead.
 //
 // Another writer that changes a key and changes it back can make a correct refusal look wrong. So
-// later writes go without a condition only if the service has said that it does not implement it.
+// later writes go without a condition only if the service has called it unimplemented or invalid.
 
 // A writeKind is a kind of request with a condition.
 type writeKind int
@@ -74,48 +74,52 @@ func (b *s3Bucket) conditionally(ctx context.Context, kind writeKind, w origin.W
 	case quotedETag, bareETag:
 		return send(form.headers(w.Replaces))
 	case noCondition:
-		return sendUnconditionally(w, send)
+		return sendUnconditionally(w, send, errRejectedBefore)
 	case unknownForm:
 	}
+	var refusal error
 	for _, form := range []conditionForm{quotedETag, bareETag} {
-		err := send(form.headers(w.Replaces))
-		if errors.Is(err, errNotImplemented) {
-			form = noCondition
-			err = sendUnconditionally(w, send) // this fails too if the service has rejected something else
-		}
-		if err == nil {
+		refusal = send(form.headers(w.Replaces))
+		if refusal == nil {
 			b.conditions.store(kind, form)
 			return nil
 		}
-		if !errors.Is(err, origin.ErrChanged) && !errors.Is(err, errInvalidRequest) {
-			return err
+		if errors.Is(refusal, errNotImplemented) {
+			break
 		}
-		if err := b.checkCondition(ctx, w); err != nil {
+		if !errors.Is(refusal, origin.ErrChanged) && !errors.Is(refusal, errInvalidRequest) {
+			return refusal
+		}
+		if err := b.checkCondition(ctx, w, refusal); err != nil {
 			return err
 		}
 	}
-	return sendUnconditionally(w, send)
+	err := sendUnconditionally(w, send, refusal) // this fails too if the service has rejected something else
+	if err == nil && !errors.Is(refusal, origin.ErrChanged) {
+		b.conditions.store(kind, noCondition)
+	}
+	return err
 }
 
-// checkCondition returns [origin.ErrChanged] unless the condition of a refused write holds.
-func (b *s3Bucket) checkCondition(ctx context.Context, w origin.Write) error {
+// checkCondition returns [origin.ErrChanged] unless the condition of a refused write holds. The
+// error also wraps the refusal, which may have had another cause.
+func (b *s3Bucket) checkCondition(ctx context.Context, w origin.Write, refusal error) error {
 	current, _, err := b.head(ctx, w.Key)
 	if err != nil && !errors.Is(err, origin.ErrNotFound) {
 		return origin.Answered(err)
 	}
 	if current.Version != w.Replaces {
-		return origin.ErrChanged
+		return errors.Join(origin.ErrChanged, refusal)
 	}
 	return nil
 }
 
-func sendUnconditionally(w origin.Write, send conditionalRequest) error {
-	switch {
-	case w.Exclusive:
-		return fmt.Errorf("%w: it rejects If-None-Match", origin.ErrNotAtomic)
-	case w.RequireCondition:
-		return fmt.Errorf("%w: it rejects a request whose condition holds; write without a condition",
-			origin.ErrNotAtomic)
+var errRejectedBefore = errors.New("it has accepted such a request only without one")
+
+func sendUnconditionally(w origin.Write, send conditionalRequest, refusal error) error {
+	if w.Exclusive || w.RequireCondition {
+		// The refusal is not wrapped, because it may claim that the key has changed.
+		return fmt.Errorf("%w: it rejects a request with a condition (%v)", origin.ErrNotAtomic, refusal)
 	}
 	err := send(noCondition.headers(""))
 	if err == nil && w.ConditionDropped != nil {

@@ -231,3 +231,89 @@ func TestRedirectsToAnotherRegion(t *testing.T) {
 		})
 	}
 }
+
+func TestServiceThatIgnoresConditions(t *testing.T) {
+	for _, ignored := range []string{http.MethodPut, http.MethodPost, http.MethodDelete} {
+		t.Run(ignored, func(t *testing.T) {
+			ctx := t.Context()
+			url, bucket := startBehind(t, func(_ http.ResponseWriter, r *http.Request) bool {
+				if r.Method == ignored {
+					r.Header.Del("If-Match")
+					r.Header.Del("If-None-Match")
+				}
+				return true
+			})
+			d := openDirect(t, url, time.Minute)
+			required := func(key string) origin.Write { return origin.Write{Key: key, RequireCondition: true} }
+			bucket.Put("old", make([]byte, 2<<20))
+			old, err := d.Stat(ctx, "old")
+			require.NoError(t, err)
+			errs := map[string]error{}
+			_, errs[http.MethodPut] = d.Copy(ctx, required("small"), old)
+			errs[http.MethodPost] = putDirect(ctx, d, required("large"), threeParts())
+			for method, err := range errs {
+				if method == ignored {
+					require.ErrorIs(t, err, origin.ErrNotAtomic)
+				} else {
+					require.NoError(t, err)
+				}
+			}
+			want := map[string][]string{
+				http.MethodPut: {"large", "old"}, http.MethodPost: {"old", "small"}, http.MethodDelete: {"large", "old", "small"},
+			}
+			require.Equal(t, want[ignored], keysIn(bucket))
+			require.Empty(t, bucket.Uploads())
+
+			o := openWritableAt(t, url, "")
+			warned := false
+			w := origin.Write{Key: "log", ID: "1", AtMostOnce: true, ConditionDropped: func() { warned = true }}
+			upload, err := o.CreateUpload(ctx, w)
+			require.NoError(t, err)
+			part, err := o.PutPart(ctx, upload, origin.Part{Number: 1}, []byte(content))
+			require.NoError(t, err)
+			_, err = o.Complete(ctx, w, upload, []origin.Part{part})
+			require.NoError(t, err)
+			require.Equal(t, ignored == http.MethodPost, warned)
+
+			warned = false
+			w.Key = old.Key
+			w.Replaces = old.Version
+			w.RequireCondition = true
+			require.NoError(t, o.Delete(ctx, w))
+			require.Equal(t, ignored == http.MethodDelete, warned)
+		})
+	}
+}
+
+func TestInvalidConditionIsRemembered(t *testing.T) {
+	var conditional atomic.Int64
+	isConditional := func(r *http.Request) bool { return r.Header.Get("If-None-Match") != "" }
+	url, _ := startBehind(t, refusing(isConditional, func(w http.ResponseWriter, r *http.Request) {
+		conditional.Add(1)
+		reject(400, "InvalidArgument")(w, r)
+	}))
+	o := openWritable(t, url)
+	for _, key := range []string{"a", "b", "c"} {
+		_, err := o.Put(t.Context(), origin.Write{Key: key, ID: "id"}, nil)
+		require.NoError(t, err)
+	}
+	require.EqualValues(t, 2, conditional.Load())
+}
+
+func TestInvalidWriteKeepsItsCause(t *testing.T) {
+	isWrite := func(r *http.Request) bool { return r.Method == http.MethodPut || r.Method == http.MethodDelete }
+	url, bucket := startBehind(t, refusing(isWrite, func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodDelete {
+			reject(403, "AccessDenied")(w, r)
+		} else {
+			reject(400, "InvalidRequest")(w, r)
+		}
+	}))
+	bucket.Put(origin.MarkDir+"/probe", []byte(content))
+	o := openWritableAt(t, url, "")
+	const remedy = "request_checksum_calculation"
+	require.ErrorContains(t, o.CheckWritable(t.Context()), remedy)
+	require.ErrorContains(t, o.CheckCreate(t.Context()), remedy)
+	_, err := o.Put(t.Context(), origin.Write{Key: "key", ID: "id", RequireCondition: true}, nil)
+	require.ErrorContains(t, err, remedy)
+}

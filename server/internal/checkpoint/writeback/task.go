@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/backoff"
@@ -62,6 +63,7 @@ type task struct {
 	uploadTimes      *gencache.Cache[uint64, time.Time]
 	serverSideCopies *semaphore.Weighted
 	sharedParts      chan struct{}
+	conditionWarning *rate.Sometimes
 	// checkEarlier returns an error while a change before the given Raft log index cannot be
 	// uploaded because its data is lost or on unreachable nodes.
 	checkEarlier func(directory string, index uint64) error
@@ -303,8 +305,10 @@ func (t *task) write() origin.Write {
 				"key", t.key(), "class", class)
 		},
 		ConditionDropped: func() {
-			t.log.Warn("the origin rejects conditional writes, so kvd may overwrite a change that another program " +
-				"makes to an object at the same moment; let only kvd write to the origin")
+			t.conditionWarning.Do(func() {
+				t.log.Warn("the origin rejects conditional writes, so kvd may overwrite a change that another program " +
+					"makes to an object at the same moment; let only kvd write to the origin")
+			})
 		},
 		PartsDeleted: func() {
 			t.log.Warn("the origin keeps the parts of uploads, so kvd deletes them; " +

@@ -10,6 +10,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -148,6 +149,7 @@ type uploader struct {
 	pauses           chan pause
 	dispatcher       *dispatcher
 	dependents       dependentsCache
+	conditionWarning rate.Sometimes
 	// uploadTimes has, by version, when the latest uploaded records were last known to be dirty.
 	uploadTimes *gencache.Cache[uint64, time.Time]
 }
@@ -253,6 +255,7 @@ func (u *uploader) newTask(c *kvdv1.Change, turn *turn) *task {
 		uploaderConfig:   &u.uploaderConfig,
 		originClock:      u.originClock,
 		uploadTimes:      u.uploadTimes,
+		conditionWarning: &u.conditionWarning,
 		turn:             turn,
 		queue:            u.queue,
 		serverSideCopies: u.serverSideCopies,
