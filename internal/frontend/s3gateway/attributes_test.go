@@ -59,12 +59,13 @@ func TestOriginAttributes(t *testing.T) {
 	}
 	c.objects.PutWithHeader("tagged", []byte("data"), taggedAttributes())
 	c.objects.PutWithHeader("cached", []byte("data"), taggedAttributes())
-	require.Len(t, e.keys(&s3.ListObjectsV2Input{Bucket: cache}), 5) // which confirms their versions
+	_, err := sdk.Tag(ctx, "v1", "")
+	require.NoError(t, err)
 	// requests returns the number of requests to the origin that two of the gateway's take.
 	requests := func(method, key string, want http.Header) int64 {
 		before := c.origin.Counts().Requests()
 		for range 2 {
-			requireHeaders(t, e.request(time.Now(), method, "/cache/"+key, nil), want)
+			requireHeaders(t, e.request(time.Now(), method, "/cache--at-v1/"+key, nil), want)
 		}
 		return c.origin.Counts().Requests() - before
 	}
@@ -76,13 +77,13 @@ func TestOriginAttributes(t *testing.T) {
 	require.EqualValues(t, 0, requests("GET", "warm", sampleAttributes()))
 	require.EqualValues(t, 1, requests("HEAD", "unread", sampleAttributes()))
 	require.EqualValues(t, 2, requests("HEAD", "tagged", taggedAttributes()))
-	tags, err := e.GetObjectTagging(ctx, &s3.GetObjectTaggingInput{Bucket: cache, Key: new("tagged")})
+	tags, err := e.GetObjectTagging(ctx, &s3.GetObjectTaggingInput{Bucket: new("cache--at-v1"), Key: new("tagged")})
 	require.NoError(t, err)
 	require.Equal(t, "raw data", *tags.TagSet[0].Value)
 
 	// Cached data does not depend on the origin, even if its attributes do.
 	c.origin.SetFaults(s3test.Faults{Failure: s3test.Denied})
-	e.requireObject("cache", "cached", []byte("data"))
+	e.requireObject("cache--at-v1", "cached", []byte("data"))
 	info, err := sdk.Stat(ctx, []byte("cached"), client.WithAttributes())
 	require.NoError(t, err)
 	require.True(t, info.AttributesUnknown)

@@ -434,3 +434,24 @@ func TestListingsAreLive(t *testing.T) {
 	require.NoError(t, err)
 	require.Empty(t, revisions)
 }
+
+func TestNewConnectionSeesTheOrigin(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, false)
+	e := c.serve(t, Config{})
+	for _, want := range []string{"old", "new"} {
+		c.objects.Put("key", []byte(want))
+		job := &http.Transport{MaxConnsPerHost: 1}
+		t.Cleanup(job.CloseIdleConnections)
+		get := func() string {
+			resp, err := job.RoundTrip(e.request(time.Now(), "GET", "/cache/key", nil))
+			require.NoError(t, err)
+			_, body := readResponse(t, resp)
+			return body
+		}
+		require.Equal(t, want, get())
+		requests := c.origin.Counts().Requests()
+		require.Equal(t, want, get())
+		require.Equal(t, requests, c.origin.Counts().Requests())
+	}
+}

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/clientprom"
+	"github.com/kvd-io/kvd/client/frontend"
 )
 
 // idleTimeout is how long an unused connection, from a caller or to the cluster, is kept.
@@ -46,8 +47,9 @@ type entry struct {
 	close  func()
 
 	// Guarded by pool.mu.
-	users int // requests, plus one while dialing
-	idle  *time.Timer
+	users  int // requests, plus one while dialing
+	idle   *time.Timer
+	opened time.Time // the client uses no answer of the origin from before it
 }
 
 func newPool(cfg client.Config, registry prometheus.Registerer) *pool {
@@ -112,6 +114,16 @@ func (e *entry) wait(ctx context.Context) (*client.Client, error) {
 		return e.client, e.err
 	case <-ctx.Done():
 		return nil, ctx.Err()
+	}
+}
+
+// reopen makes a connected entry's client count as opened no earlier than the given time.
+func (p *pool) reopen(e *entry, earliest time.Time) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if e.opened.Before(earliest) {
+		e.opened = time.Now()
+		frontend.Reopen(e.client)
 	}
 }
 

@@ -104,8 +104,13 @@ func (r *request) bucket(name string) (*client.Client, error) {
 	e := r.clients.acquire(poolKey{r.token, namespace})
 	r.entries = append(r.entries, e)
 	c, err := e.wait(r.ctx)
-	if err != nil || !fixed {
-		return c, err
+	if err != nil {
+		return nil, err
+	}
+	if !fixed {
+		// S3 has no sessions, so any new connection may be the start of a job.
+		r.clients.reopen(e, r.http.RequestCtx().ConnTime())
+		return c, nil
 	}
 	// A view answers some calls from its cache. Asking what is written first makes the nodes
 	// check the token. Neither call needs a quorum.
