@@ -333,6 +333,27 @@ func TestAssumptionOutlastsTheOutage(t *testing.T) {
 	}
 }
 
+func TestResumeFromRecordsReplacesNothingUnread(t *testing.T) {
+	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
+		w.write("other/latest", 9)
+		release := w.holdUploads()
+		w.store("run/latest", []byte("200"))
+		w.down.Store(true)
+		w.runs = w.dial("runs")
+		require.NoError(t, frontend.ResumeFromRecords(w.ctx, w.runs, ""))
+		require.Equal(t, []string{"run/latest*"}, w.names(""))
+
+		w.down.Store(false)
+		release()
+		time.Sleep(time.Minute)
+		require.Equal(t, []string{"other/latest", "run/latest"}, w.names(""))
+		w.store("run/latest", []byte("300"))
+		w.flush()
+		w.store("other/latest", []byte("1"))
+		require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), client.ErrOriginConflict)
+	})
+}
+
 func TestOldAnswerCannotContradictRecord(t *testing.T) {
 	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
 		reader := frontend.CacheListings(w.dial("runs"), time.Minute)

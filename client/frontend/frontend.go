@@ -44,6 +44,14 @@ func CheckKey(c *client.Client, key []byte) error {
 // [client.Config.TTL].
 func Reopen(c *client.Client) { stack.Of(c).Objects.Reopen() }
 
+// ResumeFromRecords prepares a new writable Client for a job that resumes in a directory, which is empty or
+// ends in a slash. If the origin is down and the directory has dirty changes, c then shows only what was written
+// through the cluster there, instead of waiting. In that case, c's writes conflict with any other program's
+// object that it has not read.
+func ResumeFromRecords(ctx context.Context, c *client.Client, dir string) error {
+	return stack.Of(c).Objects.ResumeFromRecords(ctx, c.Prefix()+dir)
+}
+
 // CacheListings returns a view of a cache namespace that reuses for maxAge what the origin has said about
 // which keys exist: absences, and the first 1000 items of each prefix that ends in a slash. If the Client
 // [client.Client.WritesBack], that also goes for Stat, and these calls treat a second of silence as an outage.

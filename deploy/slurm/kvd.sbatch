@@ -399,7 +399,6 @@ if [ "${MOUNT:-0}" = 1 ]; then
 	mount_namespace dataset --revision "$DATASET_REVISION"
 	export DATASET_DIR=$scratch/dataset
 	if [ -n "${CHECKPOINTS:-}" ]; then
-		await_origin # a new mount needs it too, but gives up sooner
 		mount_namespace checkpoints
 		export CHECKPOINT_DIR=$scratch/checkpoints
 	fi

@@ -131,11 +131,7 @@ func (ns *Namespace) withAssumption(key []byte, p *kvdv1.Precondition) *kvdv1.Pr
 	if !ok {
 		return p
 	}
-	version, assumed := f.origin.assumed.Get(string(key))
-	if !assumed {
-		confirmed, _ := f.origin.confirmed.Get(string(key))
-		version, assumed = f.origin.answers.assumedVersion(string(key), confirmed.sent)
-	}
+	version, assumed := f.origin.assumption(string(key))
 	if !assumed {
 		return p
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -28,8 +29,9 @@ type liveOrigin struct {
 	answers answerCache
 	silence silenceTimer
 
-	confirmed *gencache.Cache[string, confirmation]
-	assumed   *gencache.Cache[string, uint64] // see assume
+	confirmed   *gencache.Cache[string, confirmation]
+	assumed     *gencache.Cache[string, uint64] // see assume
+	fromRecords atomic.Bool                     // see Namespace.ResumeFromRecords
 }
 
 func newLiveOrigin(l Layers) *liveOrigin {

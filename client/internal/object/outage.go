@@ -19,7 +19,7 @@ import (
 // A job must be able to save and resume while its bucket is down. A call that has a record or an
 // earlier answer therefore uses that, with a warning, if the origin is unavailable or stays silent.
 // Any other call waits, because taking an unknown name for absent would make a job miss the
-// checkpoint to resume from.
+// checkpoint to resume from. Only ResumeFromRecords makes an exception.
 //
 // Such a result is an assumption. The client's next change of that key says so, and its upload then
 // replaces only the assumed version. That also holds after the outage, since a job that has resumed
@@ -191,7 +191,49 @@ func (o *liveOrigin) assume(name string, version uint64, cause error) {
 // checkAssumption takes a key's confirmed version. That ends an assumption if it was right, or if the
 // caller is about to read the true value. A stat alone does not, since many writes begin with one.
 func (o *liveOrigin) checkAssumption(name string, version uint64, p purpose) {
+	if o.fromRecords.Load() { // a key without an assumption counts as absent
+		if p == forRead {
+			o.assumed.Put(name, version)
+		}
+		return
+	}
 	if assumed, ok := o.assumed.Get(name); ok && (assumed == version || p == forRead) {
 		o.assumed.Delete(name)
 	}
+}
+
+// assumption returns the version that the client has assumed a key to have, if any.
+func (o *liveOrigin) assumption(name string) (version uint64, ok bool) {
+	if version, ok := o.assumed.Get(name); ok || o.fromRecords.Load() {
+		return version, true
+	}
+	confirmed, _ := o.confirmed.Get(name)
+	return o.answers.assumedVersion(name, confirmed.sent)
+}
+
+// ResumeFromRecords lets a new writer use a directory while the origin is down, if that has dirty
+// changes. Its job's newest checkpoint is then in the cluster. Until the origin answers, the directory
+// seems to have only its records.
+//
+// The job may have overlooked any object, so from then on the client replaces no other program's
+// object that it has not read.
+func (ns *Namespace) ResumeFromRecords(ctx context.Context, prefix string) error {
+	f, ok := ns.finder.(*liveFinder)
+	if !ok || !ns.WritesBack() || !f.findsDirty(ctx, prefix) {
+		return nil
+	}
+	o := f.origin
+	dir := directory{prefix: prefix}
+	rules := f.freshness(f.revisions.Known(), o.horizon.now().sent)
+	empty := &firstPage{stamp: o.horizon.now(), complete: true}
+	ask := func(ctx context.Context) (*firstPage, error) { return o.fetchFirstPage(ctx, rules, dir) }
+	_, err := askUnlessDown(ctx, o, maxSilence, ask)
+	if !errors.Is(err, conn.ErrOriginUnavailable) {
+		return err
+	}
+	o.cluster.Config().Logger.Warn("showing only what was written through the cluster until the bucket answers",
+		"url", ns.Info().Origin+prefix, "cause", err.Error())
+	o.fromRecords.Store(true)
+	o.answers.addPage(dir, empty)
+	return nil
 }

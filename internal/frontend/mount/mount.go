@@ -139,6 +139,11 @@ func isReadOnly(ctx context.Context, session *Session, cfg Config) (bool, error)
 // directory. Failing at startup gives the user an error message, whereas programs that hit the same
 // problem later would get only an errno.
 func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) error {
+	if !cfg.ReadOnly {
+		if err := frontend.ResumeFromRecords(ctx, cfg.Client, cfg.Prefix); err != nil {
+			return fmt.Errorf("read %s: %w", cfg.Source, err)
+		}
+	}
 	empty, err := fs.CheckRead(ctx)
 	if err != nil {
 		return fmt.Errorf("read %s: %w", cfg.Source, err)

@@ -209,9 +209,11 @@ func TestResumeDuringAnOutage(t *testing.T) {
 	save("2")
 	require.Equal(t, "1\n2\n2\n", shell(t, m.dir, resume))
 
-	// A new client can read what the cluster has by name, but cannot know what else the bucket has.
+	// A new mount resumes from dirty files. Elsewhere, it cannot know what the bucket has.
 	s.kvctl("get", "/run/steps/1/model")
-	args := slices.Concat([]string{"mount"}, s.source("/run"), []string{tempDir(t), "--writable", "--timeout=2s"})
+	restarted := s.mount("/run", "--writable")
+	require.Equal(t, "1\n2\n2\n", shell(t, restarted.dir, resume))
+	args := slices.Concat([]string{"mount"}, s.source("/run/steps/1"), []string{tempDir(t), "--writable", "--timeout=2s"})
 	out, err := kvdCommand(args...).CombinedOutput()
 	require.Error(t, err)
 	require.Contains(t, string(out), "read s3://bucket/run")
