@@ -55,31 +55,6 @@ func (s Set) Overlaps(prefix string) bool {
 	return s.Contains(prefix) || slices.ContainsFunc(s, isUnder)
 }
 
-// Roots returns sorted, disjoint prefixes that begin with prefix and have all of the set's keys that do.
-func (s Set) Roots(prefix string) []string {
-	if s.Contains(prefix) {
-		return []string{prefix}
-	}
-	var roots []string
-	for _, dir := range s.dirs() {
-		isNested := len(roots) > 0 && strings.HasPrefix(dir, roots[len(roots)-1])
-		if strings.HasPrefix(dir, prefix) && !isNested {
-			roots = append(roots, dir)
-		}
-	}
-	return roots
-}
-
-// dirs returns the directories of the entries, in order.
-func (s Set) dirs() []string {
-	dirs := make([]string, len(s))
-	for i, entry := range s {
-		dirs[i] = Dir(entry)
-	}
-	slices.Sort(dirs)
-	return dirs
-}
-
 // Under returns the part of the set that lies in a directory's tree.
 func (s Set) Under(dir string) Set { return s.Rebase("", dir).Rebase(dir, "") }
 

@@ -33,8 +33,6 @@ func TestParts(t *testing.T) {
 	require.Equal(t, Set{"", "b/*"}, s.Rebase("x/", "x/a/"))
 	require.Equal(t, Set{"a/b/c/*"}, s.Under("a/b/c/"))
 	require.Empty(t, s.Under("a/c/"))
-	require.Equal(t, []string{"a/", "c/d/"}, s.Roots(""))
-	require.Equal(t, []string{"a/x"}, s.Roots("a/x"))
 	require.True(t, s.Overlaps("c"))
 	require.False(t, s.Contains("c/file"))
 }
