@@ -260,6 +260,7 @@ func TestLostRequestIsNoOutage(t *testing.T) {
 			w.delay.Store(int64(time.Hour))
 			time.AfterFunc(5*time.Second, func() { w.delay.Store(0) })
 			w.requireValue("run/latest", randomValue(9+i))
+			time.Sleep(2 * time.Second) // for the owner to probe the origin
 		}
 	})
 }
@@ -341,7 +342,7 @@ func TestResumeFromRecordsReplacesNothingUnread(t *testing.T) {
 		w.down.Store(true)
 		w.runs = w.dial("runs")
 		require.NoError(t, frontend.ResumeFromRecords(w.ctx, w.runs, ""))
-		require.Equal(t, []string{"run/latest*"}, w.names(""))
+		require.Equal(t, []string{"held*", "run/latest*"}, w.names(""))
 
 		w.down.Store(false)
 		release()

@@ -163,13 +163,18 @@ func askUnlessDown[T any](
 		defer close(done)
 		detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), overdueTimeout)
 		defer cancel()
-		o.silence.verifyOutage(o.cluster.Context(), func() bool {
+		stop := context.AfterFunc(o.cluster.Context(), cancel)
+		defer stop()
+		o.silence.verifyOutage(detached, func() bool {
 			result, err = ask(owner.FailFast(detached))
 			return errors.Is(err, conn.ErrOriginUnavailable)
 		})
 	}()
 	select {
 	case <-done:
+		if o.cluster.Context().Err() != nil {
+			return none, conn.ErrClosed
+		}
 		return result, err
 	case <-time.After(timeout):
 		o.silence.abandon(sent, done)
