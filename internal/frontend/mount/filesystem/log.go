@@ -360,7 +360,8 @@ func (t tree) extends(r, old *client.Reader) (bool, error) {
 // mayComparePartly reports whether extends may check only the end of old, as client.Reader.HasPrefix
 // describes. The kernel must then drop its pages of old, in case the bytes before that have changed.
 func (t tree) mayComparePartly(old *client.Reader) bool {
-	return t.direct && old.Info().Digest == [16]byte{}
+	const minCopiedBytes = 16 << 20
+	return t.direct && old.Size() >= minCopiedBytes && old.Info().Digest == [16]byte{}
 }
 
 // hasReplaced reports whether key is known to have another version than old.
