@@ -231,9 +231,13 @@ func TestDirectWaitsForASilentCompletion(t *testing.T) {
 			parts  int
 			want   error
 		}{
-			"many parts": {&slowCompleter{takes: 100 * time.Second}, 7680, nil},
-			"continues":  {&slowCompleter{takes: 55 * time.Second, continues: true}, 3, nil},
-			"deleted":    {&slowCompleter{takes: 20 * time.Second, continues: true, deleted: true}, 3, ErrUncertain},
+			"many parts": {bucket: &slowCompleter{takes: 100 * time.Second}, parts: 7680},
+			"continues":  {bucket: &slowCompleter{takes: 55 * time.Second, continues: true}, parts: 3},
+			"deleted": {
+				bucket: &slowCompleter{takes: 20 * time.Second, continues: true, deleted: true},
+				parts:  3,
+				want:   ErrUncertain,
+			},
 		} {
 			testutil.Bubble(t, func(t *testing.T) {
 				d := openDirect(t, Store{
