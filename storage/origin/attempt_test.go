@@ -177,20 +177,20 @@ func TestPanicFailsOneRequest(t *testing.T) {
 func TestPriorities(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		s := newShare(NewMemory(0))
-		release, err := s.reserve(t.Context(), 1)
+		err := s.acquire(t.Context(), 1)
 		require.NoError(t, err)
 		var order []byte
 		for _, p := range []Priority{Warm, ReadAhead, Demand} {
 			for range 16 {
 				go func() {
-					release, _ := s.reserve(WithPriority(t.Context(), p), 1)
+					_ = s.acquire(WithPriority(t.Context(), p), 1)
 					order = append(order, "drw"[p])
-					release()
+					s.add(-1)
 				}()
 			}
 		}
 		synctest.Wait()
-		release()
+		s.add(-1)
 		synctest.Wait()
 		require.Equal(t, "dddrdddddddrdddw"+"dddrrrrrrrrrrrrw"+"rrwwwwwwwwwwwwww", string(order))
 	})
@@ -203,7 +203,7 @@ func TestHungOriginsLeaveMemory(t *testing.T) {
 	for _, want := range []int64{32, 16, 8, 4, 2, 1, 1, 1} {
 		s := newShare(pool)
 		for err := error(nil); err == nil; {
-			_, err = s.reserve(canceled, 1)
+			err = s.acquire(canceled, 1)
 		}
 		require.Equal(t, want, s.held)
 	}

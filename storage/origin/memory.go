@@ -1,7 +1,6 @@
 package origin
 
 import (
-	"context"
 	"sync/atomic"
 )
 
@@ -44,15 +43,11 @@ func (s *share) takeLocked(n int64) bool {
 	return true
 }
 
-func (s *share) reserve(ctx context.Context, n int64) (release func(), err error) {
-	if err := s.acquire(ctx, n); err != nil {
-		return nil, err
-	}
-	return func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.held -= n
-		s.pool.free.Add(n)
-		s.grantLocked()
-	}, nil
+// add changes what the share holds by n bytes, whatever its limit.
+func (s *share) add(n int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.held += n
+	s.pool.free.Add(-n)
+	s.grantLocked()
 }

@@ -97,12 +97,20 @@ type partitions struct {
 	connections *Connections // may be nil
 	base        *partition   // the default partition
 
-	mu        sync.Mutex
-	throttled []*partition // the others, which are disjoint
+	mu           sync.Mutex
+	throttled    []*partition // the others, which are disjoint
+	reservations map[*reservation]struct{}
+}
+
+// A reservation is the memory of one request.
+type reservation struct {
+	key   string
+	bytes int64
+	share *share // guarded by partitions.mu
 }
 
 func newPartitions(memory *Memory, connections *Connections) *partitions {
-	s := &partitions{memory: memory, connections: connections}
+	s := &partitions{memory: memory, connections: connections, reservations: map[*reservation]struct{}{}}
 	s.base = s.newPartition("")
 	return s
 }
@@ -173,14 +181,27 @@ func (s *partitions) recordRefusal(kind requestKind, key string) {
 		p.streak.add(strings.TrimPrefix(key, p.name))
 		return
 	}
-	s.throttled = append(s.throttled, s.newThrottled(kind, key))
+	s.addLocked(s.newThrottled(kind, key))
 	if len(s.throttled) <= maxPartitions {
 		return
 	}
 	merged := s.newThrottled(kind, deepestSharedDir(s.throttled))
 	merged.isDir = true
 	s.removeLocked(func(p *partition) bool { return merged.contains(p.name) })
-	s.throttled = append(s.throttled, merged)
+	s.addLocked(merged)
+}
+
+// addLocked adds a partition, which takes over the memory of its requests. Those are about to wait, and
+// would otherwise fill the share of the keys that are not throttled.
+func (s *partitions) addLocked(p *partition) {
+	s.throttled = append(s.throttled, p)
+	for r := range s.reservations {
+		if p.contains(r.key) {
+			p.memory.add(r.bytes)
+			r.share.add(-r.bytes)
+			r.share = p.memory
+		}
+	}
 }
 
 // deepestSharedDir returns the deepest directory that contains at least two of the partitions.
@@ -252,11 +273,31 @@ func (s *partitions) release(t ticket, err error, took timing) {
 // reserve is like acquire for n bytes of memory.
 func (s *partitions) reserve(ctx context.Context, key string, n int64) (release func(), err error) {
 	for {
-		p := s.find(key)
-		release, err := p.memory.reserve(ctx, n)
-		if err != nil || s.find(key) == p {
-			return release, err
+		r := &reservation{key: key, bytes: n, share: s.find(key).memory}
+		if err := r.share.acquire(ctx, n); err != nil {
+			return nil, err
 		}
-		release()
+		if s.track(r) {
+			return func() { s.free(r) }, nil
+		}
+		s.free(r)
 	}
+}
+
+// track records a reservation, unless its key has moved to another partition.
+func (s *partitions) track(r *reservation) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.findLocked(r.key).memory != r.share {
+		return false
+	}
+	s.reservations[r] = struct{}{}
+	return true
+}
+
+func (s *partitions) free(r *reservation) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.reservations, r)
+	r.share.add(-r.bytes)
 }
