@@ -145,6 +145,9 @@ func (l *leader) confirm(
 // origin, the key's owner sends it.
 func (l *leader) lookUp(ctx context.Context, key string) (layout.Description, error) {
 	obj, err := l.origin.Stat(ctx, key)
+	if errors.Is(err, origin.ErrNotFound) { // only a GET tells a deleted object from a missing bucket
+		obj, _, err = l.origin.ReadFirst(ctx, key, 1, func(size int) []byte { return make([]byte, size) })
+	}
 	if err == nil || errors.Is(err, origin.ErrNotFound) {
 		return readthrough.DescriptionOf(obj), nil
 	}
