@@ -17,37 +17,39 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// A site is where a job uses a bucket: in a cluster, or on a host without one. Its methods take a path
+// A bucketSite is where a job uses a bucket: in a cluster, or on a host without one. Its methods take a path
 // in the bucket that is empty or starts with a slash.
-type site struct {
+type bucketSite struct {
 	*bucket
 	cluster *cluster // nil if there is none
 }
 
-func (b *bucket) inCluster() site { return site{b, ownCluster(b.t, 1, "--store="+b.url(""))} }
+func (b *bucket) inCluster() bucketSite {
+	return bucketSite{b, ownCluster(b.t, 1, "--store="+b.url(""))}
+}
 
-func (b *bucket) withoutCluster() site { return site{bucket: b} }
+func (b *bucket) withoutCluster() bucketSite { return bucketSite{bucket: b} }
 
 // forEachSite runs test on a new bucket, with and without a cluster.
-func forEachSite(t *testing.T, test func(t *testing.T, s site)) {
+func forEachSite(t *testing.T, test func(t *testing.T, s bucketSite)) {
 	t.Run("cluster", func(t *testing.T) { test(t, newBucket(t).inCluster()) })
 	t.Run("local cache", func(t *testing.T) { test(t, newBucket(t).withoutCluster()) })
 }
 
-// source returns the URL of a path, followed by the flags that select the site.
-func (s site) source(path string) []string {
+// source returns the URL of a path, followed by the flags that select the bucketSite.
+func (s bucketSite) source(path string) []string {
 	if s.cluster == nil {
 		return []string{s.url(path)}
 	}
 	return []string{"s3://bucket" + path, "--endpoints=" + s.cluster.Endpoints()[0]}
 }
 
-func (s site) mount(path string, args ...string) *mounted {
+func (s bucketSite) mount(path string, args ...string) *mounted {
 	source := s.source(path)
 	return start(s.t, tempDir(s.t), nil, source[0], append(source[1:], args...)...)
 }
 
-func (s site) kvctl(command, path string) {
+func (s bucketSite) kvctl(command, path string) {
 	args := append([]string{command}, s.source(path)...)
 	cmd := exec.Command(kvctlBin, args...)
 	cmd.Env = kvdCommand(args...).Env
@@ -56,7 +58,7 @@ func (s site) kvctl(command, path string) {
 }
 
 // flush waits until the bucket has what was written.
-func (s site) flush(path string) {
+func (s bucketSite) flush(path string) {
 	if s.cluster != nil {
 		s.kvctl("flush", path)
 	}
@@ -78,7 +80,7 @@ func TestJobMovesIntoAndOutOfACluster(t *testing.T) {
 
 	const dir = "/proj/runs/a"
 	var want string
-	for step, s := range []site{outside, inside, outside, inside} {
+	for step, s := range []bucketSite{outside, inside, outside, inside} {
 		m := s.mount(dir, "--writable", "--ttl=1h")
 		require.Equal(t, want, shell(t, m.dir, "ls | xargs -r grep -H ."), "step %d", step)
 		shell(t, m.dir, fmt.Sprintf("rm -f state-*; for f in model state-%d latest; do echo %[1]d >$f; done", step))
@@ -89,7 +91,7 @@ func TestJobMovesIntoAndOutOfACluster(t *testing.T) {
 }
 
 func TestNewMountSeesTheBucket(t *testing.T) {
-	forEachSite(t, func(t *testing.T, s site) {
+	forEachSite(t, func(t *testing.T, s bucketSite) {
 		for _, flag := range []string{"--read-only", "--snapshot", "--writable"} {
 			s.putFiles(20, "old")
 			shell(t, s.mount("/set", flag, "--ttl=1h").dir, "cat {0..9}")
@@ -100,7 +102,7 @@ func TestNewMountSeesTheBucket(t *testing.T) {
 }
 
 func TestMountFollowsTheBucket(t *testing.T) {
-	forEachSite(t, func(t *testing.T, s site) {
+	forEachSite(t, func(t *testing.T, s bucketSite) {
 		for _, key := range []string{"same", "changed", "removed", "dir/removed"} {
 			s.Put(key, []byte("old"))
 		}
@@ -132,7 +134,7 @@ func TestMountFollowsTheBucket(t *testing.T) {
 }
 
 func TestWritableMountConfirmsEachOpen(t *testing.T) {
-	forEachSite(t, func(t *testing.T, s site) {
+	forEachSite(t, func(t *testing.T, s bucketSite) {
 		s.Put("run/read", []byte("old"))
 		m := s.mount("/run", "--writable", "--ttl=1h")
 		shell(t, m.dir, "printf old | tee written removed")
@@ -149,7 +151,7 @@ func TestWritableMountConfirmsEachOpen(t *testing.T) {
 // The kernel must not start a TTL of its own for a version that the client has remembered for most of one.
 func TestKernelAndClientShareTheTTL(t *testing.T) {
 	testutil.Slow(t)
-	forEachSite(t, func(t *testing.T, s site) {
+	forEachSite(t, func(t *testing.T, s bucketSite) {
 		const ttl = 4 * time.Second
 		s.Put("file", []byte("old"))
 		m := s.mount("", "--ttl", ttl.String()) // lists the file, without telling the kernel
@@ -162,7 +164,7 @@ func TestKernelAndClientShareTheTTL(t *testing.T) {
 }
 
 func TestReadingListedFilesCostsOnlyTheListing(t *testing.T) {
-	forEachSite(t, func(t *testing.T, s site) {
+	forEachSite(t, func(t *testing.T, s bucketSite) {
 		const files = 1100 // more than a page
 		s.putFiles(files, "x")
 		s.kvctl("warm", "/set")
@@ -178,7 +180,7 @@ func TestReadingListedFilesCostsOnlyTheListing(t *testing.T) {
 
 func TestReaderKeepsWhatItSawDuringAnOutage(t *testing.T) {
 	testutil.Slow(t)
-	forEachSite(t, func(t *testing.T, s site) {
+	forEachSite(t, func(t *testing.T, s bucketSite) {
 		s.Put("latest", []byte("1"))
 		s.Put("unseen/file", nil)
 		m := s.mount("", "--timeout=30s", "--ttl", shortTTL.String())
