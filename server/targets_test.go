@@ -73,3 +73,17 @@ func TestFlushOfAFileThatAwaitsDeletion(t *testing.T) {
 		require.NoFileExists(t, filepath.Join(w.dir, "job/old"))
 	})
 }
+
+func TestFlushFailsIfItsChangeIsDiscarded(t *testing.T) {
+	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
+		release := w.holdUploads()
+		w.store("run/model", nil)
+		flushed := make(chan error)
+		go func() { flushed <- w.runs.Flush(w.ctx, nil, nil) }()
+		time.Sleep(time.Second)
+		require.NoError(t, frontend.Resolve(w.ctx, w.runs, []byte("run/model"), frontend.Discard))
+		time.Sleep(time.Second)
+		release() // includes a later flush, which succeeds
+		require.ErrorIs(t, <-flushed, client.ErrOriginConflict)
+	})
+}

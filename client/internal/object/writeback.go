@@ -70,13 +70,16 @@ func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progr
 		case err != nil:
 			return err
 		}
+		if b.GetChanges() == 0 && b.GetErrorAgeMs() >= time.Since(began).Milliseconds() {
+			b.Error = nil // of a change that was discarded before the call
+		}
 		left = conn.BacklogOf(b)
 		overlaps = append(overlaps, b.GetOverlaps()...)
 		if progress != nil {
 			progress(left)
 		}
-		if left.Changes == 0 && left.Loss != nil {
-			return fmt.Errorf("flush: %w", left.Loss)
+		if failure := errors.Join(left.Err, left.Loss); left.Changes == 0 && failure != nil {
+			return fmt.Errorf("flush: %w", failure)
 		}
 		if left.Changes == 0 {
 			return ns.flushOverlaps(ctx, req.GetPrefix(), overlaps, progress)

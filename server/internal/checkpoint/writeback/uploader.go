@@ -149,6 +149,7 @@ type uploader struct {
 	pauses           chan pause
 	dispatcher       *dispatcher
 	dependents       dependentsCache
+	discards         discards
 	conditionWarning rate.Sometimes
 	// uploadTimes has, by version, when the latest uploaded records were last known to be dirty.
 	uploadTimes *gencache.Cache[uint64, time.Time]
@@ -353,6 +354,7 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte, paused []uint
 			Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index, Origin: current,
 		})
 	}
+	u.discards.add(changes[0]) // before a flush can find the queue empty
 	return u.cluster.Commit(ctx, steps...)
 }
 
