@@ -374,8 +374,8 @@ func TestOldAnswerCannotContradictRecord(t *testing.T) {
 	})
 }
 
+// This test is not marked as slow, because broken variants run with -short.
 func TestOldAnswerEndsWithRecord(t *testing.T) {
-	testutil.Slow(t)
 	withCleanRecord(t, func(t *testing.T, w *recordsFixture) {
 		keys := make([][]byte, 1000) // enough tombstones to be pruned
 		for i := range keys {
