@@ -503,6 +503,9 @@ func (s *sim) healthyTick() {
 	s.advance(tickInterval + time.Duration(s.rnd.IntN(1000)))
 	s.settle()
 	s.ticks()
+	if s.run.Writable {
+		s.startUploaders()
+	}
 	s.drain()
 	// A simulated NIC handles only one event each time the clock advances. Large values need
 	// many READs, so advance the clock several more times.

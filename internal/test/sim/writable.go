@@ -164,7 +164,8 @@ type task struct {
 var (
 	repairTask    = task{"repair pieces", (*server.Core).RepairPieces}
 	sweepTask     = task{"sweep copies", (*server.Core).SweepCopies}
-	writableTasks = []task{{"upload", (*server.Core).Upload}, repairTask, sweepTask}
+	uploadTask    = task{"upload", (*server.Core).Upload}
+	writableTasks = []task{uploadTask, repairTask, sweepTask}
 )
 
 // startTask starts a round of a task, unless the node is still in the previous one.
@@ -181,6 +182,15 @@ func (s *sim) startTask(n *node, t task) {
 		defer b.tasks.Delete(t.name)
 		_ = t.run(b.core, b.ctx) // errors are expected while faults are injected
 	}()
+}
+
+// startUploaders has new leaders take over their upload queues, as real nodes do several times a
+// second. Reads need that, since the queue's leader confirms their records.
+func (s *sim) startUploaders() {
+	for _, n := range s.live() {
+		s.startTask(n, uploadTask)
+		s.settle()
+	}
 }
 
 // runTasks starts every task on every node.
