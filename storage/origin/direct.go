@@ -39,6 +39,9 @@ import (
 // repeated only if the store has responded with an error of its own, or if it completes an upload that
 // cannot be completed twice. Stores ask clients to retry their errors, but do not promise that those had
 // no effect. Only such an error, followed by a deletion, can make it apply twice.
+//
+// A role that may only write cannot inspect a key. Its requests have no condition, like those of the AWS
+// SDKs, and a change whose caller has set one is denied.
 
 const (
 	// maxRelayedSize is the size in bytes up to which downloading and uploading an object takes less
@@ -186,7 +189,7 @@ func (d *Direct) List(ctx context.Context, q Query) iter.Seq2[Object, error] {
 	}
 }
 
-// Delete deletes w.Key, and reports whether it existed. It calls w.Approve only if it does.
+// Delete deletes w.Key, and reports whether it may have existed. It calls w.Approve only if it does.
 func (d *Direct) Delete(ctx context.Context, w Write) (found bool, err error) {
 	w = d.prepare(w)
 	approve := w.Approve
@@ -231,6 +234,7 @@ func (d *Direct) prepare(w Write) Write {
 	w.Replaces = ""
 	w.retryUncertain = true
 	if w.Approve == nil {
+		w.replacesAny = d.inBucket()
 		w.Approve = func(Object, string) error { return nil }
 	}
 	w.ClassDropped = func(class string) {

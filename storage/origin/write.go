@@ -56,6 +56,9 @@ type Write struct {
 	// RequireCondition means that the user has asked for the condition. If a bucket rejects or
 	// ignores it, the write fails with [ErrNotAtomic]. See checkEnforced for deletes.
 	RequireCondition bool
+	// Unconditional is set by the Origin if it may not find out what the key has. A bucket's driver then
+	// ignores Replaces.
+	Unconditional bool
 	// TempDir is set by the Origin to the directory whose UploadDir takes the write's temporary objects.
 	TempDir string
 	// ProbablyNew tells [Origin.Put] that the key is expected not to exist, and that this is the first
@@ -91,7 +94,9 @@ type Write struct {
 	// retryUncertain makes the Origin go on after ErrUncertain, for a caller that does not track late
 	// requests. Approve then decides whether another request is safe.
 	retryUncertain bool
-	attempted      func(error) // if set, takes the outcome of each request that can change the key
+	// replacesAny means that the caller has set no condition, so a role that may not read can make the write.
+	replacesAny bool
+	attempted   func(error) // if set, takes the outcome of each request that can change the key
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can
@@ -113,7 +118,7 @@ type Writer interface {
 	// Inspect is like Stat, but also returns the ID of the write that made the version, if it has one.
 	Inspect(ctx context.Context, key string) (obj Object, writeID string, err error)
 	Put(ctx context.Context, w Write, data *Payload) (version string, err error)
-	// Delete gets an empty w.Replaces only in a bucket, for a key that is known not to exist.
+	// Delete gets an empty w.Replaces only in a bucket, for a key that is not known to exist.
 	Delete(ctx context.Context, w Write) error
 
 	CreateUpload(ctx context.Context, w Write) (id string, err error)
@@ -380,10 +385,11 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 				return o.driver.List(ctx, Query{Prefix: c.Key, Shallow: true})
 			})
 		}
-		if err != nil && !errors.Is(err, ErrNotFound) {
+		unconditional := c.replacesAny && errors.Is(err, ErrDenied)
+		if err != nil && !errors.Is(err, ErrNotFound) && !unconditional {
 			return err
 		}
-		if c.done(current, writeID) {
+		if !unconditional && c.done(current, writeID) {
 			result.Version = current.Version
 			return nil
 		}
@@ -393,6 +399,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		request := c
 		request.TempDir = o.markedDir(c.Key)
 		request.Replaces = current.Version
+		request.Unconditional = unconditional
 		result.Version, err = o.send(ctx, request)
 		if c.attempted != nil {
 			c.attempted(err)

@@ -181,7 +181,7 @@ func (b *gcsBucket) complete(
 		return "", origin.Answered(err)
 	}
 	root := compositionOf(resourceOf(w), u, parts)
-	version, err := b.compose(ctx, root, ifGeneration(w.Replaces))
+	version, err := b.compose(ctx, root, ifGeneration(w))
 	if err != nil {
 		return "", uploadError(err)
 	}

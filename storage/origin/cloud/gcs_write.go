@@ -25,9 +25,12 @@ type gcsResource struct {
 	kmsKey string
 }
 
-// ifGeneration returns the condition that an object has a version, or is absent if that is empty.
-func ifGeneration(version string) url.Values {
-	return url.Values{"ifGenerationMatch": {cmp.Or(version, "0")}}
+// ifGeneration returns the condition of w: that the key has a version, or is absent if that is empty.
+func ifGeneration(w origin.Write) url.Values {
+	if w.Unconditional {
+		return url.Values{}
+	}
+	return url.Values{"ifGenerationMatch": {cmp.Or(w.Replaces, "0")}}
 }
 
 // post sends a request that creates an object, and returns its generation.
@@ -78,11 +81,11 @@ func (b *gcsBucket) insert(
 }
 
 func (b *gcsBucket) put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
-	return b.insert(ctx, resourceOf(w), ifGeneration(w.Replaces), data)
+	return b.insert(ctx, resourceOf(w), ifGeneration(w), data)
 }
 
 func (b *gcsBucket) delete(ctx context.Context, w origin.Write) error {
-	return b.sendDelete(ctx, w.Key, ifGeneration(w.Replaces))
+	return b.sendDelete(ctx, w.Key, ifGeneration(w))
 }
 
 func (b *gcsBucket) sendDelete(ctx context.Context, key string, query url.Values) error {

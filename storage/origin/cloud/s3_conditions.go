@@ -70,6 +70,9 @@ type conditionalRequest func(ifMatch, ifNoneMatch *string) error
 
 // conditionally sends a request with the condition of w, in a form that the service accepts.
 func (b *s3Bucket) conditionally(ctx context.Context, kind writeKind, w origin.Write, send conditionalRequest) error {
+	if w.Unconditional {
+		return send(nil, nil)
+	}
 	switch form := b.conditions.load(kind); form {
 	case quotedETag, bareETag:
 		return send(form.headers(w.Replaces))
@@ -105,6 +108,9 @@ func (b *s3Bucket) conditionally(ctx context.Context, kind writeKind, w origin.W
 // error also wraps the refusal, which may have had another cause.
 func (b *s3Bucket) checkCondition(ctx context.Context, w origin.Write, refusal error) error {
 	current, _, err := b.head(ctx, w.Key)
+	if errors.Is(err, origin.ErrDenied) {
+		return refusal // a role that may not read has to believe it
+	}
 	if err != nil && !errors.Is(err, origin.ErrNotFound) {
 		return origin.Answered(err)
 	}

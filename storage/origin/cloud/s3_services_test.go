@@ -126,6 +126,32 @@ func TestRoleThatMayNotDelete(t *testing.T) {
 	require.ErrorIs(t, o.CheckWritable(t.Context()), origin.ErrDenied)
 }
 
+func TestRoleThatMayNotRead(t *testing.T) {
+	for name, mayDelete := range map[string]bool{"put": false, "put and delete": true} {
+		t.Run(name, func(t *testing.T) {
+			var restricted atomic.Bool
+			denies := func(r *http.Request) bool {
+				reads := r.Method == http.MethodGet || r.Method == http.MethodHead
+				return restricted.Load() && (reads || (r.Method == http.MethodDelete && !mayDelete))
+			}
+			url, _ := startBehind(t, refusing(denies, reject(403, "AccessDenied")))
+			for _, size := range []int64{1, 2, 2*origin.PartSize(0) + 1} {
+				restricted.Store(true)
+				d := openDirect(t, url, time.Minute)
+				require.NoError(t, d.CheckWritable(t.Context()))
+				require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: "key"}, make([]byte, size)))
+				conditional := origin.Write{Key: "key", Approve: func(origin.Object, string) error { return nil }}
+				require.ErrorIs(t, putDirect(t.Context(), d, conditional, nil), origin.ErrDenied)
+
+				restricted.Store(false)
+				obj, err := d.Stat(t.Context(), "key")
+				require.NoError(t, err)
+				require.Equal(t, size, obj.Size)
+			}
+		})
+	}
+}
+
 func TestAddressingStyle(t *testing.T) {
 	const config = `
 [default]
