@@ -23,6 +23,8 @@ type fileEnv struct {
 	tree   tree
 	inodes *inodeTable
 	spool  *spoolArea
+	// appendedBytes is the size of all append buffers.
+	appendedBytes atomic.Int64
 	// invalidate makes the kernel drop a name from its cache, so that the next use looks the name
 	// up again. It returns without waiting for the kernel.
 	invalidate func(dentry)
@@ -505,7 +507,7 @@ func (f *file) closeLocked() {
 		f.writeBuf.close()
 		f.writeBuf = nil
 	}
-	f.appendBuf = nil
+	f.endAppendsLocked()
 	f.truncated = false
 	if f.base != nil {
 		_ = f.base.Close()

@@ -29,7 +29,7 @@ import (
 //  1. A write adds its bytes to the file's appendBuffer in memory and returns. The handle uses
 //     direct I/O, so the bytes bypass the page cache.
 //  2. The buffer is committed after logInterval, or later if commits are slow. It is also committed
-//     when it reaches maxAppendBuffer, at close and fsync, before its bytes are read or
+//     at maxAppendedBytes, at close and fsync, before its bytes are read or
 //     overwritten, before an exclusive lock is released, and before the mount stops or restarts.
 //  3. The commit opens the key's current version and checks that it extends the version that the
 //     inode represents. It then appends the buffer, on the condition that the key has not changed
@@ -79,9 +79,9 @@ const (
 	// grows from logInterval when commits are slow, because appends block during a commit. Commits
 	// can be slow if the mount waits for the bucket, since each one then replaces the whole object.
 	maxLogInterval = 30 * time.Second
-	// maxAppendBuffer is the number of uncommitted appended bytes at which an open file is
-	// committed immediately.
-	maxAppendBuffer = 32 << 20
+	// maxAppendedBytes limits the append buffers of all files together. A write that reaches it
+	// commits its file immediately.
+	maxAppendedBytes = 32 << 20
 	// maxAppendDelay bounds the mean pause before an append is retried because another host has
 	// appended to the same file first.
 	maxAppendDelay = 100 * time.Millisecond
@@ -125,7 +125,7 @@ func (f *file) append(p []byte) (oldSize int64, err error) {
 	}
 	f.appendBuf.data = append(f.appendBuf.data, p...)
 	f.inodes.markDirty(f.node, f.baseSizeLocked()+int64(len(f.appendBuf.data)))
-	if len(f.appendBuf.data) >= maxAppendBuffer {
+	if total := f.appendedBytes.Add(int64(len(p))); total >= maxAppendedBytes {
 		return n.size, f.commitLocked()
 	}
 	return n.size, nil
@@ -139,6 +139,14 @@ func (f *file) beginAppendsLocked() {
 		f.appendBuf.lockLosses = f.writeBuf.lockLosses
 		f.writeBuf.close()
 		f.writeBuf = nil
+	}
+}
+
+// endAppendsLocked releases the append buffer, if there is one.
+func (f *file) endAppendsLocked() {
+	if f.appendBuf != nil {
+		f.appendedBytes.Add(-int64(len(f.appendBuf.data)))
+		f.appendBuf = nil
 	}
 }
 
@@ -213,7 +221,7 @@ func (f *file) resolveAppendsLocked() error {
 		return f.commitLocked()
 	}
 	data := f.appendBuf.data
-	f.appendBuf = nil
+	f.endAppendsLocked()
 	f.writeBuf = newWriteBuffer(f.tree, f.spool, "", f.base, always)
 	if err := f.writeBuf.write(data, f.writeBuf.size); err != nil {
 		return f.discardLocked(err)

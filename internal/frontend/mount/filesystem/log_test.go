@@ -1,6 +1,7 @@
 package filesystem
 
 import (
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -27,6 +28,22 @@ func TestOnlyLogsAreCommittedWhileOpen(t *testing.T) {
 		require.NoError(t, log.write(" second"))
 		time.Sleep(2 * logInterval)
 		require.Equal(t, contents{"empty": "", "log": "first second"}, s.all())
+	})
+}
+
+func TestLogsShareOneMemoryLimit(t *testing.T) {
+	withFakeClock(t, func(t *testing.T) {
+		s := replicated(t)
+		m := s.mount()
+		large := m.startWriting("large", appending, strings.Repeat("x", maxAppendedBytes-2))
+		small := m.startWriting("small", appending, "1")
+		require.Empty(t, s.all())
+		require.NoError(t, small.write("2"))
+		require.Equal(t, contents{"small": "12"}, s.all())
+
+		require.NoError(t, m.remove("large"))
+		require.NoError(t, large.close())
+		require.Zero(t, m.fs.appendedBytes.Load())
 	})
 }
 
