@@ -210,7 +210,7 @@ $(AZURITE_BIN)/azurite-blob:
 		npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(AZURITE_DIR) $(AZURITE)
 
 .PHONY: test-stores
-test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
+test-stores: python-env-smoke $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores (needs root, fuse3, radosgw, ceph-mon and ceph-osd; installs the others)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
 	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && minio=$$(internal/tools/conda-bin.sh minio minio-server) && \
 		npm=$$(internal/tools/conda-bin.sh npm nodejs) && \

@@ -120,7 +120,7 @@ def fill(bucket):
         image = io.BytesIO()
         Image.new("L", (8, 8), number).save(image, "png")
         label = ["cat", "dog"][number % 2]
-        bucket.request("PUT", f"/imagenet/train/{label}/{number}.png", image.getvalue())
+        bucket.put(f"imagenet/train/{label}/{number}.png", image.getvalue())
 
 
 def follow_readme(terminals):
@@ -166,7 +166,7 @@ def main():
     programs = sorted({path.resolve() for path in installed})
     prepare_site(programs)
     with contextlib.ExitStack() as stack:
-        bucket = Bucket(stack, args.s3, GATEWAY)
+        bucket = Bucket.serve(stack, args.s3, GATEWAY)
         fill(bucket)
         first, second = (Host(stack, number, programs) for number in (1, 2))
         dev = "kvd dev --nodes 1 --memory 512MiB --dir /var/tmp/dev"
@@ -178,7 +178,7 @@ def main():
         with_cluster.run(f"kvctl flush s3://{Bucket.NAME}/runs")
         for terminal in terminals:
             check_one_cache(terminal, is_cluster=terminal is with_cluster)
-        if bucket.request("GET", "/runs/classes.txt") != b"cat\ndog\n":
+        if bucket.get("runs/classes.txt") != b"cat\ndog\n":
             sys.exit("the bucket lacks the file that the README writes")
         follow_s3_guide(stack, with_cluster)
 

@@ -15,7 +15,6 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from urllib.request import Request, urlopen
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDES = ROOT / "docs/using"
@@ -95,42 +94,50 @@ class Terminal:
 
 
 class Bucket:
-    """An empty S3 bucket, which becomes the default of the programs that are started later."""
+    """An empty bucket of the S3 service that the AWS variables name."""
 
     NAME = "my-bucket"
 
-    def __init__(self, stack, program, host="127.0.0.1"):
-        command = [program, "-writable", "-bucket", self.NAME, "-listen", f"{host}:0"]
+    def __init__(self, name):
+        import boto3  # a run without a bucket needs only what the README installs
+        from botocore.config import Config
+
+        self.name = name
+        self._s3 = boto3.client("s3", config=Config(request_checksum_calculation="when_required"))
+        self._copied = set()
+
+    @classmethod
+    def serve(cls, stack, program, host="127.0.0.1"):
+        """Start s3test, and make it the service of the programs that are started later."""
+        command = [program, "-writable", "-bucket", cls.NAME, "-listen", f"{host}:0"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         server = stack.enter_context(subprocess.Popen(command, **pipes))
-        self._endpoint = server.stdout.readline().strip()
-        self._copied = set()
         os.environ.update(
-            AWS_ENDPOINT_URL=self._endpoint,
+            AWS_ENDPOINT_URL=server.stdout.readline().strip(),
             AWS_REGION="us-east-2",
             AWS_ACCESS_KEY_ID="tutorial",
             AWS_SECRET_ACCESS_KEY="tutorial",
         )
+        return cls(cls.NAME)
 
     def sync(self, directory):
         """Upload new data and download the checkpoints, as a user would with `aws s3 sync`."""
         patterns = "hello.txt", "shapes/**/*.png", "packed/*.tar"
         data = {path for pattern in patterns for path in directory.glob(pattern)}
         for path in data - self._copied:
-            self.request("PUT", f"/{path.relative_to(directory)}", path.read_bytes())
+            self.put(str(path.relative_to(directory)), path.read_bytes())
             self._copied.add(path)
-        listing = self.request("GET", "?list-type=2&prefix=runs/").decode()
-        for key in re.findall(r"<Key>(.*?)</Key>", listing):
-            path = directory / key
+        listing = self._s3.list_objects_v2(Bucket=self.name, Prefix="runs/")
+        for item in listing.get("Contents", []):
+            path = directory / item["Key"]
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(self.request("GET", f"/{key}"))
+            path.write_bytes(self.get(item["Key"]))
 
-    def request(self, method, target, body=None):
-        """Send a request for `target`, which follows the bucket's name in the URL."""
-        with urlopen(
-            Request(f"{self._endpoint}/{self.NAME}{target}", body, method=method)
-        ) as reply:
-            return reply.read()
+    def put(self, key, data):
+        self._s3.put_object(Bucket=self.name, Key=key, Body=data)
+
+    def get(self, key):
+        return self._s3.get_object(Bucket=self.name, Key=key)["Body"].read()
 
 
 def blocks(*pages):
@@ -175,20 +182,27 @@ def forget_settings():
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--s3", metavar="PROGRAM", help="use a bucket served by this s3test")
+    parser.add_argument("--bucket", help="use this empty bucket, and keep the AWS variables")
     parser.add_argument("--no-fuse", action="store_true", help="skip the steps that need FUSE")
     args = parser.parse_args()
+    aws_settings = {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
     forget_settings()
     with contextlib.ExitStack() as stack:
         # The cache's process may still be writing there.
         scratch = tempfile.TemporaryDirectory(prefix="kvd-", ignore_cleanup_errors=True)
         home = stack.enter_context(scratch)
         os.environ.update(HOME=home, KVD_CACHE_DIR=home)
-        bucket = Bucket(stack, args.s3) if args.s3 else None
+        bucket = None
+        if args.bucket:
+            os.environ.update(aws_settings)
+            bucket = Bucket(args.bucket)
+        elif args.s3:
+            bucket = Bucket.serve(stack, args.s3)
         terminal = Terminal()
         for command, shown, stdin in tutorial_steps(fuse=not args.no_fuse):
             if bucket:
                 bucket.sync(Path(home, "kvd-tutorial/bucket"))
-                command = command.replace(SET_BUCKET, f"export BUCKET=s3://{bucket.NAME}")
+                command = command.replace(SET_BUCKET, f"export BUCKET=s3://{bucket.name}")
             terminal.run(command, shown, stdin)
         continue_on_cluster(terminal)
 

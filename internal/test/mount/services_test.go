@@ -4,6 +4,9 @@ package mount
 
 import (
 	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -30,24 +33,42 @@ for step in 1 2 3 4; do
 done
 `
 
-func TestServerCephRotatesCheckpoints(t *testing.T) {
-	server, err := ceph.Start(t.Context(), tempDir(t))
-	require.NoError(t, err)
-	t.Cleanup(server.Stop)
-	testRotation(t, server.Endpoint, ceph.Bucket, ceph.AccessKey, ceph.SecretKey)
+// forEachService runs a test with an empty bucket of each service, which the AWS variables name.
+func forEachService(t *testing.T, test func(t *testing.T, bucket string)) {
+	use := func(t *testing.T, endpoint, accessKey, secretKey string) {
+		t.Setenv("AWS_ENDPOINT_URL", endpoint)
+		t.Setenv("AWS_ACCESS_KEY_ID", accessKey)
+		t.Setenv("AWS_SECRET_ACCESS_KEY", secretKey)
+	}
+	t.Run("Ceph", func(t *testing.T) {
+		server, err := ceph.Start(t.Context(), tempDir(t))
+		require.NoError(t, err)
+		t.Cleanup(server.Stop)
+		use(t, server.Endpoint, ceph.AccessKey, ceph.SecretKey)
+		test(t, ceph.Bucket)
+	})
+	t.Run("SeaweedFS", func(t *testing.T) {
+		server, err := seaweed.Start(t.Context(), tempDir(t))
+		require.NoError(t, err)
+		t.Cleanup(server.Stop)
+		use(t, server.Endpoint, seaweed.WriterAccessKey, seaweed.WriterSecretKey)
+		test(t, seaweed.Bucket)
+	})
 }
 
-func TestServerSeaweedFSRotatesCheckpoints(t *testing.T) {
-	server, err := seaweed.Start(t.Context(), tempDir(t))
+func TestServerRunsTheTutorial(t *testing.T) {
+	interpreter, err := filepath.Abs(python)
 	require.NoError(t, err)
-	t.Cleanup(server.Stop)
-	testRotation(t, server.Endpoint, seaweed.Bucket, seaweed.WriterAccessKey, seaweed.WriterSecretKey)
+	t.Setenv("PATH", filepath.Dir(kvctlBin)+":"+filepath.Dir(interpreter)+":"+os.Getenv("PATH"))
+	forEachService(t, func(t *testing.T, bucket string) {
+		out, err := exec.Command(interpreter, "../../../python/tools/tutorial.py", "--bucket", bucket).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+	})
 }
 
-func testRotation(t *testing.T, endpoint, bucket, accessKey, secretKey string) {
-	t.Setenv("AWS_ENDPOINT_URL", endpoint)
-	t.Setenv("AWS_ACCESS_KEY_ID", accessKey)
-	t.Setenv("AWS_SECRET_ACCESS_KEY", secretKey)
+func TestServerRotatesCheckpoints(t *testing.T) { forEachService(t, testRotation) }
+
+func testRotation(t *testing.T, bucket string) {
 	weights := random(20 * mib) // several parts
 	path := tempDir(t) + "/weights"
 	writeFile(t, path, weights)
