@@ -110,6 +110,8 @@ func TestJobsOfTwoTeams(t *testing.T) {
 	}
 }
 
+var usualLatency = s3test.Faults{Latency: 50 * time.Millisecond}
+
 // startFleet starts three servers and two cache nodes, which are each other's partners. Only the
 // servers offer shared memory, so a client that uses it keeps its files off the cache nodes.
 func startFleet(t *testing.T) (s *site, cacheNodes []*devcluster.Node) {
@@ -124,7 +126,7 @@ func startFleet(t *testing.T) (s *site, cacheNodes []*devcluster.Node) {
 		require.NoError(t, err)
 		cacheNodes = append(cacheNodes, n)
 	}
-	s.origin.SetFaults(s3test.Faults{Latency: 50 * time.Millisecond})
+	s.origin.SetFaults(usualLatency)
 	return s, cacheNodes
 }
 
@@ -198,15 +200,18 @@ func (j *trainer) checkBucket() error {
 	return nil
 }
 
-// causeConflict has the job make a conditional write to a file that another program has replaced.
+// causeConflict has another program replace a file before the job's conditional write is uploaded.
 func (j *trainer) causeConflict() {
 	t := j.team.t
 	version, err := j.Put(t.Context(), []byte("config"), []byte("first"))
 	require.NoError(t, err)
 	require.NoError(t, j.Flush(t.Context(), nil, nil))
-	j.team.bucket.Put(j.dir+"/config", []byte("theirs"))
+	// Refusing the upload instead would fail the other jobs' flushes.
+	j.team.origin.SetFaults(s3test.Faults{Latency: 2 * time.Second})
+	defer j.team.origin.SetFaults(usualLatency)
 	_, err = j.Put(t.Context(), []byte("config"), []byte("ours"), client.IfVersion(version))
 	require.NoError(t, err)
+	j.team.bucket.Put(j.dir+"/config", []byte("theirs"))
 }
 
 // restart opens a new client, and resumes from the newest complete checkpoint.

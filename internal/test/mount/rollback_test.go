@@ -152,9 +152,11 @@ func TestRemediesForAConflict(t *testing.T) {
 			version, err := m.Put(t.Context(), []byte(key), []byte("first"))
 			require.NoError(t, err)
 			m.succeeds(flush)
-			m.bucket.Put("runs/"+key, []byte("theirs"))
+			m.store.SetFaults(s3test.Faults{ReadOnly: true})
 			_, err = m.Put(t.Context(), []byte(key), []byte("ours"), client.IfVersion(version))
 			require.NoError(t, err)
+			m.bucket.Put("runs/"+key, []byte("theirs"))
+			m.store.SetFaults(s3test.Faults{})
 
 			m.succeeds(m.remedy(m.fails(flush), flag))
 			m.succeeds(flush)
