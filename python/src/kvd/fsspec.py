@@ -25,6 +25,7 @@ from ._errors import (
     Error,
     InvalidError,
     NotFoundError,
+    OriginDeniedError,
     UnknownNamespaceError,
 )
 from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, WriteFile
@@ -278,9 +279,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
         # Storing a marker, as some object store clients do, would add a key to the user's dataset.
         path = self._strip_protocol(path)
-        if not self.exists(path):
-            with self._resolve(path):  # the namespace must exist
-                self._empty_directories.update([path, *_ancestors(path)])
+        with contextlib.suppress(OriginDeniedError):  # a role that may not read can still save
+            if self.exists(path):
+                return
+        with self._resolve(path):  # the namespace must exist
+            self._empty_directories.update([path, *_ancestors(path)])
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
         self.mkdir(path)
