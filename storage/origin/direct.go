@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -40,6 +41,10 @@ import (
 // cannot be completed twice. Stores ask clients to retry their errors, but do not promise that those had
 // no effect. Only such an error, followed by a deletion, can make it apply twice.
 //
+// No condition keeps a late creation from undoing the caller's next delete, and many stores ignore the
+// condition of a delete. So if a request was repeated because it had stalled, the call returns only when
+// the AWS SDKs would have given up on the first.
+//
 // A role that may only write cannot inspect a key. Its requests have no condition, like those of the AWS
 // SDKs, and a change whose caller has set one is denied.
 
@@ -47,6 +52,9 @@ const (
 	// maxRelayedSize is the size in bytes up to which downloading and uploading an object takes less
 	// time than the five requests of a server-side copy.
 	maxRelayedSize = 1 << 20
+	// maxRequestDelay is how long a request that has stalled is expected to take effect. It is the time for
+	// which boto3 waits.
+	maxRequestDelay = time.Minute
 	// cleanupWait is how long a failed write, and then Close, wait for the removal of its remains.
 	// The origin may be the reason for the failure, so the removal goes on in the background for up
 	// to cleanupTimeout.
@@ -280,6 +288,10 @@ type directChange struct {
 	uncertain  bool   // a request may have taken effect
 	unanswered bool   // the store has not responded to such a request
 	refused    bool   // the caller's Approve has returned an error
+
+	sent       time.Time // when the latest request began
+	stalled    time.Time // the same for the latest that has stalled
+	duplicated bool      // another request has followed one that stalled
 }
 
 // approve implements [Write.Approve].
@@ -294,6 +306,7 @@ func (c *directChange) approve(current Object, writeID string) error {
 	}
 	c.replaced = current
 	c.replacedID = writeID
+	c.sent = time.Now()
 	err := c.write.Approve(current, writeID)
 	c.refused = err != nil
 	return err
@@ -301,6 +314,10 @@ func (c *directChange) approve(current Object, writeID string) error {
 
 // record takes the outcome of a request.
 func (c *directChange) record(err error) {
+	c.duplicated = !c.stalled.IsZero()
+	if errors.Is(err, errStalled) {
+		c.stalled = c.sent
+	}
 	if errors.Is(err, ErrUncertain) || errors.Is(err, ErrInternal) {
 		c.uncertain = true
 	}
@@ -320,6 +337,10 @@ func (d *Direct) commit(ctx context.Context, c *directChange, publish func(conte
 	}
 	timeout := max(d.cfg.Timeout, d.cfg.Timeout+c.extraTime) // the sum may overflow
 	err := d.stepWithTimeout(ctx, timeout, func(ctx context.Context) error { return publish(ctx, w) })
+	if err == nil && c.duplicated && !isHidden(w.Key) {
+		expiry := c.stalled.Add(min(d.cfg.Timeout, maxRequestDelay))
+		syncutil.Sleep(ctx, time.Until(expiry))
+	}
 	if c.refused && !w.AtMostOnce {
 		return err // the key has another's write, and the caller may start over
 	}

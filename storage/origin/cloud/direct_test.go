@@ -359,6 +359,28 @@ func TestDirectSavesOutlastFailedRequests(t *testing.T) {
 	}
 }
 
+func TestDirectOutwaitsAStalledRequest(t *testing.T) {
+	testutil.Slow(t)
+	const timeout = 4 * time.Second
+	var held atomic.Bool
+	released := make(chan struct{})
+	url, bucket := startBehind(t, func(_ http.ResponseWriter, r *http.Request) bool {
+		if r.Method == http.MethodPut && !held.Swap(true) {
+			time.Sleep(timeout * 3 / 4)
+			close(released)
+		}
+		return true
+	})
+	d := openDirect(t, url, timeout)
+	require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: "key"}, []byte("ours")))
+	select {
+	case <-released:
+	default:
+		t.Fatal("the first request could still undo a delete")
+	}
+	requireOnly(t, bucket, []byte("ours"))
+}
+
 func TestDirectTakesBlanksForProgress(t *testing.T) {
 	testutil.Slow(t)
 	const timeout = 4 * time.Second
