@@ -3,6 +3,7 @@ package server
 import (
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -16,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 func TestCacheRebuiltNodeKeepsShare(t *testing.T) {
@@ -123,5 +125,35 @@ func TestCacheFrozenDrive(t *testing.T) {
 	}, func(cfg *Config) {
 		cfg.DiskCacheFS = fs
 		cfg.DiskCacheDirs = dirs
+	})
+}
+
+func TestScanLeavesAnotherTeamItsWarmDataset(t *testing.T) {
+	const capacity, fileSize = 4 << 20, 64 << 10
+	virtual(t, func(t *testing.T) {
+		root := t.TempDir()
+		for dir, size := range map[string]int{"warm": capacity / 4, "scanned": 4 * capacity} {
+			require.NoError(t, os.Mkdir(filepath.Join(root, dir), 0o700))
+			for i := range size / fileSize {
+				require.NoError(t, os.WriteFile(filepath.Join(root, dir, strconv.Itoa(i)), make([]byte, fileSize), 0o600))
+			}
+		}
+		u := urlFixture{root: root, writableFixture: startWritable(t, 1, 0, func(cfg *Config) {
+			cfg.Stores = append(cfg.Stores, origin.DirStore(root))
+			cfg.DiskCacheBytes = capacity
+		})}
+		disk := u.nodes[0].cache.Disk
+		u.sdk = u.team("warm", "warm", false)
+		u.warm(client.WarmOptions{})
+		id := u.nodes[0].cluster.Namespaces.ByName(u.sdk.Namespace()).GetId()
+		time.Sleep(70 * time.Second)
+
+		scanner := u.team("scanned", "scanned", false)
+		for _, name := range u.names(scanner) {
+			u.read(scanner, name)
+			time.Sleep(20 * time.Millisecond) // for the drive to keep up
+		}
+		require.NotZero(t, disk.Stats().Evictions)
+		require.GreaterOrEqual(t, disk.Namespaces()[id].Bytes, int64(capacity/4))
 	})
 }

@@ -279,7 +279,7 @@ type Eviction int
 const (
 	evictFair Eviction = iota // those of a namespace with more than its fair share
 	EvictOwn                  // those of the write's namespace
-	EvictAny
+	EvictAny                  // any that the fair share of another namespace does not protect
 )
 
 // Store stores a chunk and waits until it is written. It returns [ErrFull], [ErrNoDrive] or ctx's

@@ -38,6 +38,9 @@ type namespace struct {
 	dropped  bool
 	reuse    reuseEstimator
 	declined instant // Put declines chunks before this time without asking the writer
+
+	warmUntil time.Time // zero unless the namespace is warm; see fairshare.go
+	claim     float64   // as a part of the drive, when a victim was last chosen
 }
 
 // A drive stores chunks in one directory. Only its writer goroutine changes files and adds or

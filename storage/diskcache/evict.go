@@ -15,11 +15,15 @@ import (
 //  3. Chunks that are not in use, again by copying the others forward.
 //  4. The least recently used segment, but only for a warm-up, to meet a limit, or to give a
 //     namespace as much space as the largest one has.
-//  5. For a prefetch, the least recently used segment of its own namespace.
+//  5. The namespace's own chunks that are not in use.
+//  6. For a prefetch or a warm-up, the least recently used segment of its own namespace.
 //
 // Otherwise the new chunk is declined. A job reads each sample once per epoch, so replacing one
 // sample by another gains nothing, and in a fixed order LRU would evict each just before its next
 // read. Keeping what is stored makes the share that hits equal to the share that fits.
+//
+// Steps 2 to 4 skip the segments that a fair share protects (fairshare.go). A namespace that has
+// reached its quota evicts only its own chunks.
 //
 // The methods in this file run on the drive's writer goroutine.
 
@@ -129,59 +133,80 @@ func (d *drive) chooseVictim(want demand, scope *namespace) (victim *segment, ke
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	now := d.cache.now()
-	if s := d.mostGarbageLocked(scope, obsolete); s != nil {
+	inScope := func(s *segment) bool { return scope == nil || s.ns == scope }
+	if s := d.mostGarbageLocked(inScope, obsolete); s != nil {
 		return s, unused
 	}
-	if s := d.leastRecentLocked(scope, func(s *segment) bool { return !s.ns.reuse.inUse(s.accessed, now) }); s != nil {
-		return s, keepNone
+	if scope == nil {
+		if s, keep := d.unprotectedVictimLocked(want, now); s != nil {
+			return s, keep
+		}
 	}
-	if s := d.mostGarbageLocked(scope, unused); s != nil {
-		return s, inUse
+	isOwn := func(s *segment) bool { return s.ns == want.ns }
+	if s, keep := d.unusedVictimLocked(isOwn, now); s != nil {
+		return s, keep
 	}
-	if want.evicts == EvictAny {
-		return d.leastRecentLocked(scope, anySegment), keepNone
+	if want.evicts >= EvictOwn {
+		return d.leastRecentLocked(isOwn), keepNone
 	}
-	// A namespace that has never been read twice would gain nothing from a fair share.
-	if scope == nil && want.ns.reuse.gap > 0 {
-		victim = d.beyondFairShareLocked(want.ns)
+	return nil, keepNone
+}
+
+// A segmentFilter reports whether a segment may be evicted.
+type segmentFilter func(*segment) bool
+
+// unprotectedVictimLocked is like chooseVictim for steps 2 to 4.
+func (d *drive) unprotectedVictimLocked(want demand, now instant) (victim *segment, keep class) {
+	unprotected := d.unprotectedLocked(want, now)
+	if s, keep := d.unusedVictimLocked(unprotected, now); s != nil {
+		return s, keep
 	}
-	if victim == nil && want.evicts == EvictOwn {
-		victim = d.leastRecentLocked(want.ns, anySegment)
+	switch {
+	case want.evicts == EvictAny:
+		victim = d.leastRecentLocked(unprotected)
+	case want.ns.reuse.gap > 0: // a namespace that has never been read twice would gain nothing
+		victim = d.fromLargestLocked(unprotected, want.ns)
 	}
 	return victim, keepNone
 }
 
-func anySegment(*segment) bool { return true }
+// unusedVictimLocked is like chooseVictim, but evicts no chunk that is in use.
+func (d *drive) unusedVictimLocked(eligible segmentFilter, now instant) (victim *segment, keep class) {
+	isUnused := func(s *segment) bool { return eligible(s) && !s.ns.reuse.inUse(s.accessed, now) }
+	if s := d.leastRecentLocked(isUnused); s != nil {
+		return s, keepNone
+	}
+	return d.mostGarbageLocked(eligible, unused), inUse
+}
 
-// beyondFairShareLocked returns a segment of the largest namespace, unless giving its space to ns would
+// fromLargestLocked returns a segment of the largest namespace, unless giving its space to ns would
 // make ns the larger one.
-func (d *drive) beyondFairShareLocked(ns *namespace) *segment {
+func (d *drive) fromLargestLocked(eligible segmentFilter, ns *namespace) *segment {
 	largest := ns
 	for _, other := range d.namespaces {
 		if other.size > largest.size {
 			largest = other
 		}
 	}
-	s := d.leastRecentLocked(largest, anySegment)
+	s := d.leastRecentLocked(func(s *segment) bool { return s.ns == largest && eligible(s) })
 	if s == nil || largest.size-s.footprint() < ns.size+s.footprint() {
 		return nil
 	}
 	return s
 }
 
-func (d *drive) mostGarbageLocked(scope *namespace, c class) (most *segment) {
+func (d *drive) mostGarbageLocked(eligible segmentFilter, c class) (most *segment) {
 	for s := range d.index.all() {
-		if (scope == nil || s.ns == scope) && s.garbage[c] >= minGarbage[c] &&
-			(most == nil || s.garbage[c] > most.garbage[c]) {
+		if s.garbage[c] >= minGarbage[c] && eligible(s) && (most == nil || s.garbage[c] > most.garbage[c]) {
 			most = s
 		}
 	}
 	return most
 }
 
-func (d *drive) leastRecentLocked(scope *namespace, eligible func(*segment) bool) (least *segment) {
+func (d *drive) leastRecentLocked(eligible segmentFilter) (least *segment) {
 	for s := range d.index.all() {
-		if (scope == nil || s.ns == scope) && eligible(s) && (least == nil || s.usedBefore(least)) {
+		if eligible(s) && (least == nil || s.usedBefore(least)) {
 			least = s
 		}
 	}

@@ -199,7 +199,7 @@ func (d *drive) put(k *hashedKey, data []byte) bool {
 	now := d.cache.now()
 	d.mu.Lock()
 	ns := d.namespaceLocked(k.Namespace)
-	ns.reuse.observe(k.fingerprint, now)
+	ns.observe(k.fingerprint, now)
 	declined := ns.declined.since(now) == 1
 	d.mu.Unlock()
 

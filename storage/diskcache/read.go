@@ -92,7 +92,7 @@ func (c *Cache) use(k *hashedKey) (place, bool) {
 	if ok {
 		p.drive.mu.Lock()
 		defer p.drive.mu.Unlock()
-		p.drive.namespaceLocked(k.Namespace).reuse.observe(k.fingerprint, c.now())
+		p.drive.namespaceLocked(k.Namespace).observe(k.fingerprint, c.now())
 	}
 	return p, ok
 }

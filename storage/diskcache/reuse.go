@@ -114,12 +114,15 @@ func (r *reuseEstimator) inUse(accessed, now instant) bool {
 // The file named gapsName holds the estimates across restarts. Otherwise the first epoch afterwards
 // would evict each chunk just before its next read. Damage to it only causes a poor estimate.
 //
-// It holds a namespace ID (4 bytes) and a level (1 byte) per namespace. The gap is 2^(level/4)
-// ticks, which is coarse enough that the file rarely changes.
+// For each namespace, it holds the ID (4 bytes), a level (1 byte), and the Unix time in hours until
+// which it is warm (4 bytes). The gap is 2^((level-1)/4) ticks. Zero stands for no gap or no time. Both
+// are coarse enough that the file rarely changes.
 const (
 	gapsName    = "gaps"
-	gapSize     = 5
+	gapSize     = 9
 	maxGapsSize = 1 << 20
+
+	secondsPerHour = 3600
 )
 
 // saveGaps writes the estimates if they have changed.
@@ -127,9 +130,19 @@ func (d *drive) saveGaps() error {
 	var b []byte
 	d.mu.Lock()
 	for _, id := range slices.Sorted(maps.Keys(d.namespaces)) {
-		if gap := d.namespaces[id].reuse.gap; gap > 0 {
+		ns := d.namespaces[id]
+		var level byte
+		if ns.reuse.gap > 0 {
+			level = 1 + byte(math.Round(4*math.Log2(ns.reuse.gap)))
+		}
+		var hour uint32
+		if ns.isWarm() {
+			hour = uint32((ns.warmUntil.Unix() + secondsPerHour - 1) / secondsPerHour)
+		}
+		if level > 0 || hour > 0 {
 			b = binary.LittleEndian.AppendUint32(b, id)
-			b = append(b, byte(math.Round(4*math.Log2(gap))))
+			b = append(b, level)
+			b = binary.LittleEndian.AppendUint32(b, hour)
 		}
 	}
 	d.mu.Unlock()
@@ -166,8 +179,16 @@ func (d *drive) loadGaps() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for b := d.savedGaps; len(b) >= gapSize; b = b[gapSize:] {
-		if ns := d.namespaces[binary.LittleEndian.Uint32(b)]; ns != nil && ns.reuse.gap == 0 {
-			ns.reuse.gap = min(math.Exp2(float64(b[4])/4), maxReuseGap)
+		ns := d.namespaces[binary.LittleEndian.Uint32(b)]
+		if ns == nil {
+			continue
+		}
+		if level := b[4]; level > 0 && ns.reuse.gap == 0 {
+			ns.reuse.gap = min(math.Exp2(float64(level-1)/4), maxReuseGap)
+		}
+		hour := int64(binary.LittleEndian.Uint32(b[5:]))
+		if left := time.Until(time.Unix(hour*secondsPerHour, 0)); left > 0 && !ns.isWarm() {
+			ns.warmUntil = time.Now().Add(min(left, warmPeriod))
 		}
 	}
 	return nil

@@ -113,6 +113,9 @@ func (d *drive) tidy() error {
 		}
 	}
 	for id, ns := range d.namespaces {
+		if ns.isWarm() && time.Now().After(ns.warmUntil) {
+			ns.warmUntil = time.Time{}
+		}
 		if ns.dropped {
 			delete(d.namespaces, id)
 		} else if ns.quota > 0 {

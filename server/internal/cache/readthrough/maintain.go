@@ -113,6 +113,7 @@ func (s *Service) maintain(
 	release()
 	switch req.GetMode() {
 	case kvdv1.FetchRequest_MODE_WARM:
+		st.disk.MarkWarm(st.namespace)
 		st.warm(ctx, wanted, diskcache.EvictAny)
 	case kvdv1.FetchRequest_MODE_PREFETCH:
 		if err := st.prefetch(ctx, wanted); err != nil {
