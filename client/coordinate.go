@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/lock"
-	"github.com/kvd-io/kvd/client/internal/object"
 )
 
 // Wait blocks until a key's version differs from the given one, and returns the new version. Zero
@@ -50,7 +49,8 @@ func NoWait() LockOption { return LockOption{noWait: true} }
 
 // Lock takes the exclusive, advisory lock of a key, which need not exist. It excludes other callers of
 // any Client, including this one, and flock on mounts. It waits as [Client.Wait] does, and waiters get
-// the lock in no particular order.
+// the lock in no particular order. Like [Client.Add], it returns [ErrInvalid] in a namespace that has an
+// origin.
 //
 // The Client renews its locks in the background. If it fails to for the cluster's --lock-ttl, it closes
 // [Lock.Lost], and only then can another Client take one of them. From that moment the cluster rejects
@@ -58,11 +58,13 @@ func NoWait() LockOption { return LockOption{noWait: true} }
 // unlocked, and for good for the Writers that are open by then.
 func (c *Client) Lock(ctx context.Context, key []byte, opts ...LockOption) (*Lock, error) {
 	var handle *lock.Handle
+	origin := c.objects.Info().Origin
 	err := c.objects.Info().CheckKey(c.fullKey(key))
 	switch {
 	case err != nil:
-	case c.direct != nil:
-		err = object.ErrNeedsCluster
+	case origin != "":
+		err = fmt.Errorf("%w: %s cannot hold locks; use a namespace without an origin, such as default",
+			ErrInvalid, origin)
 	case slices.Contains(opts, NoWait()):
 		handle, err = c.locks.TryLock(ctx, c.fullKey(key))
 	default:

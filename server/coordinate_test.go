@@ -338,7 +338,8 @@ func TestOnlyOneClusterOfAStateGrantsLocks(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		key := []byte("leader")
 		first := s.startFirst(1)
-		old, err := first.dial("runs").Lock(first.ctx, key)
+		require.NoError(t, frontend.Lock(first.ctx, first.dial("runs"), key, frontend.Exclusive))
+		old, err := first.dial("default").Lock(first.ctx, key)
 		require.NoError(t, err)
 
 		second := s.start(1)
@@ -346,12 +347,13 @@ func TestOnlyOneClusterOfAStateGrantsLocks(t *testing.T) {
 		sdk := second.dial("runs")
 		ctx, cancel := context.WithTimeout(second.ctx, testLease)
 		defer cancel()
-		_, err = sdk.Lock(ctx, key, client.NoWait())
+		err = frontend.Lock(ctx, sdk, key, frontend.Exclusive)
 		require.ErrorContains(t, err, "only serves reads")
 		require.NoError(t, old.Unlock(first.ctx))
 
 		first.terminate()
-		next, err := sdk.Lock(second.ctx, key)
+		require.NoError(t, frontend.Lock(second.ctx, sdk, key, frontend.Exclusive))
+		next, err := second.dial("default").Lock(second.ctx, key)
 		require.NoError(t, err)
 		require.Greater(t, next.Token(), old.Token())
 	})

@@ -15,7 +15,7 @@ import (
 
 var (
 	// writeCommands need the right to write.
-	writeCommands = []string{"put", "del", "cp", "mv", "load", "lock"}
+	writeCommands = []string{"put", "del", "cp", "mv", "load"}
 	// sourceCommands are those of writeCommands that need an object to exist.
 	sourceCommands = []string{"del", "cp", "mv"}
 	// uploadCommands act on changes that the origin lacks, which only a cluster has. They never run locally, where

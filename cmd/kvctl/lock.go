@@ -20,7 +20,7 @@ type commandError struct {
 func newLock(s *settings) *cobra.Command {
 	var noWait bool
 	cmd := &cobra.Command{
-		Use:   "lock (URL | KEY) -- COMMAND [ARG...]",
+		Use:   "lock KEY -- COMMAND [ARG...]",
 		Short: "Run a command while holding a lock",
 		Long: `Wait for the lock of a key, run a command, release the lock, and exit with the command's exit code. The wait
 has no limit unless --timeout is given. The command finds the lock's fencing token in FENCING_TOKEN.
@@ -35,6 +35,9 @@ The process group is also killed when the command or kvctl ends. If kvctl is pau
 		Args: func(cmd *cobra.Command, args []string) error {
 			if cmd.ArgsLenAtDash() != 1 || len(args) < 2 {
 				return usagef("expected KEY -- COMMAND")
+			}
+			if !s.selectsNamespace(cmd) && meansURL(args[0]) {
+				return usagef("lock %s: a URL cannot be locked; name a key, such as job-7/leader", args[0])
 			}
 			return nil
 		},

@@ -255,7 +255,7 @@ Exit codes:
 	cliflags.GroupCommands(root, "Coordinate processes",
 		s.withURLs(s.oneKey, newWait(s)),
 		s.withURLs(s.oneKey, newAdd(s)),
-		s.withURLs(s.oneKey, s.writing(newLock(s))))
+		newLock(s))
 	cliflags.GroupCommands(root, "Set up namespaces and access",
 		newNamespace(s), newToken(s), newGrant(s), newApply(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",

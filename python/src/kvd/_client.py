@@ -484,6 +484,7 @@ class Client:
         of this host's other clients with the same settings, which share one lease.
 
         Raises:
+            InvalidError: The namespace has an origin.
             LockedError: The lock is held, and `blocking` is false.
             TimedOutError: `timeout` seconds have passed.
         """
