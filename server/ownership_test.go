@@ -1,15 +1,20 @@
 package server
 
 import (
+	"context"
 	"fmt"
+	"net"
 	"os"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -136,6 +141,74 @@ func TestNestedGrantsTakeTurnsAtWriting(t *testing.T) {
 			}
 			u.write(beside, "0", value)
 		}
+	})
+}
+
+// A breakableLink dials connections that close when it goes down, so that nodes end their sessions at once.
+type breakableLink struct {
+	mu    sync.Mutex
+	down  bool
+	conns []net.Conn
+}
+
+func (l *breakableLink) dial(ctx context.Context, addr string) (net.Conn, error) {
+	conn, err := testDial(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.down {
+		_ = conn.Close()
+		return nil, net.ErrClosed
+	}
+	l.conns = append(l.conns, conn)
+	return conn, nil
+}
+
+func (l *breakableLink) setDown(down bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.down = down
+	for _, conn := range l.conns {
+		_ = conn.Close()
+	}
+	l.conns = nil
+}
+
+func TestFileLockHasOneHolderUnderNestedGrants(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		var link breakableLink
+		dialer := u.cfg.Dialer
+		u.cfg.Dialer = link.dial
+		first := u.team("out", "out", true)
+		u.cfg.Dialer = dialer
+		_, err := first.Lock(u.ctx, []byte("a/lock"))
+		require.ErrorIs(t, err, client.ErrInvalid, "the fencing tokens of two namespaces have no order")
+		require.NoError(t, frontend.Lock(u.ctx, first, []byte("a/lock"), frontend.Exclusive))
+		_, err = frontend.Reserve(u.ctx, first, []byte("b/new"))
+		require.NoError(t, err)
+
+		link.setDown(true)
+		time.Sleep(2 * time.Second)
+		unlocked := u.team("out/c", "out/c", true)
+		for _, path := range []string{"out/a", "out/b"} {
+			_, err = u.job(path, true, u.grant(path))
+			require.ErrorIs(t, err, client.ErrDenied, path)
+		}
+
+		time.Sleep(u.nodes[0].cfg.LockTTL + 2*time.Second)
+		second := u.team("out/a", "out/a", true)
+		require.NoError(t, frontend.Lock(u.ctx, second, []byte("lock"), frontend.Exclusive))
+		require.NoError(t, second.Close())
+		require.NoError(t, frontend.Lock(u.ctx, unlocked, []byte("lock"), frontend.Exclusive))
+
+		link.setDown(false)
+		_, err = first.Put(u.ctx, []byte("a/0"), []byte("stale"))
+		require.ErrorIs(t, err, client.ErrLockLost)
+		require.ErrorIs(t, frontend.Lock(u.ctx, first, []byte("a/lock"), frontend.Unlocked), client.ErrLockLost)
+		require.ErrorIs(t, frontend.Lock(u.ctx, first, []byte("c/lock"), frontend.Exclusive), client.ErrDenied)
+		require.NoError(t, frontend.Lock(u.ctx, first, []byte("a/lock"), frontend.Exclusive))
 	})
 }
 

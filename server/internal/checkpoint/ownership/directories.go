@@ -3,6 +3,7 @@ package ownership
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -23,8 +24,12 @@ type recordedDirs struct {
 	written dirset.Set
 }
 
-func (r *recordedDirs) contains(key string) bool {
-	return r != nil && !r.replica.Retired() && r.replica.ServedTerm() == r.term && r.written.Contains(key)
+// contains reports whether r is of the current term, and has the directories of the keys.
+func (r *recordedDirs) contains(keys []string) bool {
+	if r == nil || r.replica.Retired() || r.replica.ServedTerm() != r.term {
+		return false
+	}
+	return !slices.ContainsFunc(keys, func(key string) bool { return !r.written.Contains(key) })
 }
 
 func mayWrite(ns *kvdv1.NamespaceInfo, key string) bool {
@@ -33,12 +38,29 @@ func mayWrite(ns *kvdv1.NamespaceInfo, key string) bool {
 
 // Admit returns once this node may propose a change of a key. The caller calls done when the proposal has ended.
 func (s *Service) Admit(ctx context.Context, ns *kvdv1.NamespaceInfo, key string) (done func(), err error) {
+	keys := []string{key}
+	return s.admit(ctx, ns, needs{owned: keys, written: keys})
+}
+
+// AdmitLocks is like Admit for a proposal that locks or reserves keys. It does not affect their readers.
+func (s *Service) AdmitLocks(ctx context.Context, ns *kvdv1.NamespaceInfo, keys []string) (done func(), err error) {
+	return s.admit(ctx, ns, needs{owned: keys})
+}
+
+// needs holds the preconditions of a proposal.
+type needs struct {
+	owned   []string // keys that the namespace must own
+	written []string // keys that must lie in written directories
+}
+
+func (s *Service) admit(ctx context.Context, ns *kvdv1.NamespaceInfo, n needs) (done func(), err error) {
 	g := s.gateOf(ns.GetId())
+	isMissing := func(key string) bool { return !mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) }
 	isReady := func() bool {
-		return g.recorded.Load().contains(key) && mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key)
+		return g.recorded.Load().contains(n.written) && !slices.ContainsFunc(n.owned, isMissing)
 	}
 	if !isReady() {
-		if err := s.prepare(ctx, g, ns, key); err != nil {
+		if err := s.prepare(ctx, g, ns, n); err != nil {
 			return nil, notProposed(err)
 		}
 	}
@@ -60,8 +82,8 @@ func notProposed(err error) error {
 	return err
 }
 
-// prepare makes the namespace the owner of a key, and records the key's directory.
-func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo, key string) error {
+// prepare acquires the keys and records the directories that a proposal needs.
+func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo, n needs) error {
 	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns.GetId()))
 	if err != nil {
 		return err
@@ -70,7 +92,10 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 	if term == 0 {
 		return rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	if !mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) {
+	for _, key := range n.owned {
+		if mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) {
+			continue
+		}
 		if err := s.Acquire(ctx, ns, dirset.Dir(key)); err != nil {
 			return err
 		}
@@ -79,11 +104,13 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 		return err
 	}
 	defer g.recording.Release(1)
-	if g.recorded.Load().contains(key) {
+	if g.recorded.Load().contains(n.written) {
 		return nil
 	}
 	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), func(c catalog.Catalog) error {
-		c.Head.Written = dirset.Set(c.Head.Written).Union(dirset.Set{dirset.Dir(key)})
+		for _, key := range n.written {
+			c.Head.Written = dirset.Set(c.Head.Written).Union(dirset.Set{dirset.Dir(key)})
+		}
 		return nil
 	})
 	if err != nil {

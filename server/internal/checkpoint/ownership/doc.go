@@ -24,8 +24,9 @@
 //
 //  1. It records in the meta group that the release has begun. From then on, a client that opens or writes
 //     the prefix acquires it again, which cancels the release.
-//  2. It waits for the writes that it had already admitted.
-//  3. It refuses if the prefix has a writer on any node, a dirty change, or an unacknowledged loss.
+//  2. It waits for the writes and locks that it had already admitted.
+//  3. It refuses if the prefix has a writer on any node, a dirty change, an unacknowledged loss, or a lock or
+//     reservation whose lease has not expired. It revokes expired leases, which fences their clients' writes.
 //  4. It makes the written directories under the prefix external, and removes their records, which would
 //     otherwise hide the next owner's writes.
 //  5. It finishes the release in the meta group, unless that was canceled.
@@ -39,4 +40,6 @@
 //  1. A key with a record lies in a written directory.
 //  2. No two namespaces own the same object.
 //  3. A namespace owns the keys of its dirty changes, so a flush need only ask the owners under its URL.
+//  4. A namespace owns the keys that its clients have locked or reserved ([Service.AdmitLocks]), so a file lock
+//     excludes the clients of other namespaces too.
 package ownership

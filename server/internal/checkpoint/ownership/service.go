@@ -19,11 +19,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Shards maps keys to shards. kv.Shards implements it.
+// Shards gives access to this node's shards. kv.Shards implements it.
 type Shards interface {
 	ShardOf(key []byte) uint32
 	// Barrier returns the replica of a shard that this node leads.
 	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+	// RevokeLocks revokes the locks and reservations under a prefix if they have all expired, and reports whether
+	// none is left.
+	RevokeLocks(ctx context.Context, namespace uint32, prefix string) (bool, error)
 }
 
 // Queues gives access to the upload queues that this node leads. writeback.Service implements it.

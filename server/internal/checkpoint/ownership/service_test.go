@@ -43,7 +43,7 @@ type fixture struct {
 	outer, inner *kvdv1.NamespaceInfo
 
 	localWriter, remoteWriter writer
-	dirty                     atomic.Bool
+	dirty, locked             atomic.Bool
 	onForget                  func() (forgotten bool)
 
 	queueErr, originErr, leaseErr, saveErr error
@@ -93,6 +93,10 @@ func (f *fixture) AwaitSaved(context.Context, uint32) error                  { r
 
 func (f *fixture) IsClean(context.Context, *kvdv1.NamespaceInfo, string) (bool, error) {
 	return f.queueErr == nil && !f.dirty.Load(), f.queueErr
+}
+
+func (f *fixture) RevokeLocks(context.Context, uint32, string) (bool, error) {
+	return !f.locked.Load(), nil
 }
 
 func (f *fixture) Forget(context.Context, *kvdv1.NamespaceInfo, string) (bool, error) {
@@ -146,6 +150,18 @@ func TestReadersKnowOfADirectoryBeforeItsFirstWrite(t *testing.T) {
 		require.True(t, dirset.Set(f.catalog(f.outer).Head.Written).Contains(sharedKey))
 		require.True(t, f.isExternal(f.inner))
 		require.False(t, f.isExternal(f.outer))
+	})
+}
+
+func TestLockAcquiresADirectoryWithoutMakingItWritten(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		const key = "dataset/lock"
+		f := newFixture(t)
+		done, err := f.AdmitLocks(t.Context(), f.outer, []string{key})
+		require.NoError(t, err)
+		done()
+		require.True(t, meta.OwnsKey(f.cluster.Meta.Namespaces.ByID(f.outer.GetId()), key))
+		require.False(t, dirset.Set(f.catalog(f.outer).Head.Written).Contains(key))
 	})
 }
 
@@ -221,6 +237,14 @@ func TestPrefixInUseKeepsItsOwner(t *testing.T) {
 			require.NoError(f.t, err)
 			time.AfterFunc(time.Second, func() {
 				f.dirty.Store(true)
+				done()
+			})
+		},
+		"lock that was admitted before the release": func(f *fixture) {
+			done, err := f.AdmitLocks(f.t.Context(), f.outer, []string{sharedKey})
+			require.NoError(f.t, err)
+			time.AfterFunc(time.Second, func() {
+				f.locked.Store(true)
 				done()
 			})
 		},

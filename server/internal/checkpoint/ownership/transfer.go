@@ -184,6 +184,9 @@ func (s *Service) release(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvd
 	if idle, err := s.isIdle(ctx, ns, req); !idle {
 		return false, err
 	}
+	if unlocked, err := s.cfg.Shards.RevokeLocks(ctx, ns.GetId(), req.GetPrefix()); !unlocked {
+		return false, err
+	}
 	if forgotten, err := s.forget(ctx, ns, req.GetPrefix()); !forgotten {
 		return false, err
 	}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // Locks
@@ -66,6 +68,9 @@ import (
 //     sending that renewal, so it learns of a possible loss before the lock is granted again.
 //  4. The fencing token of a grant contains the index of its entry, and so exceeds those of all
 //     earlier grants. Other systems can use it as kvd uses the fence.
+//
+// Namespaces with overlapping origins have separate locks for one object. Package ownership lets only
+// one of them have any at a time.
 //
 // The fence covers all writes of a client, and not only those of the locked key. A lock file
 // usually guards other files, and a mount cannot tell which processes work under the lock.
@@ -259,6 +264,34 @@ func (s *Shard) Leases(f func(id uint64, lease *kvdv1.LeaseRecord)) error {
 		f(binary.BigEndian.Uint64(key), lease)
 		return true, nil
 	})
+}
+
+// LeasesUnder returns the leases, by ID, that have locked or reserved a name with a prefix in a
+// namespace that has an origin.
+func (s *Shard) LeasesUnder(namespace uint32, prefix []byte) (map[uint64]*kvdv1.LeaseRecord, error) {
+	leases := map[uint64]*kvdv1.LeaseRecord{}
+	add := func(id uint64) error {
+		lease, err := loadLease(s.Store, id)
+		if lease != nil {
+			leases[id] = lease
+		}
+		return err
+	}
+	nameOffset := len(lockPrefix(namespace, nil))
+	err := s.Store.ScanAux(auxLock, lockStateKey(namespace), nil, func(key, _ []byte) (bool, error) {
+		if name := key[nameOffset : len(key)-8]; !bytes.HasPrefix(name, prefix) {
+			return true, nil
+		}
+		return true, add(leaseIDOf(key))
+	})
+	if err != nil {
+		return nil, err
+	}
+	reserved := reservationKey(namespace, layout.WriteBackKey(namespace, prefix))
+	err = s.Store.ScanAux(auxReservation, reserved, nil, func(_, value []byte) (bool, error) {
+		return true, add(binary.BigEndian.Uint64(value))
+	})
+	return leases, err
 }
 
 // A lockEditor changes the locks of one namespace for one log entry.

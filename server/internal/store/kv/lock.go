@@ -3,6 +3,7 @@ package kv
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -70,6 +71,11 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 			return nil, err
 		}
 	}
+	done, err := s.admitLocks(ctx, ns, req)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
 	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != "", TtlMs: uint64(s.cfg.LockTTL.Milliseconds())}
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
 	if req.GetSecret() != 0 || req.GetReserve() != nil || len(req.GetUnreserve()) > 0 {
@@ -92,8 +98,69 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	return resp, nil
 }
 
+// admitLocks returns once the namespace owns the objects that req would lock or reserve. The caller
+// calls done when the proposal has ended.
+func (s *Service) admitLocks(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.LockRequest,
+) (done func(), err error) {
+	var keys [][]byte
+	for _, l := range req.GetLocks() {
+		if l.GetMode() != kvdv1.LockMode_LOCK_MODE_UNSPECIFIED {
+			keys = append(keys, layout.WriteBackKey(ns.GetId(), l.GetKey()))
+		}
+	}
+	if r := req.GetReserve(); r != nil && !r.GetConfirm() {
+		keys = append(keys, r.GetKey())
+	}
+	if ns.GetOrigin() == "" || len(keys) == 0 {
+		return func() {}, nil
+	}
+	var names []string
+	for _, key := range keys {
+		if err := checkWriteBackKey(ns, key); err != nil {
+			return nil, err
+		}
+		names = append(names, string(layout.WriteBackName(key)))
+	}
+	return s.cfg.Ownership.AdmitLocks(ctx, ns, names)
+}
+
+// RevokeLocks revokes the leases that have a lock or a reservation under a prefix, if they have all
+// expired, and reports whether none is left. This node must lead the namespace's lock shard.
+func (s *Shards) RevokeLocks(ctx context.Context, namespace uint32, prefix string) (bool, error) {
+	// The entry skips a lease that is renewed meanwhile, so only another read shows the result.
+	for {
+		r, err := s.Barrier(ctx, s.lockShard(namespace))
+		if err != nil {
+			return false, err
+		}
+		leases, err := r.LeasesUnder(namespace, []byte(prefix))
+		switch {
+		case err != nil:
+			return false, rpcerr.FromEngine(err)
+		case r.Retired():
+			return false, rpcerr.NoReplica(r.Number)
+		case len(leases) == 0:
+			return true, nil
+		}
+		op := &kvdv1.ExpireLeasesOp{}
+		for _, id := range slices.Sorted(maps.Keys(leases)) {
+			if !leases[id].GetExpired() {
+				return false, nil
+			}
+			if len(op.Leases) < expireBatchSize {
+				op.Leases = append(op.Leases, &kvdv1.ExpireLeasesOp_Lease{Id: id, Changed: leases[id].GetChanged()})
+			}
+		}
+		cmd := &kvdv1.Command{Format: fsm.LockFormat, Op: &kvdv1.Command_ExpireLeases{ExpireLeases: op}}
+		if _, _, err := proposal.Submit(ctx, s.life, r.Number, r.Raft, cmd); err != nil {
+			return false, err
+		}
+	}
+}
+
 // lockShard returns the shard that has a namespace's locks.
-func (s *Service) lockShard(namespace uint32) uint32 {
+func (s *Shards) lockShard(namespace uint32) uint32 {
 	return s.ShardOf(layout.WatermarkKey(namespace))
 }
 

@@ -98,6 +98,8 @@ type Ownership interface {
 	// Admit returns once this node may propose a change of the object with the given name, or a status error.
 	// The caller calls done when the proposal has ended.
 	Admit(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) (done func(), err error)
+	// AdmitLocks is like Admit for a proposal that locks or reserves objects.
+	AdmitLocks(ctx context.Context, ns *kvdv1.NamespaceInfo, names []string) (done func(), err error)
 }
 
 // Pieces knows which nodes have the large values of writable namespaces. pieces.Directory
