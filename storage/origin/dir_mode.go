@@ -77,6 +77,11 @@ func readPermissions(f *os.File) (*permissions, error) {
 
 // permissionsFor returns the permissions of the file that w makes, or nil for those of any new file.
 func (d *dirDriver) permissionsFor(root *os.Root, w Write) (*permissions, error) {
+	if isTemp(w.Key) {
+		// It lies at the top of the origin, but may have the contents of a file in a private directory.
+		const unchanged = -1
+		return &permissions{mode: 0o600, uid: unchanged, gid: unchanged}, nil
+	}
 	replaced, err := d.permissionsOf(root, w.Key)
 	if err != nil {
 		return nil, err

@@ -88,3 +88,21 @@ func TestDirKeepsOwner(t *testing.T) {
 	require.EqualValues(t, uid, info.Sys().(*syscall.Stat_t).Uid)
 	require.EqualValues(t, gid, info.Sys().(*syscall.Stat_t).Gid)
 }
+
+func TestTemporaryObjectIsPrivate(t *testing.T) {
+	defer syscall.Umask(syscall.Umask(0))
+	dir := t.TempDir()
+	s := openDirect(t, DirStore(dir), 5<<20).Create(t.Context(), Write{Key: "key"}, StreamOptions{Rewindable: true})
+	defer s.Abort()
+	size := 3 * PartSize(0)
+	_, err := s.Write(make([]byte, size))
+	require.NoError(t, err)
+	held, err := s.Rewind()
+	require.NoError(t, err)
+	require.Equal(t, map[string]fs.FileMode{held.object.Key: 0o600}, modesUnder(t, dir))
+
+	require.NoError(t, s.CopyRange(held, 0, size))
+	_, err = s.Commit()
+	require.NoError(t, err)
+	require.EqualValues(t, 0o666, modesUnder(t, dir)["key"], "a user's file follows the umask")
+}

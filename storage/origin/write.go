@@ -150,8 +150,12 @@ const (
 )
 
 func isHidden(key string) bool {
-	isTemp := strings.HasPrefix(key[strings.LastIndexByte(key, '/')+1:], layout.TempPrefix)
-	return isTemp || inDir(key, UploadDir) || inDir(key, MarkDir)
+	return isTemp(key) || inDir(key, UploadDir) || inDir(key, MarkDir)
+}
+
+// isTemp reports whether key names a temporary object of a [Direct].
+func isTemp(key string) bool {
+	return strings.HasPrefix(key[strings.LastIndexByte(key, '/')+1:], layout.TempPrefix)
 }
 
 func inDir(key, dir string) bool {
