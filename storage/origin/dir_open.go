@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -15,6 +16,9 @@ import (
 // above it, with a symbolic link. Unless it is unconfined, a driver therefore follows no link between
 // the store and the origin. In the store's own path, it follows only trusted links: those in a
 // directory that nobody but root and the node's user can write, such as /home in /.
+//
+// A tenant who can write to the parent of her directory could also give its name to another user's,
+// which takes no right to that directory. The driver refuses such a path too (checkRenames).
 //
 // Each operation opens the path anew, and each element relative to the descriptor of its parent. No
 // check is thus separate from the use of its result, and there is nothing to forget in a restart.
@@ -85,23 +89,66 @@ func openThroughLinks(store, path string) (*os.Root, error) {
 // openDir returns a descriptor of the directory at a path in a store. It follows only trusted links,
 // and only in the store's own path.
 func openDir(store, path string) (int, error) {
-	dir := filepath.Join(store, path)
-	if fd, err := openWithoutLinks(dir); err == nil {
-		return fd, nil
+	fd, err := openWithoutLinks(store)
+	if err != nil {
+		fd, err = walkPath(unix.AT_FDCWD, store, maxLinks)
 	}
-	storeFD, err := walkPath(unix.AT_FDCWD, store, maxLinks)
 	if err != nil {
 		return -1, openError(store, err)
 	}
-	if path == "" {
-		return storeFD, nil
-	}
-	defer unix.Close(storeFD)
-	fd, err := walkPath(storeFD, path, 0)
-	if err != nil {
-		return -1, openError(dir, err)
+	for _, name := range pathElements(path) {
+		parent := fd
+		fd, err = openChild(parent, name)
+		unix.Close(parent)
+		if err != nil {
+			return -1, openError(filepath.Join(store, path), err)
+		}
 	}
 	return fd, nil
+}
+
+// openChild opens one directory on the way from the store to the origin.
+func openChild(parent int, name string) (int, error) {
+	child, err := walkPath(parent, name, 0)
+	if err != nil {
+		return -1, err
+	}
+	if err := checkRenames(parent, child); err != nil {
+		unix.Close(child)
+		return -1, err
+	}
+	return child, nil
+}
+
+var errSharedParent = errors.New("is below a directory in which users can rename each other's directories, " +
+	"so it could be another user's; run chmod +t on each directory above it that a group or everyone can write")
+
+// checkRenames returns errSharedParent if users could gain access to a directory by renaming it.
+func checkRenames(parentFD, childFD int) error {
+	var parent, child unix.Stat_t
+	if err := cmp.Or(unix.Fstat(parentFD, &parent), unix.Fstat(childFD, &child)); err != nil {
+		return err
+	}
+	// The node creates directories itself, under any umask, and many FUSE mounts show all as its own.
+	if int(child.Uid) != os.Geteuid() && renameWidensAccess(&parent, &child) {
+		return errSharedParent
+	}
+	return nil
+}
+
+// renameWidensAccess reports whether a group or everyone can rename a directory without having all rights to it.
+func renameWidensAccess(parent, child *unix.Stat_t) bool {
+	groupHasAll := child.Mode&unix.S_IRWXG == unix.S_IRWXG
+	othersHaveAll := child.Mode&unix.S_IRWXO == unix.S_IRWXO
+	switch {
+	case parent.Mode&unix.S_ISVTX != 0, groupHasAll && othersHaveAll:
+		return false
+	case parent.Mode&unix.S_IWOTH != 0:
+		return true
+	case parent.Mode&unix.S_IWGRP != 0:
+		return !groupHasAll || child.Gid != parent.Gid
+	}
+	return false
 }
 
 var errLinkInPath = errors.New("has a symbolic link in its path, which could lead to another user's files; " +
@@ -175,7 +222,7 @@ func hasTrustedLinks(dir int) bool {
 
 // openError converts the error of opening a directory that contains the whole origin.
 func openError(dir string, err error) error {
-	if errors.Is(err, errLinkInPath) {
+	if errors.Is(err, errLinkInPath) || errors.Is(err, errSharedParent) {
 		return fmt.Errorf("%w: %s %w", ErrMisconfigured, dir, err)
 	}
 	err = classifyFileError(err)

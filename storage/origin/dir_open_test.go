@@ -73,6 +73,49 @@ func TestOriginReplacedWhileItIsOpened(t *testing.T) {
 	require.ErrorIs(t, err, errReplaced)
 }
 
+func TestRenameWidensAccess(t *testing.T) {
+	for name, test := range map[string]struct {
+		parent, child unix.Stat_t
+		want          bool
+	}{
+		"home":           {unix.Stat_t{Mode: 0o755}, unix.Stat_t{Mode: 0o700}, false},
+		"sticky":         {unix.Stat_t{Mode: 0o1777}, unix.Stat_t{Mode: 0o700}, false},
+		"team's tree":    {unix.Stat_t{Mode: 0o2775}, unix.Stat_t{Mode: 0o2770}, false},
+		"public tree":    {unix.Stat_t{Mode: 0o777}, unix.Stat_t{Mode: 0o777}, false},
+		"public parent":  {unix.Stat_t{Mode: 0o777}, unix.Stat_t{Mode: 0o770}, true},
+		"readable child": {unix.Stat_t{Mode: 0o775}, unix.Stat_t{Mode: 0o755}, true},
+		"another group":  {unix.Stat_t{Mode: 0o770}, unix.Stat_t{Mode: 0o770, Gid: 1}, true},
+	} {
+		require.Equal(t, test.want, renameWidensAccess(&test.parent, &test.child), name)
+	}
+}
+
+func TestOriginReplacedByRename(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can create another user's directory")
+	}
+	_, dir := tree(t, "users/alice/data/key", "users/bob/data/key")
+	require.NoError(t, os.Chmod(dir+"/users", 0o777))
+	require.NoError(t, os.Chmod(dir+"/users/bob", 0o700))
+	require.NoError(t, os.Chown(dir+"/users/bob", 1234, 1234))
+	d := open(t, DirStore(dir), "users/alice/data").driver
+	_, err := d.Stat(t.Context(), "key")
+	require.NoError(t, err)
+
+	require.NoError(t, os.RemoveAll(dir+"/users/alice"))
+	require.NoError(t, os.Rename(dir+"/users/bob", dir+"/users/alice"))
+	_, err = d.Stat(t.Context(), "key")
+	require.ErrorIs(t, err, errSharedParent)
+	_, err = d.List(t.Context(), Query{})
+	require.ErrorIs(t, err, errSharedParent)
+	_, err = d.CreateUpload(t.Context(), Write{Key: "key"})
+	require.ErrorIs(t, err, errSharedParent)
+
+	require.NoError(t, os.Chmod(dir+"/users", 0o777|fs.ModeSticky))
+	_, err = d.Stat(t.Context(), "key")
+	require.NoError(t, err)
+}
+
 func TestStoreBehindTrustedLinks(t *testing.T) {
 	_, dir := tree(t, "disk/data/key", "links/file")
 	require.NoError(t, os.Symlink(dir+"/links/relative", dir+"/absolute"))
