@@ -41,7 +41,7 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	h := newHandle(f, in.Flags, caller)
 	// An empty file has no contents to lose, and programs open their lock files with O_TRUNC.
 	hasContents := fs.inodes.copyOf(f.node).size > 0
-	if hasContents && canOverwrite(in.Flags) && h.opener == fuseconn.UnknownProcess {
+	if hasContents && canOverwrite(in.Flags) && !caller.Inspectable() {
 		fs.release(h)
 		return fs.status("open", f.node, errUnknownOpener)
 	}

@@ -19,8 +19,9 @@ import (
 // that called open, the opener, dies by a signal, its uncommitted replacement of an existing file is
 // discarded. A killed save thus keeps the old checkpoint. A replacement is a set of changes that
 // truncates or overwrites committed contents. A file that the opener has created, appends to, or has
-// as its standard output or error keeps what was written. The mount cannot tell how a process in another
-// PID namespace ends, so it does not let such a process open a file to replace its contents.
+// as its standard output or error keeps what was written. The mount cannot tell how a process ends that
+// is in another PID namespace, or that it has no permission to trace. It does not let such a process
+// open a file to replace its contents.
 //
 // FUSE does not say when a program has finished a file. The kernel sends FLUSH for every close of
 // every descriptor: for a duplicate, in a forked child that exits, and in a process that is being
@@ -73,8 +74,9 @@ import (
 
 var errKilled = errors.New("the process that opened the file was killed")
 
-var errUnknownOpener = errors.New("the mount cannot see the process, so it could not keep the old contents " +
-	"if that were killed; write a new file and rename it, or run the mount in the host's PID namespace")
+var errUnknownOpener = errors.New("the mount cannot inspect the process, so it could not keep the old contents " +
+	"if that were killed; write a new file and rename it, or run the mount in the host's PID namespace, " +
+	"as that process's user and group or as root with CAP_SYS_PTRACE")
 
 // A handle is the result of one call to open. Several descriptors and processes can share it
 // through dup and fork. The overview at the top of this file says which of their closes commit the

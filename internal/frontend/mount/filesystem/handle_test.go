@@ -2,6 +2,8 @@ package filesystem
 
 import (
 	"os/exec"
+	"path/filepath"
+	"runtime"
 	"syscall"
 	"testing"
 
@@ -137,6 +139,50 @@ func TestUnknownOpenerCannotReplace(t *testing.T) {
 			m.requireNothingOpen()
 		})
 	}
+}
+
+// startUntraceable starts a process that the calling goroutine may not trace, like one of another user.
+func startUntraceable(t *testing.T) fuse.Caller {
+	// A user may not trace a program that it cannot read.
+	shell := filepath.Join(t.TempDir(), "sh")
+	require.NoError(t, exec.Command("install", "-m", "0111", "/bin/sh", shell).Run())
+	cmd := exec.Command(shell, "-c", "kill -STOP $$")
+	require.NoError(t, cmd.Start())
+	t.Cleanup(func() {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait() // reports the signal
+	})
+	require.NoError(t, unix.Waitid(unix.P_PID, cmd.Process.Pid, &unix.Siginfo{}, unix.WSTOPPED, nil))
+
+	// Root may not trace a process that has more capabilities. Those belong to a thread.
+	runtime.LockOSThread()
+	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+	var original [2]unix.CapUserData
+	require.NoError(t, unix.Capget(&header, &original[0]))
+	reduced := original
+	reduced[0].Effective = 0
+	require.NoError(t, unix.Capset(&header, &reduced[0]))
+	t.Cleanup(func() {
+		require.NoError(t, unix.Capset(&header, &original[0]))
+		runtime.UnlockOSThread()
+	})
+	return fuse.Caller{Pid: uint32(cmd.Process.Pid)}
+}
+
+func TestUntraceableOpenerCannotReplace(t *testing.T) {
+	s := replicated(t)
+	s.put(contents{"f": "old"})
+	m := s.mount()
+	m.caller = startUntraceable(t)
+	require.ErrorIs(t, m.writeFile("f", replacing, "new"), syscall.EPERM)
+	require.ErrorIs(t, m.writeFile("f", updating, "new"), syscall.EPERM)
+	require.Equal(t, "old", s.get("f"))
+
+	require.NoError(t, m.writeFile("temp", replacing, "new"))
+	require.NoError(t, m.rename("temp", "f"))
+	require.NoError(t, m.writeFile("f", appending, "er"))
+	require.Equal(t, "newer", s.get("f"))
+	m.requireNothingOpen()
 }
 
 func TestAbortedOpenChangesNothing(t *testing.T) {

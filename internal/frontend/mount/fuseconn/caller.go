@@ -70,7 +70,23 @@ func (s Status) Process() Process {
 	return Process(id)
 }
 
-// Killed reports whether the thread is exiting because of a signal.
+// Inspectable reports whether /proc shows the descriptors of a live thread, and will show its exit
+// code. For another user's thread, that takes CAP_SYS_PTRACE and CAP_DAC_READ_SEARCH.
+func (t Thread) Inspectable() bool {
+	// A hidden exit code reads as zero. This link has the same access check, but returns an error.
+	if _, err := os.Readlink(fmt.Sprintf("/proc/%d/root", t)); err != nil {
+		return false
+	}
+	descriptors, err := os.Open(fmt.Sprintf("/proc/%d/fd", t))
+	if err != nil {
+		return false
+	}
+	_ = descriptors.Close()
+	return true
+}
+
+// Killed reports whether the thread is exiting because of a signal. It returns false for a thread
+// that was not [Thread.Inspectable].
 func (s Status) Killed() bool {
 	// The thread may be waiting for the mount to answer the close of a file. An exiting thread
 	// releases its memory before it closes its files, so a thread that still has memory (VmSize) is
