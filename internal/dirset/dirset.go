@@ -85,6 +85,20 @@ func (s Set) Union(other Set) Set {
 	return s
 }
 
+// Intersect returns the set of exactly the keys that are in both.
+func (s Set) Intersect(other Set) Set {
+	var both Set
+	for _, entry := range slices.Concat(s, other) {
+		if s.covers(entry) && other.covers(entry) {
+			both = both.with(entry)
+		}
+	}
+	return both
+}
+
+// Without returns the entries of s that have a key which other lacks.
+func (s Set) Without(other Set) Set { return slices.DeleteFunc(slices.Clone(s), other.covers) }
+
 func (s Set) with(entry string) Set {
 	if s.covers(entry) {
 		return s

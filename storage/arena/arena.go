@@ -214,6 +214,18 @@ func (a *Arena) Namespace(id uint32) *Namespace {
 	return a.mu.namespaces[id]
 }
 
+// RemoveNamespaces forgets the dropped namespaces whose regions Tick has released. A caller that still has
+// one of them can store nothing in it.
+func (a *Arena) RemoveNamespaces(dropped func(id uint32) bool) {
+	for _, n := range a.namespaces() {
+		if dropped(n.id) && n.markRemoved() {
+			a.mu.Lock()
+			delete(a.mu.namespaces, n.id)
+			a.mu.Unlock()
+		}
+	}
+}
+
 // namespaces returns all namespaces sorted by ID, which keeps the order of memory writes
 // deterministic.
 func (a *Arena) namespaces() []*Namespace {

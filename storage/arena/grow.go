@@ -174,6 +174,9 @@ func (a *Arena) allocMemory(name string, size uint64) (*rdma.Memory, error) {
 // allocRegion takes a region from spares or maps a new one, and passes it to OnRegionAdded. The
 // caller must hold growMu.
 func (n *Namespace) allocRegion(size uint64, spares *sparePool) (*region, error) {
+	if n.removed {
+		return nil, fmt.Errorf("arena: namespace %d was removed", n.id)
+	}
 	id, ok := n.ids.take()
 	if !ok {
 		return nil, fmt.Errorf("arena: namespace %d has reached the limit of %d regions; raise --max-region-size",

@@ -26,6 +26,7 @@ type Namespace struct {
 	list       sync.Map      // rdma.RegionID to *rdma.Memory; see Regions
 	growMu     sync.Mutex    // serializes adding and releasing regions; acquired before mu
 	ids        regionIDs     // guarded by growMu
+	removed    bool          // guarded by growMu; see Arena.RemoveNamespaces
 	staging    staging
 
 	mu struct {
@@ -285,6 +286,14 @@ func (n *Namespace) tick(now time.Time) {
 	n.mu.Lock()
 	n.mu.freed++ // the arena may have room for another region by now
 	n.mu.Unlock()
+}
+
+// markRemoved keeps a namespace without regions from getting any, and reports whether it has none.
+func (n *Namespace) markRemoved() bool {
+	n.growMu.Lock()
+	defer n.growMu.Unlock()
+	n.removed = len(n.Regions()) == 0
+	return n.removed
 }
 
 func (n *Namespace) free() error {

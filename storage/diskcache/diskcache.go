@@ -33,6 +33,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -321,6 +322,17 @@ func (c *Cache) DropNamespace(id uint32) {
 	for _, d := range c.drives {
 		d.updateNamespace(id, func(ns *namespace) { ns.dropped = true })
 	}
+}
+
+// NamespaceIDs returns the namespaces of which the cache has chunks, a quota or statistics.
+func (c *Cache) NamespaceIDs() (ids []uint32) {
+	for _, d := range c.drives {
+		d.mu.Lock()
+		ids = slices.AppendSeq(ids, maps.Keys(d.namespaces))
+		d.mu.Unlock()
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
 }
 
 // SetQuota bounds the disk space of a namespace, and evicts the excess in the background. Zero

@@ -56,6 +56,7 @@ type drive struct {
 	monitor   monitor
 	readSlots chan struct{} // a semaphore
 	wake      chan struct{} // tells the writer that there is work
+	erasures  chan erasure
 	linger    *time.Timer   // does the same, later
 	opened    chan struct{} // closed after the first attempt to load the index
 	closed    chan struct{} // closed when the writer has exited
@@ -83,6 +84,7 @@ func newDrive(cache *shared, dir string) *drive {
 		log:        logutil.RateLimited(cache.cfg.Logger.With("dir", dir)),
 		readSlots:  make(chan struct{}, maxBatches),
 		wake:       make(chan struct{}, 1),
+		erasures:   make(chan erasure),
 		linger:     time.NewTimer(lingerTime),
 		opened:     make(chan struct{}),
 		closed:     make(chan struct{}),

@@ -87,6 +87,9 @@ func (d *drive) serve() error {
 			err = d.writeQueued()
 		case <-d.linger.C:
 			err = d.writeQueued()
+		case e := <-d.erasures:
+			err = d.erase(e.selects)
+			e.done <- err
 		case <-ticker.C:
 			err = d.tidy()
 		case <-d.cache.stop:
