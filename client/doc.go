@@ -37,7 +37,7 @@
 // The bucket or directory behind a URL is its origin, and a revision is an immutable listing of the
 // URL. [Client.Listing] makes a revision, [Client.Tag] names it, and [Client.At] and [Client.AtFile]
 // read it. [Client.Listing] numbers its files, and [Client.Diff] compares it with another.
-// [Client.Warm], [Client.Prefetch], [Client.Release] and [Client.Evict] control what is cached.
+// [Client.Warm], [Client.Prefetch] and [Client.Release] control what is cached.
 //
 // # Saving to a bucket
 //

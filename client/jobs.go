@@ -18,7 +18,7 @@ import (
 // that started it therefore only stops the wait; see [Client.CancelJob].
 type Job struct {
 	ID       string    `json:"id"`
-	Kind     string    `json:"kind"` // list, warm, measure, evict or find
+	Kind     string    `json:"kind"` // list, warm, measure or find
 	Prefix   string    `json:"prefix"`
 	Node     uint64    `json:"node"`
 	Started  time.Time `json:"started"`
@@ -27,15 +27,12 @@ type Job struct {
 	// Revision is the ID of the revision of Prefix that the job has listed, warmed or looked for.
 	Revision string `json:"revision"`
 
-	// Objects and Bytes count what has been listed, warmed or evicted so far.
+	// Objects and Bytes count what has been listed or warmed so far.
 	Objects int64 `json:"objects"`
 	Bytes   int64 `json:"bytes"`
 	// Skipped counts the origin's names that are not valid keys, and SkippedExample explains one.
 	Skipped        int64  `json:"skipped"`
 	SkippedExample string `json:"skipped_example,omitempty"`
-
-	// Overlaps lists the other namespaces in which an eviction has succeeded.
-	Overlaps []Overlap `json:"overlaps,omitempty"`
 
 	// The remaining fields describe a warm-up. While it lists the origin, only TotalObjects is set.
 	TotalObjects int64 `json:"total_objects"`
@@ -82,19 +79,6 @@ func (c *Client) runJob(ctx context.Context, op string, want *kvdv1.Job, progres
 		}
 	})
 	return jobOf(j), err
-}
-
-// Evict removes the objects under a prefix of a cache namespace from memory and disk: the versions in any
-// revision, and those that the origin has now, which it lists and counts. The revisions stay readable. It
-// requires write permission.
-//
-// If Config.Namespace is a URL, Evict does the same in every [Overlap], and fails if any of them does.
-func (c *Client) Evict(ctx context.Context, prefix []byte) (Job, error) {
-	c, err := c.connect(ctx)
-	if err != nil {
-		return Job{}, err
-	}
-	return c.runJobEverywhere(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: c.fullPrefix(prefix)})
 }
 
 // WarmOptions configures [Client.Warm].

@@ -199,14 +199,13 @@ var allowedCallers = map[string][]string{
 	kvdv1.Cache_GetVersioning_FullMethodName: writers,
 	kvdv1.Cache_Maintain_FullMethodName:      {whoNode},
 
-	kvdv1.Revisions_RunJob_FullMethodName:    writers,
+	kvdv1.Revisions_RunJob_FullMethodName:    readers,
 	kvdv1.Revisions_CancelJob_FullMethodName: writers,
 	kvdv1.Revisions_Tag_FullMethodName:       writers,
 	kvdv1.Revisions_DeleteTag_FullMethodName: writers,
 	kvdv1.Revisions_Lease_FullMethodName:     readers,
 	kvdv1.Revisions_ListTags_FullMethodName:  readers,
 
-	kvdv1.Revisions_FindOverlaps_FullMethodName:     append([]string{whoWrites}, readers...),
 	kvdv1.Revisions_GetCatalog_FullMethodName:       readers,
 	kvdv1.Revisions_ExchangeCatalogs_FullMethodName: {whoNode},
 
@@ -222,6 +221,13 @@ var allowedCallers = map[string][]string{
 	kvdv1.Ownership_Change_FullMethodName:      {whoNode},
 	kvdv1.Ownership_Release_FullMethodName:     {whoNode},
 	kvdv1.Ownership_FindWriters_FullMethodName: {whoNode},
+
+	kvdv1.Cluster_EvictURL_FullMethodName:         writers,
+	kvdv1.Cleanup_ChangeCollection_FullMethodName: {whoNode},
+	kvdv1.Cleanup_GetActivity_FullMethodName:      {whoNode},
+	kvdv1.Cleanup_Trim_FullMethodName:             {whoNode},
+	kvdv1.Cleanup_Erase_FullMethodName:            {whoNode},
+	kvdv1.Cleanup_Resume_FullMethodName:           {whoNode},
 
 	kvdv1.WriteBack_AcknowledgeLoss_FullMethodName: writers,
 	kvdv1.WriteBack_GetLosses_FullMethodName:       {whoNode},
@@ -462,7 +468,9 @@ func callMethod(
 		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_AcknowledgeLoss_FullMethodName,
 		kvdv1.WriteBack_GetLosses_FullMethodName, kvdv1.WriteBack_RestoreLosses_FullMethodName,
 		kvdv1.WriteBack_Rollback_FullMethodName, kvdv1.Pieces_Open_FullMethodName, kvdv1.Pieces_Seal_FullMethodName,
-		kvdv1.Pieces_Locate_FullMethodName, kvdv1.Revisions_FindOverlaps_FullMethodName,
+		kvdv1.Pieces_Locate_FullMethodName, kvdv1.Cleanup_ChangeCollection_FullMethodName,
+		kvdv1.Cleanup_GetActivity_FullMethodName, kvdv1.Cleanup_Trim_FullMethodName,
+		kvdv1.Cleanup_Erase_FullMethodName, kvdv1.Cleanup_Resume_FullMethodName,
 		kvdv1.Ownership_Change_FullMethodName, kvdv1.Ownership_Release_FullMethodName,
 		kvdv1.Ownership_FindWriters_FullMethodName, kvdv1.WriteBack_Depart_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
@@ -477,6 +485,8 @@ func callMethod(
 	case kvdv1.State_Permit_FullMethodName, kvdv1.State_Save_FullMethodName, kvdv1.State_Stop_FullMethodName,
 		kvdv1.State_Probe_FullMethodName, kvdv1.State_Recall_FullMethodName, kvdv1.State_MarkClean_FullMethodName:
 		err = conn.Invoke(ctx, method, &kvdv1.ProbeStateRequest{}, &kvdv1.ProbeStateResponse{})
+	case kvdv1.Cluster_EvictURL_FullMethodName:
+		_, err = cluster.EvictURL(ctx, &kvdv1.EvictURLRequest{Url: s.opened.GetNamespace()})
 	case kvdv1.Peer_WriteRecord_FullMethodName:
 		_, err = nodes.WriteRecord(ctx, &kvdv1.WriteRecordRequest{})
 	case kvdv1.KV_Get_FullMethodName:

@@ -380,35 +380,6 @@ func TestCachePinnedReads(t *testing.T) {
 	})
 }
 
-func TestCacheEvict(t *testing.T) {
-	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
-		kept := c.write("v/kept", 1)
-		var old []client.Item
-		for size := range 2 {
-			c.write("t/replaced", size+1)
-			old = append(old, c.pinned("")[0])
-			require.NoError(t, c.sdk.GetMany(c.ctx, old, nil)[size].Err)
-		}
-		live := [][]byte{c.write("t/replaced", 3), c.write("t/never-listed", 4)}
-		c.epoch(c.sdk, append(live, kept)...)
-		revisions := c.revisionIDs()
-
-		evicted, err := c.sdk.Evict(c.ctx, []byte("t/"))
-		require.NoError(t, err)
-		require.EqualValues(t, len(live), evicted.Objects)
-		require.Equal(t, revisions, c.revisionIDs())
-		for _, r := range c.sdk.GetMany(c.ctx, old, nil) {
-			require.ErrorIs(t, r.Err, client.ErrChanged)
-		}
-		require.Equal(t, client.ChunkStats{Origin: 2}, c.epoch(c.sdk, live...))
-		require.Equal(t, client.ChunkStats{Memory: 1}, c.epoch(c.sdk, kept))
-
-		c.failOrigin(origin.ErrDenied)
-		_, err = c.sdk.Evict(c.ctx, nil)
-		require.ErrorIs(t, err, client.ErrOriginDenied, "what was read live may still be cached")
-	})
-}
-
 func TestCacheOriginErrors(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
 		key := c.write("key", 10)

@@ -339,6 +339,8 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Holder:     n.checkpoint.Holder,
 		WriteBack:  n.checkpoint.WriteBack,
 		Ownership:  n.checkpoint.Ownership,
+		Cleanup:    n.checkpoint.Cleanup,
+		Catalogs:   n.cache.Catalogs,
 	})
 }
 
@@ -423,6 +425,8 @@ func (n *Node) openCheckpoint() *checkpoint.Components {
 		Copies:           n.cfg.Copies,
 		PieceChunks:      n.cfg.PieceChunks,
 		EagerPruning:     n.cfg.EagerPruning,
+		IdleTime:         n.cfg.IdleTime,
+		Stores:           n.cfg.Stores,
 		WriteBufferBytes: n.cfg.WriteBufferBytes,
 		UploadBytes:      n.cfg.Memory.OriginWrites(),
 		FlushTimeout:     n.cfg.FlushTimeout,

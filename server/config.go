@@ -173,6 +173,9 @@ type Config struct {
 	// EagerPruning makes the node remove the records of uploaded deletes within a second, instead of
 	// in large batches. It is for tests, few of which delete enough for a batch.
 	EagerPruning bool
+	// IdleTime is how long a finished job's namespace, records and written directories stay. It is for tests.
+	// The default is one hour.
+	IdleTime time.Duration
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can
 	// be. All nodes must have the same URLs, and the same data under them.
@@ -279,6 +282,7 @@ func (c Config) withDefaults() Config {
 	c.StateLease = cmp.Or(c.StateLease, 15*time.Second)
 	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
+	c.IdleTime = cmp.Or(c.IdleTime, time.Hour)
 	c.Copies = cmp.Or(c.Copies, 2)
 	c.PieceChunks = cmp.Or(c.PieceChunks, layout.PieceChunks)
 	c.TickInterval = cmp.Or(c.TickInterval, 100*time.Millisecond)

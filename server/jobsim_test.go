@@ -23,6 +23,7 @@ package server_test
 //	jobsim_ledger_test.go    the record of what was written and what may be lost
 //	jobsim_checks_test.go    the promises
 //	jobsim_age_test.go       the promise that takes longer than a seed
+//	jobsim_cleanup_test.go   many short jobs, and what they leave behind
 //	jobsim_scale_test.go     a job on many hosts, and how its cost may grow
 //	jobsim_counts_test.go    what that job counts
 //

@@ -418,8 +418,7 @@ func TestListingIsCachedOnlyUnderItsOwnName(t *testing.T) {
 		measured, err := c.sdk.Warm(c.ctx, []byte("t/"), client.WarmOptions{MeasureOnly: true})
 		require.NoError(t, err)
 		require.Zero(t, measured.CachedBytes)
-		_, err = c.sdk.Evict(c.ctx, []byte("t/"))
-		require.NoError(t, err)
+		c.evict()
 		require.Zero(t, c.nodes[0].cache.Disk.Stats().Entries)
 	})
 }

@@ -15,7 +15,7 @@ const maxScrapes = 4
 
 // metrics holds the registry in which a node's components register their metrics.
 type metrics struct {
-	registry *prometheus.Registry
+	registry *registry
 	handler  http.Handler
 	activity activity.Recorder
 }
@@ -23,7 +23,7 @@ type metrics struct {
 // newMetrics returns a registry with the metrics of the process. t is nil if the node does not use
 // TLS.
 func newMetrics(t *TLS) *metrics {
-	m := &metrics{registry: prometheus.NewRegistry()}
+	m := &metrics{registry: &registry{Registry: prometheus.NewRegistry()}}
 	m.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	m.registry.MustRegister(certificateCollector{t})
 	m.handler = promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes})

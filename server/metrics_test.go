@@ -72,7 +72,7 @@ func TestReferenceMetrics(t *testing.T) {
 	clientRegistry := prometheus.NewRegistry()
 	clientRegistry.MustRegister(clientprom.Collector(cl))
 
-	want := fmt.Sprintf(metricsReference, metricsTable(t, n.metrics.registry), metricsTable(t, clientRegistry))
+	want := fmt.Sprintf(metricsReference, metricsTable(t, n.metrics.registry.Registry), metricsTable(t, clientRegistry))
 	if os.Getenv("KVD_UPDATE_DOCS") == "1" {
 		require.NoError(t, os.WriteFile(path, []byte(want), 0o644))
 	}

@@ -129,7 +129,7 @@ func TestDropNamespace(t *testing.T) {
 		c.requireStored(1)
 		require.ErrorIs(t, c.putNumbered(9, 1), client.ErrUnknownNamespace)
 		for i, n := range c.nodes {
-			within(t, time.Minute, "memory is released", func() bool { return len(n.store.Arena.Namespace(id).Regions()) == 0 })
+			within(t, time.Minute, "memory is released", func() bool { return n.store.Arena.Namespace(id) == nil })
 			require.Zero(t, n.access.Sessions.Count())
 			require.NoError(t, n.store.Engine.Flush())
 			c.stopNode(i)

@@ -258,6 +258,7 @@ func (n *Node) tick() {
 	n.access.Tick()
 	n.cache.Tick()
 	n.checkpoint.Tick()
+	n.metrics.registry.keepNamespaces(n.cluster.Namespaces.List())
 }
 
 // Fatal returns a channel that delivers an unrecoverable error. The caller should then call Stop.

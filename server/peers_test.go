@@ -266,8 +266,7 @@ func TestEvictRemovesLocalCopies(t *testing.T) {
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		file := c.writeOwnedBy(2, 1, 2*layout.ChunkSize)[0]
 		c.load(c.sdk, file)
-		_, err := c.sdk.Evict(c.ctx, []byte("owned/"))
-		require.NoError(t, err)
+		c.evict()
 		require.Equal(t, client.ChunkStats{Origin: 2}, c.load(c.sdk, file))
 	})
 }

@@ -95,7 +95,7 @@ func (c *cacheFixture) indexKeys() (keys [][]byte) {
 
 // evict empties the nodes' caches, of indexes too.
 func (c *cacheFixture) evict() {
-	_, err := c.sdk.Evict(c.ctx, nil)
+	_, err := c.admin.Evict(c.ctx, c.sdk.Namespace(), admin.EvictOptions{})
 	require.NoError(c.t, err)
 }
 
@@ -227,8 +227,7 @@ func TestRevisionIDDependsOnlyOnTheOrigin(t *testing.T) {
 		require.NotEqual(t, before, after)
 		requireNames(t, c.sdk, "t/", "t/a/1 t/a/2 t/b/1")
 
-		_, err := c.sdk.Evict(c.ctx, nil)
-		require.NoError(t, err)
+		c.evict()
 		c.write("v/1", 4)
 		c.listing("")
 		require.Equal(t, after, c.current(c.sdk, "t/"))
@@ -554,8 +553,7 @@ func TestDamagedIndexCanBeEvicted(t *testing.T) {
 		c.listing("t/")
 		c.damageIndex()
 		c.epoch(c.sdk, key)
-		_, err := c.sdk.Evict(c.ctx, []byte("t/a/"))
-		require.NoError(t, err)
+		c.evict()
 		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
 	})
 }

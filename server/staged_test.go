@@ -173,8 +173,7 @@ func TestStagedTiers(t *testing.T) {
 		c.sdk = c.snapshot("")
 		require.Equal(t, client.ChunkStats{Origin: 1}, c.epoch(c.sdk, key))
 		require.Equal(t, client.ChunkStats{OneSided: 1}, c.epoch(c.sdk, key))
-		_, err := c.sdk.Evict(c.ctx, nil)
-		require.NoError(t, err)
+		c.evict()
 		onDisk := c.overflow()
 		node := c.nodes[0]
 		require.EqualValues(t, 1, readsFrom(t, node, "origin"))
@@ -405,13 +404,8 @@ func TestStagedChunkIsEvicted(t *testing.T) {
 	testutil.Slow(t)
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
-		c.cfg.Transport = client.TransportGRPC
-		operator := c.dial("data")
 		c.skipLookups(onDisk)
-		s, err := c.readLate(onDisk[10], func() {
-			_, err := operator.Evict(c.ctx, nil)
-			require.NoError(t, err)
-		})
+		s, err := c.readLate(onDisk[10], c.evict)
 		require.NoError(t, err)
 		require.Zero(t, s.StagingFailures, "the slot outlives the chunk")
 		require.Equal(t, client.ChunkStats{Disk: 1}, s.Chunks)

@@ -92,8 +92,6 @@ func TestLiveKeysStayCached(t *testing.T) {
 			require.Zero(t, c.driver.bytesRead.Load())
 		}
 		c.listing("other/")
-		_, err := c.sdk.Evict(c.ctx, []byte("other/"))
-		require.NoError(t, err)
 		requireCached(0)
 		time.Sleep(time.Minute + time.Second)
 		requireCached(len(keys)) // the origin confirms each version

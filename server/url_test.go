@@ -359,11 +359,10 @@ func TestErrorsHideOtherTenants(t *testing.T) {
 		require.NotContains(t, err.Error(), "secret-runs")
 
 		require.NoError(t, u.define("secret-all", "", false))
-		tenant, err := u.job("data", false, admin.Grant{Namespace: u.url("data"), Read: true, Write: true})
+		u.team("data", "data", false)
+		evicted, err := u.evictAs(u.url("data"), u.grant("data"))
 		require.NoError(t, err)
-		job, err := tenant.Evict(u.ctx, nil)
-		require.NoError(t, err)
-		require.Empty(t, job.Overlaps)
+		require.Equal(t, []string{u.url("data")}, evicted)
 	})
 }
 
@@ -399,52 +398,6 @@ func (u urlFixture) count(path string) int {
 	listing, err := u.mustOpen(path).Listing(u.ctx, nil)
 	require.NoError(u.t, err)
 	return int(listing.Len())
-}
-
-func TestURLEvictsNestedNamespaces(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		require.NoError(t, u.define("train", "data/train", false))
-		child := u.mustOpen("data/train")
-		parent := u.mustOpen("data")
-		u.read(child, "cats/0")
-
-		job, err := parent.Evict(u.ctx, nil)
-		require.NoError(t, err)
-		require.Len(t, job.Overlaps, 1)
-		require.Equal(t, child.Namespace(), job.Overlaps[0].Namespace)
-		u.read(child, "cats/0")
-		require.Equal(t, client.ChunkStats{Origin: 2}, child.Stats().Chunks)
-
-		job, err = child.Evict(u.ctx, []byte("cats/"))
-		require.NoError(t, err)
-		require.Equal(t, "data/train/cats/", job.Overlaps[0].Job.Prefix)
-	})
-}
-
-func TestURLEvictFailsIfAnOverlapDoes(t *testing.T) {
-	withURLs(t, func(t *testing.T, u urlFixture) {
-		require.NoError(t, u.define("wide", "data", false))
-		require.NoError(t, u.define("train", "data/train", false))
-		grants := []admin.Grant{{Namespace: "wide", Read: true}, {Namespace: "train", Read: true, Write: true}}
-		token, _, err := u.admin.CreateToken(u.ctx, admin.TokenSpec{Name: "job", Grants: grants})
-		require.NoError(t, err)
-		evict := func(namespace string) error {
-			cfg := u.cfg
-			cfg.Namespace = namespace
-			cfg.Token = token
-			cfg.TokenFile = ""
-			c, err := client.Dial(u.ctx, cfg)
-			require.NoError(t, err)
-			defer c.Close()
-			_, err = c.Evict(u.ctx, nil)
-			return err
-		}
-		err = evict("file://" + u.root + "/data/train")
-		require.ErrorIs(t, err, client.ErrDenied)
-		require.ErrorContains(t, err, "lacks write permission on namespace wide")
-		require.ErrorContains(t, err, u.url("data/train")+" is done")
-		require.NoError(t, evict("train"))
-	})
 }
 
 func TestURLTakesThePlaceOfAName(t *testing.T) {

@@ -4,12 +4,14 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
@@ -151,26 +153,46 @@ func (s *settings) warm(
 }
 
 func newEvict(s *settings) *cobra.Command {
-	return s.onPrefix(&cobra.Command{
-		Use:   "evict URL | PREFIX",
+	var opts admin.EvictOptions
+	cmd := &cobra.Command{
+		Use:   "evict URL",
 		Short: "Remove objects from the cache",
-		Long: `Remove the objects under URL from memory and disk: the versions in any revision, and those that
-the bucket has now. The bucket and the revisions are not changed, and the next read fetches from the
-bucket again. Requires write permission.
+		Long: `Remove every version of the objects at or under URL from the memory and cache drives of all nodes.
+The bucket is neither needed nor changed. Revisions, tags and writes that await upload stay. If a node
+may still have the objects, the command fails and names it.
 
-With a URL, it also evicts the copies that are cached for other grants.`,
+This empties the whole cache of each namespace that overlaps URL. It requires write permission, and
+only an operator's token reaches what is cached for all grants.`,
 		Example: `  kvctl evict s3://bucket/imagenet
-  kvctl -n imagenet evict ""   # everything`,
-		Args: exactArgs("URL"),
-	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
-		r, err := c.Evict(ctx, prefix)
-		for _, o := range r.Overlaps {
-			fmt.Fprintf(cmd.ErrOrStderr(), "also evicted %s of %s%s for its other users\n",
-				plural(uint64(o.Job.Objects), "object"), o.URL, o.Job.Prefix)
-		}
-		if err != nil {
-			return s.explainJob(r, err)
-		}
-		return s.printResult(cmd, r, "evicted %s", plural(uint64(r.Objects), "object"))
-	})
+  kvctl evict s3://bucket/imagenet/train/0001.jpg --force
+  kvctl -n imagenet evict`,
+		Args: exactArgs(),
+		RunE: func(cmd *cobra.Command, _ []string) error { return s.evict(cmd, opts) },
+	}
+	cmd.Flags().BoolVar(&opts.Force, "force", false, "also evict the objects outside URL that share its cache")
+	return s.withDataset(cmd)
+}
+
+func (s *settings) evict(cmd *cobra.Command, opts admin.EvictOptions) error {
+	ctx, cancel := s.waitContext(cmd)
+	defer cancel()
+	cfg, release, err := s.adminConfig(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	a, err := admin.Dial(cfg)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = a.Close() }()
+	evicted, err := a.Evict(ctx, cfg.Namespace, opts)
+	if err != nil {
+		return err
+	}
+	result := map[string][]string{"evicted": append([]string{}, evicted...)}
+	if len(evicted) == 0 {
+		return s.printResult(cmd, result, "nothing is cached under %s", s.namespace)
+	}
+	return s.printResult(cmd, result, "evicted %s", strings.Join(evicted, ", "))
 }

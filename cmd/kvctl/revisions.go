@@ -280,7 +280,7 @@ func newJobs(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "jobs [URL]",
 		Short: "Show or cancel the listings and warm-ups of a dataset",
-		Long: `Listings, warm-ups and evictions run on the nodes, and continue if the command that started them is
+		Long: `Listings and warm-ups run on the nodes, and continue if the command that started them is
 interrupted. Canceling one requires write permission.`,
 		Example: `  kvctl jobs s3://bucket/imagenet
   kvctl jobs s3://bucket/imagenet --cancel 5f3a9c0d12e47b61`,

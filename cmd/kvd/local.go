@@ -123,7 +123,7 @@ func newClean() *cobra.Command {
 		Long: `Stop the local cache and delete it, with its tags, and delete the logs of mounts that have ended.
 
 The command leaves what a mount or job is using, and then fails.
-To free the space of one URL and keep the tags, run kvctl evict URL.`,
+To free the space of one bucket and keep the tags, run kvctl evict URL.`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return clean(cmd.Context(), cmd.OutOrStdout()) },
 	}

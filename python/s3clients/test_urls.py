@@ -139,7 +139,7 @@ def test_dataset_commands(place, job):
     assert kvctl("diff", place.data, "v1") == ""
     assert kvctl("get", place.file, "--revision=v1") == place.content
     assert "warm" in kvctl("jobs", place.data)
-    assert "evicted 1 object" in kvctl("evict", place.data)
+    assert "evicted " in kvctl("evict", place.data, "--force")
 
 
 def test_writes(place, job, tmp_path):

@@ -1719,7 +1719,8 @@ type NamespaceInfo struct {
 	Restored bool `protobuf:"varint,81,opt,name=restored,proto3" json:"restored,omitempty"`
 	// How long a write may count as lost before the namespace rolls back by itself; zero means never.
 	RollbackAfterMs uint64          `protobuf:"varint,50,opt,name=rollback_after_ms,json=rollbackAfterMs,proto3" json:"rollback_after_ms,omitempty"`
-	Ownership       *WriteOwnership `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"` // Unset until the namespace first acquires a prefix.
+	Ownership       *WriteOwnership `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"`                             // Unset until the namespace first acquires a prefix.
+	CollectionId    uint64          `protobuf:"fixed64,91,opt,name=collection_id,json=collectionId,proto3" json:"collection_id,omitempty"` // The collection in progress, or zero.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1894,6 +1895,13 @@ func (x *NamespaceInfo) GetOwnership() *WriteOwnership {
 	return nil
 }
 
+func (x *NamespaceInfo) GetCollectionId() uint64 {
+	if x != nil {
+		return x.CollectionId
+	}
+	return 0
+}
+
 var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
@@ -2048,7 +2056,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xb4\x05\n" +
+	"intervalMs\"\xd9\x05\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2072,7 +2080,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"rolledBack\x12\x1a\n" +
 	"\brestored\x18Q \x01(\bR\brestored\x12*\n" +
 	"\x11rollback_after_ms\x182 \x01(\x04R\x0frollbackAfterMs\x124\n" +
-	"\townership\x18Z \x01(\v2\x16.kvd.v1.WriteOwnershipR\townership*'\n" +
+	"\townership\x18Z \x01(\v2\x16.kvd.v1.WriteOwnershipR\townership\x12#\n" +
+	"\rcollection_id\x18[ \x01(\x06R\fcollectionId*'\n" +
 	"\x04Role\x12\x0f\n" +
 	"\vROLE_SERVER\x10\x00\x12\x0e\n" +
 	"\n" +

@@ -84,7 +84,6 @@ const (
 	FetchRequest_MODE_READ        FetchRequest_Mode = 1 // Cache the chunks and return them.
 	FetchRequest_MODE_WARM        FetchRequest_Mode = 3 // Cache the chunks without returning them. Only for Maintain.
 	FetchRequest_MODE_LOCATE      FetchRequest_Mode = 4 // Only report the tiers.
-	FetchRequest_MODE_DROP        FetchRequest_Mode = 5 // Remove the chunks. Only for Maintain.
 	// Return replicated chunks from the node's replicas, in any namespace. A chunk's key is its
 	// layout.ChunkKey and its size is its own.
 	FetchRequest_MODE_READ_REPLICATED FetchRequest_Mode = 6
@@ -110,7 +109,6 @@ var (
 		1:  "MODE_READ",
 		3:  "MODE_WARM",
 		4:  "MODE_LOCATE",
-		5:  "MODE_DROP",
 		6:  "MODE_READ_REPLICATED",
 		7:  "MODE_READ_THROUGH",
 		8:  "MODE_READ_CACHED",
@@ -123,7 +121,6 @@ var (
 		"MODE_READ":            1,
 		"MODE_WARM":            3,
 		"MODE_LOCATE":          4,
-		"MODE_DROP":            5,
 		"MODE_READ_REPLICATED": 6,
 		"MODE_READ_THROUGH":    7,
 		"MODE_READ_CACHED":     8,
@@ -1229,7 +1226,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
 	"\bverified\x18\b \x01(\bR\bverified\x12\x15\n" +
-	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"\x83\x05\n" +
+	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"\xf4\x04\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1245,13 +1242,12 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
 	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x1b\n" +
-	"\tupload_id\x18\x06 \x01(\fR\buploadId\"\xd6\x01\n" +
+	"\tupload_id\x18\x06 \x01(\fR\buploadId\"\xc7\x01\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +
 	"\tMODE_WARM\x10\x03\x12\x0f\n" +
-	"\vMODE_LOCATE\x10\x04\x12\r\n" +
-	"\tMODE_DROP\x10\x05\x12\x18\n" +
+	"\vMODE_LOCATE\x10\x04\x12\x18\n" +
 	"\x14MODE_READ_REPLICATED\x10\x06\x12\x15\n" +
 	"\x11MODE_READ_THROUGH\x10\a\x12\x14\n" +
 	"\x10MODE_READ_CACHED\x10\b\x12\x0e\n" +

@@ -28,7 +28,6 @@ const (
 	Job_KIND_LIST        Job_Kind = 1 // List the origin, and add the result as a revision.
 	Job_KIND_WARM        Job_Kind = 3 // Fetch a revision's objects, and measure.
 	Job_KIND_MEASURE     Job_Kind = 4 // Count a revision's bytes that are cached.
-	Job_KIND_EVICT       Job_Kind = 5 // Remove the chunks from all nodes.
 	Job_KIND_FIND        Job_Kind = 6 // Add the revision with a given ID, from another namespace or from the origin.
 )
 
@@ -39,7 +38,6 @@ var (
 		1: "KIND_LIST",
 		3: "KIND_WARM",
 		4: "KIND_MEASURE",
-		5: "KIND_EVICT",
 		6: "KIND_FIND",
 	}
 	Job_Kind_value = map[string]int32{
@@ -47,7 +45,6 @@ var (
 		"KIND_LIST":        1,
 		"KIND_WARM":        3,
 		"KIND_MEASURE":     4,
-		"KIND_EVICT":       5,
 		"KIND_FIND":        6,
 	}
 )
@@ -90,8 +87,10 @@ type Catalog struct {
 	Restored        uint64   `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
 	IncomingIndexes []uint64 `protobuf:"fixed64,11,rep,packed,name=incoming_indexes,json=incomingIndexes,proto3" json:"incoming_indexes,omitempty"` // Those that are being loaded.
 	Tags            []*Tag   `protobuf:"bytes,16,rep,name=tags,proto3" json:"tags,omitempty"`                                                       // In order of creation.
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The collection of the namespace that has found nothing to keep here, or zero. See catalog.Store.Update.
+	CollectionId  uint64 `protobuf:"fixed64,17,opt,name=collection_id,json=collectionId,proto3" json:"collection_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Catalog) Reset() {
@@ -173,6 +172,13 @@ func (x *Catalog) GetTags() []*Tag {
 	return nil
 }
 
+func (x *Catalog) GetCollectionId() uint64 {
+	if x != nil {
+		return x.CollectionId
+	}
+	return 0
+}
+
 // Tag is a name for a revision. It belongs to a URL, and is visible at and under that URL.
 type Tag struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -245,9 +251,10 @@ type Head struct {
 	// The directories in which keys may have write-back records, as a dirset.Set.
 	Written []string `protobuf:"bytes,90,rep,name=written,proto3" json:"written,omitempty"`
 	// The directories that other namespaces write to, in the same form. Only the origin knows their objects.
-	External      []string `protobuf:"bytes,91,rep,name=external,proto3" json:"external,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	External       []string `protobuf:"bytes,91,rep,name=external,proto3" json:"external,omitempty"`
+	TrimmedEdition uint64   `protobuf:"varint,92,opt,name=trimmed_edition,json=trimmedEdition,proto3" json:"trimmed_edition,omitempty"` // The latest edition in which either set lost a directory.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Head) Reset() {
@@ -306,6 +313,13 @@ func (x *Head) GetExternal() []string {
 		return x.External
 	}
 	return nil
+}
+
+func (x *Head) GetTrimmedEdition() uint64 {
+	if x != nil {
+		return x.TrimmedEdition
+	}
+	return 0
 }
 
 // Revision is an immutable listing of one prefix of the origin.
@@ -548,7 +562,7 @@ func (x *Job) GetProgress() *JobProgress {
 type JobProgress struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Revision       string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // The one that the job produced or worked on. The client chooses a warm-up's.
-	Objects        int64                  `protobuf:"varint,2,opt,name=objects,proto3" json:"objects,omitempty"`  // Listed, fetched or evicted so far.
+	Objects        int64                  `protobuf:"varint,2,opt,name=objects,proto3" json:"objects,omitempty"`  // Listed or fetched so far.
 	Bytes          int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	TotalObjects   int64                  `protobuf:"varint,4,opt,name=total_objects,json=totalObjects,proto3" json:"total_objects,omitempty"`
 	TotalBytes     int64                  `protobuf:"varint,5,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
@@ -734,7 +748,7 @@ var File_kvd_v1_catalog_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x80\x02\n" +
+	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xa5\x02\n" +
 	"\aCatalog\x12 \n" +
 	"\x04head\x18\x01 \x01(\v2\f.kvd.v1.HeadR\x04head\x12.\n" +
 	"\trevisions\x18\x02 \x03(\v2\x10.kvd.v1.RevisionR\trevisions\x12\x1f\n" +
@@ -743,16 +757,18 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\brestored\x18\n" +
 	" \x01(\x04R\brestored\x12)\n" +
 	"\x10incoming_indexes\x18\v \x03(\x06R\x0fincomingIndexes\x12\x1f\n" +
-	"\x04tags\x18\x10 \x03(\v2\v.kvd.v1.TagR\x04tags\"G\n" +
+	"\x04tags\x18\x10 \x03(\v2\v.kvd.v1.TagR\x04tags\x12#\n" +
+	"\rcollection_id\x18\x11 \x01(\x06R\fcollectionId\"G\n" +
 	"\x03Tag\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\tR\brevision\"|\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\"\xa5\x01\n" +
 	"\x04Head\x12$\n" +
 	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x18\n" +
 	"\aedition\x18\x04 \x01(\x04R\aedition\x12\x18\n" +
 	"\awritten\x18Z \x03(\tR\awritten\x12\x1a\n" +
-	"\bexternal\x18[ \x03(\tR\bexternal\"\xf2\x01\n" +
+	"\bexternal\x18[ \x03(\tR\bexternal\x12'\n" +
+	"\x0ftrimmed_edition\x18\\ \x01(\x04R\x0etrimmedEdition\"\xf2\x01\n" +
 	"\bRevision\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aobjects\x18\x03 \x01(\x03R\aobjects\x12\x14\n" +
@@ -763,7 +779,7 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x05index\x18\t \x01(\x06R\x05index\x12\x1f\n" +
 	"\vindex_bytes\x18\n" +
 	" \x01(\x03R\n" +
-	"indexBytes\"\xfa\x03\n" +
+	"indexBytes\"\xea\x03\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12$\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x10.kvd.v1.Job.KindR\x04kind\x12\x16\n" +
@@ -779,14 +795,12 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	" \x01(\x03R\rstartedUnixMs\x12(\n" +
 	"\x10finished_unix_ms\x18\v \x01(\x03R\x0efinishedUnixMs\x12'\n" +
 	"\x05error\x18\f \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\x12/\n" +
-	"\bprogress\x18\r \x01(\v2\x13.kvd.v1.JobProgressR\bprogress\"k\n" +
+	"\bprogress\x18\r \x01(\v2\x13.kvd.v1.JobProgressR\bprogress\"[\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tKIND_LIST\x10\x01\x12\r\n" +
 	"\tKIND_WARM\x10\x03\x12\x10\n" +
-	"\fKIND_MEASURE\x10\x04\x12\x0e\n" +
-	"\n" +
-	"KIND_EVICT\x10\x05\x12\r\n" +
+	"\fKIND_MEASURE\x10\x04\x12\r\n" +
 	"\tKIND_FIND\x10\x06\"\xc2\x02\n" +
 	"\vJobProgress\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\tR\brevision\x12\x18\n" +

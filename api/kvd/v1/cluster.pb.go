@@ -80,6 +80,70 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{0}
 }
 
+type FixedLimit_Kind int32
+
+const (
+	FixedLimit_KIND_UNSPECIFIED    FixedLimit_Kind = 0
+	FixedLimit_KIND_NAMESPACES     FixedLimit_Kind = 1
+	FixedLimit_KIND_TOKENS         FixedLimit_Kind = 2
+	FixedLimit_KIND_NODES          FixedLimit_Kind = 3
+	FixedLimit_KIND_SESSIONS       FixedLimit_Kind = 4
+	FixedLimit_KIND_TOKEN_SESSIONS FixedLimit_Kind = 5 // Of the token that has the most.
+	FixedLimit_KIND_TAGS           FixedLimit_Kind = 6 // Of the URL that has the most.
+	FixedLimit_KIND_TAG_BYTES      FixedLimit_Kind = 7 // Of the namespace that has the most.
+)
+
+// Enum value maps for FixedLimit_Kind.
+var (
+	FixedLimit_Kind_name = map[int32]string{
+		0: "KIND_UNSPECIFIED",
+		1: "KIND_NAMESPACES",
+		2: "KIND_TOKENS",
+		3: "KIND_NODES",
+		4: "KIND_SESSIONS",
+		5: "KIND_TOKEN_SESSIONS",
+		6: "KIND_TAGS",
+		7: "KIND_TAG_BYTES",
+	}
+	FixedLimit_Kind_value = map[string]int32{
+		"KIND_UNSPECIFIED":    0,
+		"KIND_NAMESPACES":     1,
+		"KIND_TOKENS":         2,
+		"KIND_NODES":          3,
+		"KIND_SESSIONS":       4,
+		"KIND_TOKEN_SESSIONS": 5,
+		"KIND_TAGS":           6,
+		"KIND_TAG_BYTES":      7,
+	}
+)
+
+func (x FixedLimit_Kind) Enum() *FixedLimit_Kind {
+	p := new(FixedLimit_Kind)
+	*p = x
+	return p
+}
+
+func (x FixedLimit_Kind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (FixedLimit_Kind) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_cluster_proto_enumTypes[1].Descriptor()
+}
+
+func (FixedLimit_Kind) Type() protoreflect.EnumType {
+	return &file_kvd_v1_cluster_proto_enumTypes[1]
+}
+
+func (x FixedLimit_Kind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use FixedLimit_Kind.Descriptor instead.
+func (FixedLimit_Kind) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27, 0}
+}
+
 // NodeRecord is a node's entry in the replicated registry. The record of a cache node is deleted
 // while the node is away. An ID is never given to another data directory.
 type NodeRecord struct {
@@ -972,6 +1036,7 @@ type StatusResponse struct {
 	NoRoomReason string         `protobuf:"bytes,35,opt,name=no_room_reason,json=noRoomReason,proto3" json:"no_room_reason,omitempty"`
 	CacheDrives  []*CacheDrive  `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
 	WriteDrives  []*WriteDrive  `protobuf:"bytes,41,rep,name=write_drives,json=writeDrives,proto3" json:"write_drives,omitempty"`
+	Limits       []*FixedLimit  `protobuf:"bytes,91,rep,name=limits,proto3" json:"limits,omitempty"`
 	OriginFaults []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
 	Role         Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	// The cache namespaces whose clients have lately read the catalog from the node's mirror.
@@ -1196,6 +1261,13 @@ func (x *StatusResponse) GetCacheDrives() []*CacheDrive {
 func (x *StatusResponse) GetWriteDrives() []*WriteDrive {
 	if x != nil {
 		return x.WriteDrives
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetLimits() []*FixedLimit {
+	if x != nil {
+		return x.Limits
 	}
 	return nil
 }
@@ -2069,6 +2141,179 @@ func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
+type EvictURLRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Url           string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`      // Or the name of a namespace, which stands for its origin.
+	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"` // Allows emptying the cache of a wider URL.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EvictURLRequest) Reset() {
+	*x = EvictURLRequest{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EvictURLRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EvictURLRequest) ProtoMessage() {}
+
+func (x *EvictURLRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EvictURLRequest.ProtoReflect.Descriptor instead.
+func (*EvictURLRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *EvictURLRequest) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *EvictURLRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+type EvictURLResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Origins       []string               `protobuf:"bytes,1,rep,name=origins,proto3" json:"origins,omitempty"`   // Of the namespaces.
+	Failures      []string               `protobuf:"bytes,2,rep,name=failures,proto3" json:"failures,omitempty"` // Each names a node or a namespace that may still have the data.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EvictURLResponse) Reset() {
+	*x = EvictURLResponse{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EvictURLResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EvictURLResponse) ProtoMessage() {}
+
+func (x *EvictURLResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EvictURLResponse.ProtoReflect.Descriptor instead.
+func (*EvictURLResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *EvictURLResponse) GetOrigins() []string {
+	if x != nil {
+		return x.Origins
+	}
+	return nil
+}
+
+func (x *EvictURLResponse) GetFailures() []string {
+	if x != nil {
+		return x.Failures
+	}
+	return nil
+}
+
+// FixedLimit says how much of a limit that no setting raises is in use.
+type FixedLimit struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          FixedLimit_Kind        `protobuf:"varint,1,opt,name=kind,proto3,enum=kvd.v1.FixedLimit_Kind" json:"kind,omitempty"`
+	Used          int64                  `protobuf:"varint,2,opt,name=used,proto3" json:"used,omitempty"`
+	Limit         int64                  `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	Url           string                 `protobuf:"bytes,4,opt,name=url,proto3" json:"url,omitempty"` // Set for tags.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FixedLimit) Reset() {
+	*x = FixedLimit{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FixedLimit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FixedLimit) ProtoMessage() {}
+
+func (x *FixedLimit) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FixedLimit.ProtoReflect.Descriptor instead.
+func (*FixedLimit) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *FixedLimit) GetKind() FixedLimit_Kind {
+	if x != nil {
+		return x.Kind
+	}
+	return FixedLimit_KIND_UNSPECIFIED
+}
+
+func (x *FixedLimit) GetUsed() int64 {
+	if x != nil {
+		return x.Used
+	}
+	return 0
+}
+
+func (x *FixedLimit) GetLimit() int64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *FixedLimit) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
 type UsageRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2077,7 +2322,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2089,7 +2334,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2102,7 +2347,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 type UsageResponse struct {
@@ -2114,7 +2359,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2126,7 +2371,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2139,7 +2384,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -2172,7 +2417,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2184,7 +2429,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2197,7 +2442,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -2285,7 +2530,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2297,7 +2542,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2310,7 +2555,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 type ListNamespacesResponse struct {
@@ -2322,7 +2567,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2334,7 +2579,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2347,7 +2592,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2367,7 +2612,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2624,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2637,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2417,7 +2662,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2429,7 +2674,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2442,7 +2687,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2460,7 +2705,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2472,7 +2717,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2485,7 +2730,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2530,7 +2775,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2542,7 +2787,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2555,7 +2800,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -2606,7 +2851,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2618,7 +2863,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2631,7 +2876,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -2678,7 +2923,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2690,7 +2935,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2703,7 +2948,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -2724,7 +2969,7 @@ type GrantAccountRequest struct {
 
 func (x *GrantAccountRequest) Reset() {
 	*x = GrantAccountRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2736,7 +2981,7 @@ func (x *GrantAccountRequest) String() string {
 func (*GrantAccountRequest) ProtoMessage() {}
 
 func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2749,7 +2994,7 @@ func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountRequest.ProtoReflect.Descriptor instead.
 func (*GrantAccountRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GrantAccountRequest) GetAccount() string {
@@ -2776,7 +3021,7 @@ type GrantAccountResponse struct {
 
 func (x *GrantAccountResponse) Reset() {
 	*x = GrantAccountResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +3033,7 @@ func (x *GrantAccountResponse) String() string {
 func (*GrantAccountResponse) ProtoMessage() {}
 
 func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +3046,7 @@ func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountResponse.ProtoReflect.Descriptor instead.
 func (*GrantAccountResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GrantAccountResponse) GetToken() *TokenInfo {
@@ -2826,7 +3071,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2838,7 +3083,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2851,7 +3096,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 type ListTokensResponse struct {
@@ -2863,7 +3108,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2875,7 +3120,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2888,7 +3133,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -2907,7 +3152,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2919,7 +3164,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2932,7 +3177,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -2950,7 +3195,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2962,7 +3207,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2975,7 +3220,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 type RotateKeysRequest struct {
@@ -2987,7 +3232,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2999,7 +3244,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3012,7 +3257,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -3031,7 +3276,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3043,7 +3288,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3056,7 +3301,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -3078,7 +3323,7 @@ type WriteDrive_Leftovers struct {
 
 func (x *WriteDrive_Leftovers) Reset() {
 	*x = WriteDrive_Leftovers{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3090,7 +3335,7 @@ func (x *WriteDrive_Leftovers) String() string {
 func (*WriteDrive_Leftovers) ProtoMessage() {}
 
 func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3200,7 +3445,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xb9\v\n" +
+	"\rStatusRequest\"\xe5\v\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3232,7 +3477,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0fshards_in_doubt\x18\" \x03(\rR\rshardsInDoubt\x12$\n" +
 	"\x0eno_room_reason\x18# \x01(\tR\fnoRoomReason\x125\n" +
 	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x125\n" +
-	"\fwrite_drives\x18) \x03(\v2\x12.kvd.v1.WriteDriveR\vwriteDrives\x128\n" +
+	"\fwrite_drives\x18) \x03(\v2\x12.kvd.v1.WriteDriveR\vwriteDrives\x12*\n" +
+	"\x06limits\x18[ \x03(\v2\x12.kvd.v1.FixedLimitR\x06limits\x128\n" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x12 \n" +
 	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12.\n" +
 	"\x13read_without_quorum\x18* \x03(\tR\x11readWithoutQuorum\x12>\n" +
@@ -3327,7 +3573,29 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x14DropNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x17\n" +
-	"\x15DropNamespaceResponse\"\x0e\n" +
+	"\x15DropNamespaceResponse\"9\n" +
+	"\x0fEvictURLRequest\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"H\n" +
+	"\x10EvictURLResponse\x12\x18\n" +
+	"\aorigins\x18\x01 \x03(\tR\aorigins\x12\x1a\n" +
+	"\bfailures\x18\x02 \x03(\tR\bfailures\"\x99\x02\n" +
+	"\n" +
+	"FixedLimit\x12+\n" +
+	"\x04kind\x18\x01 \x01(\x0e2\x17.kvd.v1.FixedLimit.KindR\x04kind\x12\x12\n" +
+	"\x04used\x18\x02 \x01(\x03R\x04used\x12\x14\n" +
+	"\x05limit\x18\x03 \x01(\x03R\x05limit\x12\x10\n" +
+	"\x03url\x18\x04 \x01(\tR\x03url\"\xa1\x01\n" +
+	"\x04Kind\x12\x14\n" +
+	"\x10KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fKIND_NAMESPACES\x10\x01\x12\x0f\n" +
+	"\vKIND_TOKENS\x10\x02\x12\x0e\n" +
+	"\n" +
+	"KIND_NODES\x10\x03\x12\x11\n" +
+	"\rKIND_SESSIONS\x10\x04\x12\x17\n" +
+	"\x13KIND_TOKEN_SESSIONS\x10\x05\x12\r\n" +
+	"\tKIND_TAGS\x10\x06\x12\x12\n" +
+	"\x0eKIND_TAG_BYTES\x10\a\"\x0e\n" +
 	"\fUsageRequest\"G\n" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
@@ -3396,13 +3664,14 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11NODE_STATE_ACTIVE\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x03\x12\x1e\n" +
 	"\x1aNODE_STATE_DECOMMISSIONING\x10\x04\x12\x16\n" +
-	"\x12NODE_STATE_REMOVED\x10\x052\xf4\b\n" +
+	"\x12NODE_STATE_REMOVED\x10\x052\xb3\t\n" +
 	"\aCluster\x127\n" +
 	"\x06Status\x12\x15.kvd.v1.StatusRequest\x1a\x16.kvd.v1.StatusResponse\x12R\n" +
 	"\x0fCreateNamespace\x12\x1e.kvd.v1.CreateNamespaceRequest\x1a\x1f.kvd.v1.CreateNamespaceResponse\x12O\n" +
 	"\x0eListNamespaces\x12\x1d.kvd.v1.ListNamespacesRequest\x1a\x1e.kvd.v1.ListNamespacesResponse\x12R\n" +
 	"\x0fUpdateNamespace\x12\x1e.kvd.v1.UpdateNamespaceRequest\x1a\x1f.kvd.v1.UpdateNamespaceResponse\x12L\n" +
-	"\rDropNamespace\x12\x1c.kvd.v1.DropNamespaceRequest\x1a\x1d.kvd.v1.DropNamespaceResponse\x124\n" +
+	"\rDropNamespace\x12\x1c.kvd.v1.DropNamespaceRequest\x1a\x1d.kvd.v1.DropNamespaceResponse\x12=\n" +
+	"\bEvictURL\x12\x17.kvd.v1.EvictURLRequest\x1a\x18.kvd.v1.EvictURLResponse\x124\n" +
 	"\x05Usage\x12\x14.kvd.v1.UsageRequest\x1a\x15.kvd.v1.UsageResponse\x12O\n" +
 	"\x0eTransferLeader\x12\x1d.kvd.v1.TransferLeaderRequest\x1a\x1e.kvd.v1.TransferLeaderResponse\x12F\n" +
 	"\vCreateToken\x12\x1a.kvd.v1.CreateTokenRequest\x1a\x1b.kvd.v1.CreateTokenResponse\x12I\n" +
@@ -3429,131 +3698,139 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_cluster_proto_rawDescData
 }
 
-var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
-	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
-	(*NodeCapacity)(nil),            // 2: kvd.v1.NodeCapacity
-	(*MembersRequest)(nil),          // 3: kvd.v1.MembersRequest
-	(*MembersResponse)(nil),         // 4: kvd.v1.MembersResponse
-	(*MemberStatus)(nil),            // 5: kvd.v1.MemberStatus
-	(*DrainRequest)(nil),            // 6: kvd.v1.DrainRequest
-	(*DrainResponse)(nil),           // 7: kvd.v1.DrainResponse
-	(*DecommissionRequest)(nil),     // 8: kvd.v1.DecommissionRequest
-	(*DecommissionResponse)(nil),    // 9: kvd.v1.DecommissionResponse
-	(*RebalanceRequest)(nil),        // 10: kvd.v1.RebalanceRequest
-	(*RebalanceResponse)(nil),       // 11: kvd.v1.RebalanceResponse
-	(*PlannedMove)(nil),             // 12: kvd.v1.PlannedMove
-	(*StatusRequest)(nil),           // 13: kvd.v1.StatusRequest
-	(*StatusResponse)(nil),          // 14: kvd.v1.StatusResponse
-	(*PairCounts)(nil),              // 15: kvd.v1.PairCounts
-	(*OriginFault)(nil),             // 16: kvd.v1.OriginFault
-	(*CacheDrive)(nil),              // 17: kvd.v1.CacheDrive
-	(*WriteDrive)(nil),              // 18: kvd.v1.WriteDrive
-	(*ArenaStatus)(nil),             // 19: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),  // 20: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil), // 21: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),  // 22: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil), // 23: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),    // 24: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),   // 25: kvd.v1.DropNamespaceResponse
-	(*UsageRequest)(nil),            // 26: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),           // 27: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),          // 28: kvd.v1.NamespaceUsage
-	(*ListNamespacesRequest)(nil),   // 29: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 30: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 31: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 32: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 33: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 34: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 35: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 36: kvd.v1.CreateTokenResponse
-	(*GrantAccountRequest)(nil),     // 37: kvd.v1.GrantAccountRequest
-	(*GrantAccountResponse)(nil),    // 38: kvd.v1.GrantAccountResponse
-	(*ListTokensRequest)(nil),       // 39: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 40: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 41: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 42: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 43: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 44: kvd.v1.RotateKeysResponse
-	nil,                             // 45: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*WriteDrive_Leftovers)(nil),    // 46: kvd.v1.WriteDrive.Leftovers
-	(Role)(0),                       // 47: kvd.v1.Role
-	(*Member)(nil),                  // 48: kvd.v1.Member
-	(*ShardReplica)(nil),            // 49: kvd.v1.ShardReplica
-	(*StateStatus)(nil),             // 50: kvd.v1.StateStatus
-	(*Timeline)(nil),                // 51: kvd.v1.Timeline
-	(*NamespaceInfo)(nil),           // 52: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 53: kvd.v1.Backlog
+	(FixedLimit_Kind)(0),            // 1: kvd.v1.FixedLimit.Kind
+	(*NodeRecord)(nil),              // 2: kvd.v1.NodeRecord
+	(*NodeCapacity)(nil),            // 3: kvd.v1.NodeCapacity
+	(*MembersRequest)(nil),          // 4: kvd.v1.MembersRequest
+	(*MembersResponse)(nil),         // 5: kvd.v1.MembersResponse
+	(*MemberStatus)(nil),            // 6: kvd.v1.MemberStatus
+	(*DrainRequest)(nil),            // 7: kvd.v1.DrainRequest
+	(*DrainResponse)(nil),           // 8: kvd.v1.DrainResponse
+	(*DecommissionRequest)(nil),     // 9: kvd.v1.DecommissionRequest
+	(*DecommissionResponse)(nil),    // 10: kvd.v1.DecommissionResponse
+	(*RebalanceRequest)(nil),        // 11: kvd.v1.RebalanceRequest
+	(*RebalanceResponse)(nil),       // 12: kvd.v1.RebalanceResponse
+	(*PlannedMove)(nil),             // 13: kvd.v1.PlannedMove
+	(*StatusRequest)(nil),           // 14: kvd.v1.StatusRequest
+	(*StatusResponse)(nil),          // 15: kvd.v1.StatusResponse
+	(*PairCounts)(nil),              // 16: kvd.v1.PairCounts
+	(*OriginFault)(nil),             // 17: kvd.v1.OriginFault
+	(*CacheDrive)(nil),              // 18: kvd.v1.CacheDrive
+	(*WriteDrive)(nil),              // 19: kvd.v1.WriteDrive
+	(*ArenaStatus)(nil),             // 20: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),  // 21: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil), // 22: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),  // 23: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil), // 24: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),    // 25: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),   // 26: kvd.v1.DropNamespaceResponse
+	(*EvictURLRequest)(nil),         // 27: kvd.v1.EvictURLRequest
+	(*EvictURLResponse)(nil),        // 28: kvd.v1.EvictURLResponse
+	(*FixedLimit)(nil),              // 29: kvd.v1.FixedLimit
+	(*UsageRequest)(nil),            // 30: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),           // 31: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),          // 32: kvd.v1.NamespaceUsage
+	(*ListNamespacesRequest)(nil),   // 33: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 34: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 35: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 36: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 37: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 38: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 39: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 40: kvd.v1.CreateTokenResponse
+	(*GrantAccountRequest)(nil),     // 41: kvd.v1.GrantAccountRequest
+	(*GrantAccountResponse)(nil),    // 42: kvd.v1.GrantAccountResponse
+	(*ListTokensRequest)(nil),       // 43: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 44: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 45: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 46: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 47: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 48: kvd.v1.RotateKeysResponse
+	nil,                             // 49: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*WriteDrive_Leftovers)(nil),    // 50: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                       // 51: kvd.v1.Role
+	(*Member)(nil),                  // 52: kvd.v1.Member
+	(*ShardReplica)(nil),            // 53: kvd.v1.ShardReplica
+	(*StateStatus)(nil),             // 54: kvd.v1.StateStatus
+	(*Timeline)(nil),                // 55: kvd.v1.Timeline
+	(*NamespaceInfo)(nil),           // 56: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 57: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	47, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
-	2,  // 2: kvd.v1.NodeRecord.capacity:type_name -> kvd.v1.NodeCapacity
-	5,  // 3: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
-	1,  // 4: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
-	12, // 5: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	48, // 6: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	49, // 7: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
-	19, // 8: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	45, // 9: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
-	17, // 10: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	18, // 11: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
-	16, // 12: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	47, // 13: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	50, // 14: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
-	51, // 15: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
-	15, // 16: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
-	46, // 17: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	52, // 18: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	52, // 19: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	28, // 20: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	53, // 21: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	52, // 22: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	33, // 23: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	33, // 24: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	34, // 25: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 26: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	34, // 27: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	34, // 28: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	13, // 29: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	20, // 30: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	29, // 31: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	22, // 32: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	24, // 33: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	26, // 34: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	31, // 35: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	35, // 36: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	37, // 37: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	39, // 38: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	41, // 39: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	43, // 40: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	3,  // 41: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	6,  // 42: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	8,  // 43: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	10, // 44: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	14, // 45: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	21, // 46: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	30, // 47: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	23, // 48: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	25, // 49: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	27, // 50: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	32, // 51: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	36, // 52: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	38, // 53: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	40, // 54: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	42, // 55: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	44, // 56: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	4,  // 57: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	7,  // 58: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	9,  // 59: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	11, // 60: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	45, // [45:61] is the sub-list for method output_type
-	29, // [29:45] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	51, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	3,  // 2: kvd.v1.NodeRecord.capacity:type_name -> kvd.v1.NodeCapacity
+	6,  // 3: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
+	2,  // 4: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
+	13, // 5: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
+	52, // 6: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	53, // 7: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	20, // 8: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	49, // 9: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	18, // 10: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
+	19, // 11: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
+	29, // 12: kvd.v1.StatusResponse.limits:type_name -> kvd.v1.FixedLimit
+	17, // 13: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	51, // 14: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	54, // 15: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	55, // 16: kvd.v1.StatusResponse.timeline:type_name -> kvd.v1.Timeline
+	16, // 17: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
+	50, // 18: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	56, // 19: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	56, // 20: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	1,  // 21: kvd.v1.FixedLimit.kind:type_name -> kvd.v1.FixedLimit.Kind
+	32, // 22: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	57, // 23: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	56, // 24: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	37, // 25: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	37, // 26: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	38, // 27: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	37, // 28: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	38, // 29: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	38, // 30: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	14, // 31: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	21, // 32: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	33, // 33: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	23, // 34: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	25, // 35: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	27, // 36: kvd.v1.Cluster.EvictURL:input_type -> kvd.v1.EvictURLRequest
+	30, // 37: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	35, // 38: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	39, // 39: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	41, // 40: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	43, // 41: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	45, // 42: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	47, // 43: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	4,  // 44: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	7,  // 45: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	9,  // 46: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	11, // 47: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	15, // 48: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	22, // 49: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	34, // 50: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	24, // 51: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	26, // 52: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	28, // 53: kvd.v1.Cluster.EvictURL:output_type -> kvd.v1.EvictURLResponse
+	31, // 54: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	36, // 55: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	40, // 56: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	42, // 57: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	44, // 58: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	46, // 59: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	48, // 60: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	5,  // 61: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	8,  // 62: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	10, // 63: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	12, // 64: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	48, // [48:65] is the sub-list for method output_type
+	31, // [31:48] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3573,8 +3850,8 @@ func file_kvd_v1_cluster_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   46,
+			NumEnums:      2,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	Cluster_ListNamespaces_FullMethodName  = "/kvd.v1.Cluster/ListNamespaces"
 	Cluster_UpdateNamespace_FullMethodName = "/kvd.v1.Cluster/UpdateNamespace"
 	Cluster_DropNamespace_FullMethodName   = "/kvd.v1.Cluster/DropNamespace"
+	Cluster_EvictURL_FullMethodName        = "/kvd.v1.Cluster/EvictURL"
 	Cluster_Usage_FullMethodName           = "/kvd.v1.Cluster/Usage"
 	Cluster_TransferLeader_FullMethodName  = "/kvd.v1.Cluster/TransferLeader"
 	Cluster_CreateToken_FullMethodName     = "/kvd.v1.Cluster/CreateToken"
@@ -51,6 +52,8 @@ type ClusterClient interface {
 	UpdateNamespace(ctx context.Context, in *UpdateNamespaceRequest, opts ...grpc.CallOption) (*UpdateNamespaceResponse, error)
 	// DropNamespace removes a namespace. Nodes delete its data in the background. It is idempotent.
 	DropNamespace(ctx context.Context, in *DropNamespaceRequest, opts ...grpc.CallOption) (*DropNamespaceResponse, error)
+	// EvictURL empties the caches of the namespaces that overlap a URL, on all nodes. It is idempotent.
+	EvictURL(ctx context.Context, in *EvictURLRequest, opts ...grpc.CallOption) (*EvictURLResponse, error)
 	// Usage returns this node's share of the usage of each namespace.
 	Usage(ctx context.Context, in *UsageRequest, opts ...grpc.CallOption) (*UsageResponse, error)
 	// TransferLeader transfers a shard's leadership. It must be sent to the current leader.
@@ -128,6 +131,16 @@ func (c *clusterClient) DropNamespace(ctx context.Context, in *DropNamespaceRequ
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DropNamespaceResponse)
 	err := c.cc.Invoke(ctx, Cluster_DropNamespace_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) EvictURL(ctx context.Context, in *EvictURLRequest, opts ...grpc.CallOption) (*EvictURLResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EvictURLResponse)
+	err := c.cc.Invoke(ctx, Cluster_EvictURL_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -258,6 +271,8 @@ type ClusterServer interface {
 	UpdateNamespace(context.Context, *UpdateNamespaceRequest) (*UpdateNamespaceResponse, error)
 	// DropNamespace removes a namespace. Nodes delete its data in the background. It is idempotent.
 	DropNamespace(context.Context, *DropNamespaceRequest) (*DropNamespaceResponse, error)
+	// EvictURL empties the caches of the namespaces that overlap a URL, on all nodes. It is idempotent.
+	EvictURL(context.Context, *EvictURLRequest) (*EvictURLResponse, error)
 	// Usage returns this node's share of the usage of each namespace.
 	Usage(context.Context, *UsageRequest) (*UsageResponse, error)
 	// TransferLeader transfers a shard's leadership. It must be sent to the current leader.
@@ -305,6 +320,9 @@ func (UnimplementedClusterServer) UpdateNamespace(context.Context, *UpdateNamesp
 }
 func (UnimplementedClusterServer) DropNamespace(context.Context, *DropNamespaceRequest) (*DropNamespaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropNamespace not implemented")
+}
+func (UnimplementedClusterServer) EvictURL(context.Context, *EvictURLRequest) (*EvictURLResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method EvictURL not implemented")
 }
 func (UnimplementedClusterServer) Usage(context.Context, *UsageRequest) (*UsageResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Usage not implemented")
@@ -446,6 +464,24 @@ func _Cluster_DropNamespace_Handler(srv interface{}, ctx context.Context, dec fu
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ClusterServer).DropNamespace(ctx, req.(*DropNamespaceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_EvictURL_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EvictURLRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).EvictURL(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_EvictURL_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).EvictURL(ctx, req.(*EvictURLRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -674,6 +710,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DropNamespace",
 			Handler:    _Cluster_DropNamespace_Handler,
+		},
+		{
+			MethodName: "EvictURL",
+			Handler:    _Cluster_EvictURL_Handler,
 		},
 		{
 			MethodName: "Usage",

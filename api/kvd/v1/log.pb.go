@@ -817,8 +817,9 @@ type NamespaceOp struct {
 	ShardLoss *ShardLoss              `protobuf:"bytes,4,opt,name=shard_loss,json=shardLoss,proto3" json:"shard_loss,omitempty"`
 	// If set, the creation has no effect if a writable namespace has a higher ID. The proposer has checked
 	// only the others for overlaps, which takes a node's stores and so cannot be done when applying.
-	CheckedThrough uint32       `protobuf:"varint,5,opt,name=checked_through,json=checkedThrough,proto3" json:"checked_through,omitempty"`
-	Ownership      *OwnershipOp `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"`
+	CheckedThrough uint32        `protobuf:"varint,5,opt,name=checked_through,json=checkedThrough,proto3" json:"checked_through,omitempty"`
+	Ownership      *OwnershipOp  `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"`
+	Collection     *CollectionOp `protobuf:"bytes,91,opt,name=collection,proto3" json:"collection,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -891,6 +892,13 @@ func (x *NamespaceOp) GetCheckedThrough() uint32 {
 func (x *NamespaceOp) GetOwnership() *OwnershipOp {
 	if x != nil {
 		return x.Ownership
+	}
+	return nil
+}
+
+func (x *NamespaceOp) GetCollection() *CollectionOp {
+	if x != nil {
+		return x.Collection
 	}
 	return nil
 }
@@ -1720,7 +1728,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xa2\x06\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cleanup.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xa2\x06\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1798,7 +1806,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x03Key\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"\x96\x02\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"\xcc\x02\n" +
 	"\vNamespaceOp\x12-\n" +
 	"\x06create\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\x06create\x126\n" +
 	"\x06update\x18\x02 \x01(\v2\x1e.kvd.v1.UpdateNamespaceRequestR\x06update\x12\x12\n" +
@@ -1806,7 +1814,10 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"shard_loss\x18\x04 \x01(\v2\x11.kvd.v1.ShardLossR\tshardLoss\x12'\n" +
 	"\x0fchecked_through\x18\x05 \x01(\rR\x0echeckedThrough\x121\n" +
-	"\townership\x18Z \x01(\v2\x13.kvd.v1.OwnershipOpR\townership\"w\n" +
+	"\townership\x18Z \x01(\v2\x13.kvd.v1.OwnershipOpR\townership\x124\n" +
+	"\n" +
+	"collection\x18[ \x01(\v2\x14.kvd.v1.CollectionOpR\n" +
+	"collection\"w\n" +
 	"\tShardLoss\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\x12\x14\n" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x1b\n" +
@@ -1911,11 +1922,12 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*NamespaceInfo)(nil),          // 30: kvd.v1.NamespaceInfo
 	(*UpdateNamespaceRequest)(nil), // 31: kvd.v1.UpdateNamespaceRequest
 	(*OwnershipOp)(nil),            // 32: kvd.v1.OwnershipOp
-	(*StateLease)(nil),             // 33: kvd.v1.StateLease
-	(*GrantAccountRequest)(nil),    // 34: kvd.v1.GrantAccountRequest
-	(*TokenInfo)(nil),              // 35: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 36: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 37: kvd.v1.NodeState
+	(*CollectionOp)(nil),           // 33: kvd.v1.CollectionOp
+	(*StateLease)(nil),             // 34: kvd.v1.StateLease
+	(*GrantAccountRequest)(nil),    // 35: kvd.v1.GrantAccountRequest
+	(*TokenInfo)(nil),              // 36: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 37: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 38: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1947,27 +1959,28 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	31, // 26: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
 	6,  // 27: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
 	32, // 28: kvd.v1.NamespaceOp.ownership:type_name -> kvd.v1.OwnershipOp
-	33, // 29: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
-	33, // 30: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
-	30, // 31: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
-	9,  // 32: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
-	9,  // 33: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	10, // 34: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	34, // 35: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
-	35, // 36: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	36, // 37: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	36, // 38: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	12, // 39: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	37, // 40: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	14, // 41: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	15, // 42: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	14, // 43: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	15, // 44: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	33, // 29: kvd.v1.NamespaceOp.collection:type_name -> kvd.v1.CollectionOp
+	34, // 30: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
+	34, // 31: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
+	30, // 32: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
+	9,  // 33: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
+	9,  // 34: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	10, // 35: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	35, // 36: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
+	36, // 37: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	37, // 38: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	37, // 39: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	12, // 40: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	38, // 41: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	14, // 42: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	15, // 43: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	14, // 44: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	15, // 45: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1977,6 +1990,7 @@ func file_kvd_v1_log_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_catalog_proto_init()
+	file_kvd_v1_cleanup_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_lock_proto_init()

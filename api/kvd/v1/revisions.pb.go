@@ -231,171 +231,6 @@ func (*CancelJobResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{3}
 }
 
-type FindOverlapsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FindOverlapsRequest) Reset() {
-	*x = FindOverlapsRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FindOverlapsRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FindOverlapsRequest) ProtoMessage() {}
-
-func (x *FindOverlapsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FindOverlapsRequest.ProtoReflect.Descriptor instead.
-func (*FindOverlapsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *FindOverlapsRequest) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *FindOverlapsRequest) GetPrefix() []byte {
-	if x != nil {
-		return x.Prefix
-	}
-	return nil
-}
-
-type FindOverlapsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Overlaps      []*Overlap             `protobuf:"bytes,1,rep,name=overlaps,proto3" json:"overlaps,omitempty"` // In order of creation.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FindOverlapsResponse) Reset() {
-	*x = FindOverlapsResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FindOverlapsResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FindOverlapsResponse) ProtoMessage() {}
-
-func (x *FindOverlapsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FindOverlapsResponse.ProtoReflect.Descriptor instead.
-func (*FindOverlapsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *FindOverlapsResponse) GetOverlaps() []*Overlap {
-	if x != nil {
-		return x.Overlaps
-	}
-	return nil
-}
-
-// Overlap is the part of a namespace that has the same objects as a part of another.
-type Overlap struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Url           string                 `protobuf:"bytes,3,opt,name=url,proto3" json:"url,omitempty"`       // Of the namespace's origin.
-	Prefix        []byte                 `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"` // Of the shared objects' keys in this namespace.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Overlap) Reset() {
-	*x = Overlap{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Overlap) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Overlap) ProtoMessage() {}
-
-func (x *Overlap) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Overlap.ProtoReflect.Descriptor instead.
-func (*Overlap) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *Overlap) GetNamespaceId() uint32 {
-	if x != nil {
-		return x.NamespaceId
-	}
-	return 0
-}
-
-func (x *Overlap) GetNamespace() string {
-	if x != nil {
-		return x.Namespace
-	}
-	return ""
-}
-
-func (x *Overlap) GetUrl() string {
-	if x != nil {
-		return x.Url
-	}
-	return ""
-}
-
-func (x *Overlap) GetPrefix() []byte {
-	if x != nil {
-		return x.Prefix
-	}
-	return nil
-}
-
 type TagRequest struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId    uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -409,7 +244,7 @@ type TagRequest struct {
 
 func (x *TagRequest) Reset() {
 	*x = TagRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[7]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -421,7 +256,7 @@ func (x *TagRequest) String() string {
 func (*TagRequest) ProtoMessage() {}
 
 func (x *TagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[7]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -434,7 +269,7 @@ func (x *TagRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TagRequest.ProtoReflect.Descriptor instead.
 func (*TagRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *TagRequest) GetNamespaceId() uint32 {
@@ -481,7 +316,7 @@ type TagResponse struct {
 
 func (x *TagResponse) Reset() {
 	*x = TagResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -493,7 +328,7 @@ func (x *TagResponse) String() string {
 func (*TagResponse) ProtoMessage() {}
 
 func (x *TagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -506,7 +341,7 @@ func (x *TagResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TagResponse.ProtoReflect.Descriptor instead.
 func (*TagResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *TagResponse) GetRevision() string {
@@ -528,7 +363,7 @@ type ListTagsRequest struct {
 
 func (x *ListTagsRequest) Reset() {
 	*x = ListTagsRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -540,7 +375,7 @@ func (x *ListTagsRequest) String() string {
 func (*ListTagsRequest) ProtoMessage() {}
 
 func (x *ListTagsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -553,7 +388,7 @@ func (x *ListTagsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTagsRequest.ProtoReflect.Descriptor instead.
 func (*ListTagsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListTagsRequest) GetNamespaceId() uint32 {
@@ -593,7 +428,7 @@ type ListTagsResponse struct {
 
 func (x *ListTagsResponse) Reset() {
 	*x = ListTagsResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -605,7 +440,7 @@ func (x *ListTagsResponse) String() string {
 func (*ListTagsResponse) ProtoMessage() {}
 
 func (x *ListTagsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -618,7 +453,7 @@ func (x *ListTagsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTagsResponse.ProtoReflect.Descriptor instead.
 func (*ListTagsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListTagsResponse) GetTags() []*TaggedRevision {
@@ -640,7 +475,7 @@ type TaggedRevision struct {
 
 func (x *TaggedRevision) Reset() {
 	*x = TaggedRevision{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -652,7 +487,7 @@ func (x *TaggedRevision) String() string {
 func (*TaggedRevision) ProtoMessage() {}
 
 func (x *TaggedRevision) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -665,7 +500,7 @@ func (x *TaggedRevision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaggedRevision.ProtoReflect.Descriptor instead.
 func (*TaggedRevision) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TaggedRevision) GetUrl() string {
@@ -699,7 +534,7 @@ type LeaseRequest struct {
 
 func (x *LeaseRequest) Reset() {
 	*x = LeaseRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -711,7 +546,7 @@ func (x *LeaseRequest) String() string {
 func (*LeaseRequest) ProtoMessage() {}
 
 func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -724,7 +559,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LeaseRequest) GetNamespaceId() uint32 {
@@ -749,7 +584,7 @@ type LeaseResponse struct {
 
 func (x *LeaseResponse) Reset() {
 	*x = LeaseResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -761,7 +596,7 @@ func (x *LeaseResponse) String() string {
 func (*LeaseResponse) ProtoMessage() {}
 
 func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -774,7 +609,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{10}
 }
 
 type GetCatalogRequest struct {
@@ -787,7 +622,7 @@ type GetCatalogRequest struct {
 
 func (x *GetCatalogRequest) Reset() {
 	*x = GetCatalogRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[14]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -799,7 +634,7 @@ func (x *GetCatalogRequest) String() string {
 func (*GetCatalogRequest) ProtoMessage() {}
 
 func (x *GetCatalogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[14]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -812,7 +647,7 @@ func (x *GetCatalogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCatalogRequest.ProtoReflect.Descriptor instead.
 func (*GetCatalogRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetCatalogRequest) GetNamespaceId() uint32 {
@@ -838,7 +673,7 @@ type GetCatalogResponse struct {
 
 func (x *GetCatalogResponse) Reset() {
 	*x = GetCatalogResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[15]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -850,7 +685,7 @@ func (x *GetCatalogResponse) String() string {
 func (*GetCatalogResponse) ProtoMessage() {}
 
 func (x *GetCatalogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[15]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -863,7 +698,7 @@ func (x *GetCatalogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCatalogResponse.ProtoReflect.Descriptor instead.
 func (*GetCatalogResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetCatalogResponse) GetCatalog() *Catalog {
@@ -885,7 +720,7 @@ type CatalogExchange struct {
 
 func (x *CatalogExchange) Reset() {
 	*x = CatalogExchange{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[16]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -897,7 +732,7 @@ func (x *CatalogExchange) String() string {
 func (*CatalogExchange) ProtoMessage() {}
 
 func (x *CatalogExchange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[16]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -910,7 +745,7 @@ func (x *CatalogExchange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CatalogExchange.ProtoReflect.Descriptor instead.
 func (*CatalogExchange) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CatalogExchange) GetCatalogs() map[uint32]*Catalog {
@@ -944,17 +779,7 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x10CancelJobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x06R\x02id\"\x13\n" +
-	"\x11CancelJobResponse\"P\n" +
-	"\x13FindOverlapsRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"C\n" +
-	"\x14FindOverlapsResponse\x12+\n" +
-	"\boverlaps\x18\x01 \x03(\v2\x0f.kvd.v1.OverlapR\boverlaps\"t\n" +
-	"\aOverlap\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1c\n" +
-	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x10\n" +
-	"\x03url\x18\x03 \x01(\tR\x03url\x12\x16\n" +
-	"\x06prefix\x18\x04 \x01(\fR\x06prefix\"\xa0\x01\n" +
+	"\x11CancelJobResponse\"\xa0\x01\n" +
 	"\n" +
 	"TagRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
@@ -993,10 +818,9 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x0f.kvd.v1.CatalogR\x05value:\x028\x01\x1a9\n" +
 	"\vWantedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x012\xb9\x04\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x012\xee\x03\n" +
 	"\tRevisions\x129\n" +
-	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12I\n" +
-	"\fFindOverlaps\x12\x1b.kvd.v1.FindOverlapsRequest\x1a\x1c.kvd.v1.FindOverlapsResponse\x12@\n" +
+	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12@\n" +
 	"\tCancelJob\x12\x18.kvd.v1.CancelJobRequest\x1a\x19.kvd.v1.CancelJobResponse\x12.\n" +
 	"\x03Tag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
 	"\tDeleteTag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x12=\n" +
@@ -1018,64 +842,58 @@ func file_kvd_v1_revisions_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_revisions_proto_rawDescData
 }
 
-var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_kvd_v1_revisions_proto_goTypes = []any{
-	(*RunJobRequest)(nil),        // 0: kvd.v1.RunJobRequest
-	(*RunJobResponse)(nil),       // 1: kvd.v1.RunJobResponse
-	(*CancelJobRequest)(nil),     // 2: kvd.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),    // 3: kvd.v1.CancelJobResponse
-	(*FindOverlapsRequest)(nil),  // 4: kvd.v1.FindOverlapsRequest
-	(*FindOverlapsResponse)(nil), // 5: kvd.v1.FindOverlapsResponse
-	(*Overlap)(nil),              // 6: kvd.v1.Overlap
-	(*TagRequest)(nil),           // 7: kvd.v1.TagRequest
-	(*TagResponse)(nil),          // 8: kvd.v1.TagResponse
-	(*ListTagsRequest)(nil),      // 9: kvd.v1.ListTagsRequest
-	(*ListTagsResponse)(nil),     // 10: kvd.v1.ListTagsResponse
-	(*TaggedRevision)(nil),       // 11: kvd.v1.TaggedRevision
-	(*LeaseRequest)(nil),         // 12: kvd.v1.LeaseRequest
-	(*LeaseResponse)(nil),        // 13: kvd.v1.LeaseResponse
-	(*GetCatalogRequest)(nil),    // 14: kvd.v1.GetCatalogRequest
-	(*GetCatalogResponse)(nil),   // 15: kvd.v1.GetCatalogResponse
-	(*CatalogExchange)(nil),      // 16: kvd.v1.CatalogExchange
-	nil,                          // 17: kvd.v1.CatalogExchange.CatalogsEntry
-	nil,                          // 18: kvd.v1.CatalogExchange.WantedEntry
-	(*Job)(nil),                  // 19: kvd.v1.Job
-	(*Revision)(nil),             // 20: kvd.v1.Revision
-	(*Catalog)(nil),              // 21: kvd.v1.Catalog
+	(*RunJobRequest)(nil),      // 0: kvd.v1.RunJobRequest
+	(*RunJobResponse)(nil),     // 1: kvd.v1.RunJobResponse
+	(*CancelJobRequest)(nil),   // 2: kvd.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),  // 3: kvd.v1.CancelJobResponse
+	(*TagRequest)(nil),         // 4: kvd.v1.TagRequest
+	(*TagResponse)(nil),        // 5: kvd.v1.TagResponse
+	(*ListTagsRequest)(nil),    // 6: kvd.v1.ListTagsRequest
+	(*ListTagsResponse)(nil),   // 7: kvd.v1.ListTagsResponse
+	(*TaggedRevision)(nil),     // 8: kvd.v1.TaggedRevision
+	(*LeaseRequest)(nil),       // 9: kvd.v1.LeaseRequest
+	(*LeaseResponse)(nil),      // 10: kvd.v1.LeaseResponse
+	(*GetCatalogRequest)(nil),  // 11: kvd.v1.GetCatalogRequest
+	(*GetCatalogResponse)(nil), // 12: kvd.v1.GetCatalogResponse
+	(*CatalogExchange)(nil),    // 13: kvd.v1.CatalogExchange
+	nil,                        // 14: kvd.v1.CatalogExchange.CatalogsEntry
+	nil,                        // 15: kvd.v1.CatalogExchange.WantedEntry
+	(*Job)(nil),                // 16: kvd.v1.Job
+	(*Revision)(nil),           // 17: kvd.v1.Revision
+	(*Catalog)(nil),            // 18: kvd.v1.Catalog
 }
 var file_kvd_v1_revisions_proto_depIdxs = []int32{
-	19, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
-	19, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
-	6,  // 2: kvd.v1.FindOverlapsResponse.overlaps:type_name -> kvd.v1.Overlap
-	11, // 3: kvd.v1.ListTagsResponse.tags:type_name -> kvd.v1.TaggedRevision
-	20, // 4: kvd.v1.TaggedRevision.revision:type_name -> kvd.v1.Revision
-	21, // 5: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
-	17, // 6: kvd.v1.CatalogExchange.catalogs:type_name -> kvd.v1.CatalogExchange.CatalogsEntry
-	18, // 7: kvd.v1.CatalogExchange.wanted:type_name -> kvd.v1.CatalogExchange.WantedEntry
-	21, // 8: kvd.v1.CatalogExchange.CatalogsEntry.value:type_name -> kvd.v1.Catalog
-	0,  // 9: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
-	4,  // 10: kvd.v1.Revisions.FindOverlaps:input_type -> kvd.v1.FindOverlapsRequest
-	2,  // 11: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
-	7,  // 12: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
-	7,  // 13: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
-	9,  // 14: kvd.v1.Revisions.ListTags:input_type -> kvd.v1.ListTagsRequest
-	12, // 15: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
-	14, // 16: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
-	16, // 17: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogExchange
-	1,  // 18: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
-	5,  // 19: kvd.v1.Revisions.FindOverlaps:output_type -> kvd.v1.FindOverlapsResponse
-	3,  // 20: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
-	8,  // 21: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
-	8,  // 22: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
-	10, // 23: kvd.v1.Revisions.ListTags:output_type -> kvd.v1.ListTagsResponse
-	13, // 24: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
-	15, // 25: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
-	16, // 26: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogExchange
-	18, // [18:27] is the sub-list for method output_type
-	9,  // [9:18] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	16, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
+	16, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
+	8,  // 2: kvd.v1.ListTagsResponse.tags:type_name -> kvd.v1.TaggedRevision
+	17, // 3: kvd.v1.TaggedRevision.revision:type_name -> kvd.v1.Revision
+	18, // 4: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
+	14, // 5: kvd.v1.CatalogExchange.catalogs:type_name -> kvd.v1.CatalogExchange.CatalogsEntry
+	15, // 6: kvd.v1.CatalogExchange.wanted:type_name -> kvd.v1.CatalogExchange.WantedEntry
+	18, // 7: kvd.v1.CatalogExchange.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	0,  // 8: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
+	2,  // 9: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
+	4,  // 10: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
+	4,  // 11: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
+	6,  // 12: kvd.v1.Revisions.ListTags:input_type -> kvd.v1.ListTagsRequest
+	9,  // 13: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
+	11, // 14: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
+	13, // 15: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogExchange
+	1,  // 16: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
+	3,  // 17: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
+	5,  // 18: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
+	5,  // 19: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
+	7,  // 20: kvd.v1.Revisions.ListTags:output_type -> kvd.v1.ListTagsResponse
+	10, // 21: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
+	12, // 22: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
+	13, // 23: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogExchange
+	16, // [16:24] is the sub-list for method output_type
+	8,  // [8:16] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_revisions_proto_init() }
@@ -1090,7 +908,7 @@ func file_kvd_v1_revisions_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_revisions_proto_rawDesc), len(file_kvd_v1_revisions_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

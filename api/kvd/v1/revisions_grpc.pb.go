@@ -20,7 +20,6 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Revisions_RunJob_FullMethodName           = "/kvd.v1.Revisions/RunJob"
-	Revisions_FindOverlaps_FullMethodName     = "/kvd.v1.Revisions/FindOverlaps"
 	Revisions_CancelJob_FullMethodName        = "/kvd.v1.Revisions/CancelJob"
 	Revisions_Tag_FullMethodName              = "/kvd.v1.Revisions/Tag"
 	Revisions_DeleteTag_FullMethodName        = "/kvd.v1.Revisions/DeleteTag"
@@ -41,8 +40,6 @@ type RevisionsClient interface {
 	// RunJob starts a job, or joins an equivalent one, and reports its state several times per second
 	// until it ends. The job continues if the stream is canceled.
 	RunJob(ctx context.Context, in *RunJobRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RunJobResponse], error)
-	// FindOverlaps returns the other read-only namespaces that can hold objects under a prefix of this one.
-	FindOverlaps(ctx context.Context, in *FindOverlapsRequest, opts ...grpc.CallOption) (*FindOverlapsResponse, error)
 	// CancelJob stops a job.
 	CancelJob(ctx context.Context, in *CancelJobRequest, opts ...grpc.CallOption) (*CancelJobResponse, error)
 	// Tag names a revision. It fails if the name belongs to another one.
@@ -85,16 +82,6 @@ func (c *revisionsClient) RunJob(ctx context.Context, in *RunJobRequest, opts ..
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Revisions_RunJobClient = grpc.ServerStreamingClient[RunJobResponse]
-
-func (c *revisionsClient) FindOverlaps(ctx context.Context, in *FindOverlapsRequest, opts ...grpc.CallOption) (*FindOverlapsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(FindOverlapsResponse)
-	err := c.cc.Invoke(ctx, Revisions_FindOverlaps_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
 
 func (c *revisionsClient) CancelJob(ctx context.Context, in *CancelJobRequest, opts ...grpc.CallOption) (*CancelJobResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -177,8 +164,6 @@ type RevisionsServer interface {
 	// RunJob starts a job, or joins an equivalent one, and reports its state several times per second
 	// until it ends. The job continues if the stream is canceled.
 	RunJob(*RunJobRequest, grpc.ServerStreamingServer[RunJobResponse]) error
-	// FindOverlaps returns the other read-only namespaces that can hold objects under a prefix of this one.
-	FindOverlaps(context.Context, *FindOverlapsRequest) (*FindOverlapsResponse, error)
 	// CancelJob stops a job.
 	CancelJob(context.Context, *CancelJobRequest) (*CancelJobResponse, error)
 	// Tag names a revision. It fails if the name belongs to another one.
@@ -205,9 +190,6 @@ type UnimplementedRevisionsServer struct{}
 
 func (UnimplementedRevisionsServer) RunJob(*RunJobRequest, grpc.ServerStreamingServer[RunJobResponse]) error {
 	return status.Error(codes.Unimplemented, "method RunJob not implemented")
-}
-func (UnimplementedRevisionsServer) FindOverlaps(context.Context, *FindOverlapsRequest) (*FindOverlapsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method FindOverlaps not implemented")
 }
 func (UnimplementedRevisionsServer) CancelJob(context.Context, *CancelJobRequest) (*CancelJobResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CancelJob not implemented")
@@ -261,24 +243,6 @@ func _Revisions_RunJob_Handler(srv interface{}, stream grpc.ServerStream) error 
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Revisions_RunJobServer = grpc.ServerStreamingServer[RunJobResponse]
-
-func _Revisions_FindOverlaps_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(FindOverlapsRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(RevisionsServer).FindOverlaps(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Revisions_FindOverlaps_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(RevisionsServer).FindOverlaps(ctx, req.(*FindOverlapsRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
 
 func _Revisions_CancelJob_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CancelJobRequest)
@@ -413,10 +377,6 @@ var Revisions_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "kvd.v1.Revisions",
 	HandlerType: (*RevisionsServer)(nil),
 	Methods: []grpc.MethodDesc{
-		{
-			MethodName: "FindOverlaps",
-			Handler:    _Revisions_FindOverlaps_Handler,
-		},
 		{
 			MethodName: "CancelJob",
 			Handler:    _Revisions_CancelJob_Handler,

@@ -1669,8 +1669,8 @@ func (x *ConfirmResponse) GetResults() []*ConfirmResponse_Result {
 type EvictRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	KeepBytes     int64                  `protobuf:"varint,2,opt,name=keep_bytes,json=keepBytes,proto3" json:"keep_bytes,omitempty"` // How much of the node's disks the clean values may take.
-	NodeId        uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	KeepBytes     int64                  `protobuf:"varint,2,opt,name=keep_bytes,json=keepBytes,proto3" json:"keep_bytes,omitempty"`    // How much of the node's disks the clean values may take.
+	NodeId        uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`             // Zero evicts all clean values.
 	HasReplica    bool                   `protobuf:"varint,4,opt,name=has_replica,json=hasReplica,proto3" json:"has_replica,omitempty"` // The node stores the inline values, besides its copies of pieces.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

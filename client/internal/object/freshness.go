@@ -1,6 +1,7 @@
 package object
 
 import (
+	"cmp"
 	"math"
 	"strings"
 	"sync"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/internal/invalidation"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -26,6 +28,8 @@ import (
 //   - The start of the call, minus the age that its purpose allows (freshness.maxAge).
 //   - In a written directory, the time at which the client learned that records had been removed.
 //     An earlier answer may predate their uploads (see space.go in package writeback).
+//   - In a directory that is no longer written or external, the time at which the client learned that.
+//     If it cannot tell which directories those are, this applies to all.
 //
 // An answer also ends when a direct writer on this host changes its key.
 //
@@ -51,12 +55,35 @@ type horizon struct {
 	latest        instant
 	opened        stamp
 	succession    uint32
-	invalidations uint64  // see kvdv1.Head
-	invalidated   instant // when either of those two changed
+	invalidations uint64         // see kvdv1.Head
+	invalidated   instant        // when either of those two changed
+	head          *revision.Head // the newest
+	trims         trims
+}
+
+// trims says when a client learned that directories had left the head.
+type trims struct {
+	dirs    dirset.Set
+	inDirs  instant // the latest time for any of dirs
+	unknown instant // the latest time for directories that the client could not identify
+}
+
+func (h *horizon) noteTrimsLocked(head *revision.Head) {
+	if !head.After(h.head) {
+		return
+	}
+	dirs, known := head.TrimmedSince(h.head)
+	h.head = head
+	if !known {
+		h.trims = trims{unknown: h.nowLocked().sent}
+	} else if own := dirs.Under(h.cluster.Namespace().Prefix); len(own) > 0 {
+		h.trims.dirs = h.trims.dirs.Union(own)
+		h.trims.inDirs = h.nowLocked().sent
+	}
 }
 
 func newHorizon(cluster *session.Cluster, localWrites *invalidation.Table) *horizon {
-	h := &horizon{cluster: cluster, localWrites: localWrites, succession: cluster.Succession()}
+	h := &horizon{cluster: cluster, localWrites: localWrites, succession: cluster.Succession(), head: &revision.Head{}}
 	h.reopen()
 	return h
 }
@@ -101,6 +128,7 @@ func (h *horizon) freshnessAt(head *revision.Head, start instant, ages maxAges) 
 		h.invalidations = head.Invalidations
 		h.invalidated = h.nowLocked().sent
 	}
+	h.noteTrimsLocked(head)
 	return freshness{
 		horizon:     h,
 		head:        head,
@@ -109,6 +137,7 @@ func (h *horizon) freshnessAt(head *revision.Head, start instant, ages maxAges) 
 		start:       start,
 		opened:      h.opened,
 		invalidated: h.invalidated,
+		trims:       h.trims,
 	}
 }
 
@@ -137,6 +166,7 @@ type freshness struct {
 	start       instant
 	opened      stamp
 	invalidated instant
+	trims       trims
 }
 
 // maxAge returns how long before the call an answer may have been requested.
@@ -178,10 +208,14 @@ func (f freshness) cutoffOf(name string, d layout.Description, p purpose) instan
 
 // validFrom returns the time before which an answer may contradict a record that has been removed.
 func (f freshness) validFrom(name string) instant {
-	if f.invalidated != 0 && f.head.Written.Overlaps(name) {
-		return f.invalidated
+	from := cmp.Or(f.trims.unknown, math.MinInt64)
+	if len(f.trims.dirs) > 0 && f.trims.dirs.Overlaps(name) {
+		from = f.trims.inDirs
 	}
-	return math.MinInt64
+	if f.invalidated != 0 && f.head.Written.Overlaps(name) {
+		from = max(from, f.invalidated)
+	}
+	return from
 }
 
 // isValid reports whether an answer undoes no acknowledged write.

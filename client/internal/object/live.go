@@ -18,7 +18,7 @@ import (
 // (confirm.go), and otherwise what the origin says (origin.go).
 //
 // Only keys in the head's written directories can have records, so a lookup of any other needs neither an
-// additional request nor a quorum. A directory that is known to be written stays so.
+// additional request nor a quorum. Taking a directory for written is always safe.
 //
 // A record is removed only after the head has ended the use of earlier answers. A key without a
 // record is therefore looked up under a head that is read afterwards.

@@ -159,28 +159,11 @@ func (s *Store) Versioning(ctx context.Context) (resp *kvdv1.GetVersioningRespon
 	return resp, err
 }
 
-// Overlaps returns the other read-only namespaces that can hold objects with a prefix.
-func (s *Store) Overlaps(ctx context.Context, op string, prefix []byte) ([]*kvdv1.Overlap, error) {
-	req := &kvdv1.FindOverlapsRequest{NamespaceId: s.cluster.Namespace().ID, Prefix: prefix}
-	var resp *kvdv1.FindOverlapsResponse
-	err := s.call(ctx, op, func(ctx context.Context, c kvdv1.RevisionsClient) (err error) {
-		resp, err = c.FindOverlaps(ctx, req)
-		return err
-	})
-	return resp.GetOverlaps(), err
-}
-
 // RunJob starts a job and waits for it to finish. It passes the job's states to progress, which may
 // be nil, and returns the last one that it has seen. The job's own failure is returned as an error.
 func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress func(*kvdv1.Job)) (*kvdv1.Job, error) {
-	return s.RunJobIn(ctx, op, s.cluster.Namespace().ID, want, progress)
-}
-
-// RunJobIn is like RunJob for the namespace with the given ID.
-func (s *Store) RunJobIn(
-	ctx context.Context, op string, namespace uint32, want *kvdv1.Job, progress func(*kvdv1.Job),
-) (*kvdv1.Job, error) {
-	return s.runJob(ctx, op, &kvdv1.RunJobRequest{NamespaceId: namespace, Job: want}, time.Now(), progress)
+	req := &kvdv1.RunJobRequest{NamespaceId: s.cluster.Namespace().ID, Job: want}
+	return s.runJob(ctx, op, req, time.Now(), progress)
 }
 
 // runJob is like RunJob for a caller that asked at the given time.

@@ -73,6 +73,23 @@ type Head struct {
 
 	edition edition
 	version uint64 // of its record, if it comes from one
+	trimmed uint64 // see kvdv1.Head.TrimmedEdition
+}
+
+// After reports whether h is newer than other.
+func (h *Head) After(other *Head) bool { return other.edition.before(h.edition) }
+
+// TrimmedSince returns the directories that have ceased to be written or external since an older head. If known
+// is false, some have, but they may have been added in an edition in between.
+func (h *Head) TrimmedSince(older *Head) (dirs dirset.Set, known bool) {
+	switch {
+	case h.edition.succession != older.edition.succession:
+		return nil, h.trimmed == 0
+	case h.trimmed <= older.edition.number:
+		return nil, true
+	}
+	dirs = older.Written.Without(h.Written).Union(older.External.Without(h.External))
+	return dirs, h.trimmed == older.edition.number+1
 }
 
 // An edition orders the states of a catalog. Any state in a cluster's successor is the newer one.
@@ -146,6 +163,7 @@ func openHead(stored *kvdv1.Head, succession uint32) *Head {
 		Invalidations: stored.GetInvalidations(),
 		Written:       stored.GetWritten(),
 		External:      stored.GetExternal(),
+		trimmed:       stored.GetTrimmedEdition(),
 		edition:       edition{succession, stored.GetEdition()},
 	}
 }

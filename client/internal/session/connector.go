@@ -213,6 +213,10 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		return nil
 	}
 	have := c.namespace.Load()
+	if have.ID != k.ID && objecturl.Is(have.Name) {
+		return fmt.Errorf("%w: the cache of %s was dropped while this client was away; open the URL again",
+			conn.ErrUnknownNamespace, have.Origin)
+	}
 	if have.Seed != k.Seed || have.Shards != k.Shards || have.ID != k.ID ||
 		have.Immutable != k.Immutable || have.Unconfined != k.Unconfined {
 		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; close this client and dial again",

@@ -79,6 +79,7 @@ const (
 	ReplicaInactive     Code = "replica_inactive"
 	ReplicaLagging      Code = "replica_lagging"
 	TooFewShards        Code = "too_few_shards"
+	NearLimit           Code = "near_limit"
 	UploadConflict      Code = "upload_conflict"
 	UploadBlocked       Code = "upload_blocked"
 	UploadOverdue       Code = "upload_overdue"
@@ -190,6 +191,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkOrigins()
 		c.checkBacklogs()
 		c.checkFencedClients()
+		c.checkLimits()
 		c.checkState()
 	}
 	c.finish()

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/devcluster"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -43,7 +44,7 @@ func TestRelayCacheNamespace(t *testing.T) {
 			require.Len(t, v.Data, 100<<10)
 		}
 	}
-	_, err := cl.Evict(t.Context(), nil)
+	_, err := c.admin(t).Evict(t.Context(), "train", admin.EvictOptions{})
 	require.NoError(t, err)
 	warmed, err := cl.Warm(t.Context(), nil, client.WarmOptions{})
 	require.NoError(t, err)

@@ -87,16 +87,16 @@ func TestDifferentialCluster(t *testing.T) {
 	d.discard = func(key string) {
 		require.NoError(t, frontend.Resolve(t.Context(), ns.Client, []byte(key), frontend.Discard))
 	}
+	operator := ns.cluster.admin(t)
 	for _, prefix := range []string{"", "a/"} {
 		d.disturbances = append(d.disturbances, disturbance{"list " + prefix, func() {
 			_, err := ns.Listing(t.Context(), []byte(prefix))
 			require.NoError(t, err)
-		}}, disturbance{"evict " + prefix, func() {
-			_, err := ns.Evict(t.Context(), []byte(prefix))
+		}}, disturbance{"evict", func() {
+			_, err := operator.Evict(t.Context(), ns.name, admin.EvictOptions{})
 			require.NoError(t, err)
 		}}, disturbance{"flush", func() { require.NoError(t, d.flush()) }})
 	}
-	operator := ns.cluster.admin(t)
 	setDirtyLimit := func(limit uint64) {
 		_, err := operator.UpdateNamespace(t.Context(), ns.name, admin.NamespaceUpdate{DirtyLimit: &limit})
 		require.NoError(t, err)

@@ -73,7 +73,7 @@ func TestServerTagKeepsItsBytes(t *testing.T) {
 		}
 	}
 	for _, ns := range namespaces {
-		ns.mustRun(t, "evict", "train/")
+		ns.mustRun(t, "evict")
 	}
 	requireOriginal := func(t *testing.T, got map[string]string) {
 		require.Len(t, got, count)

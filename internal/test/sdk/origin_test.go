@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/frontend"
 )
 
@@ -87,10 +88,8 @@ func (w *world) reopen() {
 }
 
 func (w *world) evict() {
-	sdk := pick(w, w.writers)
-	prefix := pick(w, prefixes)
-	w.logf("%s: Evict %q", sdk.name, prefix)
-	_, err := sdk.Evict(w.ctx, []byte(prefix))
+	w.logf("Evict")
+	_, err := w.admin.Evict(w.ctx, w.model.spec.Name, admin.EvictOptions{})
 	require.NoError(w.t, err)
 }
 

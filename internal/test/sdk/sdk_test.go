@@ -128,6 +128,7 @@ func TestModel(t *testing.T) {
 // A world is one episode: a namespace, its model, and the calls that are in progress. Its random
 // choices depend only on the model, so that a seed repeats them.
 type world struct {
+	admin  *admin.Client
 	t      *testing.T
 	ctx    context.Context
 	random *rand.Rand
@@ -153,6 +154,7 @@ type caller struct {
 
 func newWorld(t *testing.T, c *cluster, spec admin.NamespaceSpec, random *rand.Rand) *world {
 	w := &world{t: t, ctx: t.Context(), random: random, retired: map[string]version{}}
+	w.admin = c.admin
 	if spec.Origin != "" {
 		w.origin = filepath.Join(c.store, spec.Name)
 		spec.Origin = "file://" + w.origin

@@ -6,7 +6,7 @@
 //   - Package chunks reads chunks from other nodes.
 //   - Package catalog stores each namespace's revisions, which are immutable listings of its
 //     origin.
-//   - Package revision runs the jobs that list, warm and evict.
+//   - Package revision runs the jobs that list and warm.
 package cache
 
 import (
@@ -101,11 +101,12 @@ func Open(cfg Config) *Cache {
 		Metrics:   cfg.Metrics,
 	})
 	c.Catalogs = &catalog.Store{
-		Local:     cfg.Store.Shards,
-		Router:    cfg.Cluster.Router,
-		Chunks:    c.Chunks,
-		Archive:   cfg.Archive,
-		UploadTTL: cfg.ChunkGrace,
+		Local:       cfg.Store.Shards,
+		Router:      cfg.Cluster.Router,
+		Chunks:      c.Chunks,
+		Archive:     cfg.Archive,
+		Collections: cfg.Cluster.Meta,
+		UploadTTL:   cfg.ChunkGrace,
 		Mirror: catalog.OpenMirror(catalog.MirrorConfig{
 			FS:         cfg.FS,
 			Dir:        cfg.DataDir,

@@ -13,12 +13,14 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/cleanup"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/ownership"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
 	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/store"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // leftoverInterval is how often a node looks for the copies that it stored while it was a member of
@@ -53,6 +55,9 @@ type Config struct {
 	FlushTimeout    time.Duration
 	RequestLifetime time.Duration
 	EagerPruning    bool
+	// These set the fields of the same names in [cleanup.Config].
+	IdleTime time.Duration
+	Stores   []origin.Store
 
 	FS      vfs.FS
 	DataDir string
@@ -74,6 +79,7 @@ type Components struct {
 	WriteBack *writeback.Service
 	Manager   *pieces.Manager
 	Ownership *ownership.Service
+	Cleanup   *cleanup.Service
 }
 
 // Open returns the Components, which the caller must close.
@@ -95,7 +101,29 @@ func Open(cfg Config) *Components {
 		State:    cfg.State,
 		Logger:   cfg.Logger,
 	})
+	c.openCleanup()
 	return c
+}
+
+func (c *Components) openCleanup() {
+	cfg := c.cfg
+	c.Cleanup = cleanup.New(cleanup.Config{
+		IdleTime:  cfg.IdleTime,
+		Stores:    cfg.Stores,
+		Meta:      cfg.Cluster.Meta,
+		Members:   cfg.Cluster.Members,
+		Router:    cfg.Cluster.Router,
+		Dialer:    cfg.Cluster.Peers,
+		ShardOf:   cfg.Store.Shards.ShardOf,
+		Catalogs:  cfg.Cache.Catalogs,
+		Sessions:  cfg.Access.Sessions,
+		Cache:     cfg.Cache.ReadThrough,
+		Queues:    c.WriteBack,
+		Ownership: c.Ownership,
+		State:     cfg.State,
+		Clock:     cfg.Cluster.Members.Clock(),
+		Logger:    cfg.Logger,
+	})
 }
 
 func (c *Components) openPieces() {
@@ -198,6 +226,9 @@ func (c *Components) Start() {
 	c.cfg.Life.Go(c.sweepLeftovers)
 	c.cfg.Life.Go(c.Holder.RunScrubber)
 	c.cfg.Life.Go(c.WriteBack.Run)
+	if len(c.cfg.Stores) > 0 {
+		c.cfg.Life.Go(c.Cleanup.Run)
+	}
 	c.cfg.Life.Go(func(ctx context.Context) {
 		clock.Every(ctx, c.cfg.Clock, reconcileInterval, func() { c.Ownership.Reconcile(ctx) })
 	})

@@ -61,11 +61,12 @@ func (c *Cluster) StartNode(id uint64) *Node {
 	}
 	local := &router.Router{NodeID: id, Shards: soleVoter(id)}
 	n.Catalogs = &catalog.Store{
-		Local:     c.Shard,
-		Router:    local,
-		Chunks:    chunks.NewReader(chunks.Config{NodeID: id, Replicas: c.Shard, Router: local}),
-		Archive:   noArchive{},
-		UploadTTL: time.Minute,
+		Collections: n.Meta,
+		Local:       c.Shard,
+		Router:      local,
+		Chunks:      chunks.NewReader(chunks.Config{NodeID: id, Replicas: c.Shard, Router: local}),
+		Archive:     noArchive{},
+		UploadTTL:   time.Minute,
 		Mirror: catalog.OpenMirror(catalog.MirrorConfig{
 			FS:         memfs.New(),
 			Namespaces: c.Meta.Namespaces,

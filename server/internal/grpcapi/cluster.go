@@ -10,6 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -64,6 +65,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.NoRoomReason = s.cfg.Disk.FullReason()
 	resp.CacheDrives = s.backend().Cache.Drives()
 	resp.WriteDrives = s.backend().Holder.Drives()
+	resp.Limits = s.backend().limits(len(resp.Members))
 	nodes, _ := s.cfg.Members.Nodes()
 	resp.Pairs = meta.CountPairs(nodes)
 	resp.OriginFaults = s.backend().Cache.OriginFaults()
@@ -87,6 +89,13 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	}
 	resp.Shards = s.describeReplicas(nil)
 	return resp, nil
+}
+
+// limits returns the use of the fixed limits, in a cluster with the given number of nodes.
+func (b *Backend) limits(nodes int) []*kvdv1.FixedLimit {
+	limits := slices.Concat(b.Meta.Limits(), b.Sessions.Limits(), b.Catalogs.Limits(b.Meta.Namespaces.List()))
+	members := &kvdv1.FixedLimit{Kind: kvdv1.FixedLimit_KIND_NODES, Used: int64(nodes), Limit: gossip.MaxMembers}
+	return append(limits, members)
 }
 
 func cpuSeconds() float64 {
@@ -251,6 +260,10 @@ func (s clusterService) DropNamespace(
 		}
 	}
 	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, s.backend().Meta.DropNamespace)
+}
+
+func (s clusterService) EvictURL(ctx context.Context, req *kvdv1.EvictURLRequest) (*kvdv1.EvictURLResponse, error) {
+	return s.backend().Cleanup.EvictURL(ctx, req)
 }
 
 func (s clusterService) CreateToken(

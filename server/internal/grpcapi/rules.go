@@ -92,7 +92,6 @@ var rules = map[string]rule{
 	kvdv1.Revisions_Lease_FullMethodName:     {audience: clients},
 	kvdv1.Revisions_ListTags_FullMethodName:  {audience: clients},
 
-	kvdv1.Revisions_FindOverlaps_FullMethodName:     {audience: clients},
 	kvdv1.Revisions_GetCatalog_FullMethodName:       {audience: clients},
 	kvdv1.Revisions_ExchangeCatalogs_FullMethodName: {audience: peers},
 
@@ -112,6 +111,13 @@ var rules = map[string]rule{
 	kvdv1.Ownership_Change_FullMethodName:      {audience: peers},
 	kvdv1.Ownership_Release_FullMethodName:     {audience: peers},
 	kvdv1.Ownership_FindWriters_FullMethodName: {audience: peers},
+
+	kvdv1.Cluster_EvictURL_FullMethodName:         {audience: clients, audited: true},
+	kvdv1.Cleanup_ChangeCollection_FullMethodName: {audience: peers},
+	kvdv1.Cleanup_GetActivity_FullMethodName:      {audience: peers},
+	kvdv1.Cleanup_Trim_FullMethodName:             {audience: peers},
+	kvdv1.Cleanup_Erase_FullMethodName:            {audience: peers},
+	kvdv1.Cleanup_Resume_FullMethodName:           {audience: peers},
 
 	kvdv1.State_Permit_FullMethodName:    {audience: peers},
 	kvdv1.State_Recall_FullMethodName:    {audience: peers},

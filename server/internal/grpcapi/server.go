@@ -40,8 +40,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/session"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cache/revision"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/cleanup"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/ownership"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
@@ -116,6 +118,8 @@ type Backend struct {
 	Revisions  *revision.Service
 	WriteBack  *writeback.Service
 	Ownership  *ownership.Service
+	Cleanup    *cleanup.Service
+	Catalogs   *catalog.Store
 	Pieces     kvdv1.PiecesServer
 	Holder     *holder.Service
 	State      *state.Service
@@ -248,6 +252,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
 	s.registerBackend(r, &kvdv1.WriteBack_ServiceDesc, func(b *Backend) any { return b.WriteBack })
 	s.registerBackend(r, &kvdv1.Ownership_ServiceDesc, func(b *Backend) any { return b.Ownership })
+	s.registerBackend(r, &kvdv1.Cleanup_ServiceDesc, func(b *Backend) any { return b.Cleanup })
 	s.registerBackend(r, &kvdv1.State_ServiceDesc, func(b *Backend) any { return b.State })
 	s.registerBackend(r, &kvdv1.Access_ServiceDesc, func(b *Backend) any { return b.Sessions })
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})

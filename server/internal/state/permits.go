@@ -3,6 +3,7 @@ package state
 import (
 	"context"
 	"fmt"
+	"maps"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -165,6 +166,7 @@ func (s *Service) renew(ctx context.Context, namespace uint32) (permitResult, er
 	p := s.permits[namespace]
 	if p == nil {
 		p = &permit{}
+		maps.DeleteFunc(s.permits, func(id uint32, _ *permit) bool { return s.cfg.Meta.Namespaces.Dropped(id) })
 		s.permits[namespace] = p
 	}
 	pending := s.requestLocked(namespace, p)

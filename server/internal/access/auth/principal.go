@@ -158,7 +158,8 @@ func (p Principal) AuthorizeID(
 	} else if p.Allows(meta.RightRead|meta.RightWrite, ns) {
 		return nil, p.errLacks(want, meta.PreferredName(ns))
 	}
-	return nil, denied("%v lacks %v permission on the requested data", p, want)
+	return nil, denied("%v lacks %v permission on the requested data, or its namespace was dropped; open it again",
+		p, want)
 }
 
 // AuthorizeName returns the named namespace if p may access it. An empty name selects the default

@@ -221,6 +221,9 @@ func (e *Exporter) AddRegion(namespace uint32, id rdma.RegionID, m *rdma.Memory)
 func (e *Exporter) RemoveRegion(namespace uint32, id rdma.RegionID) {
 	e.mu.Lock()
 	delete(e.mu.regions[namespace], id)
+	if len(e.mu.regions[namespace]) == 0 {
+		delete(e.mu.regions, namespace)
+	}
 	domains := e.domainsLocked(namespace)
 	e.mu.Unlock()
 	for _, d := range domains {

@@ -39,6 +39,12 @@ type Ownership interface {
 	AcquirePrefix(ctx context.Context, ns *kvdv1.NamespaceInfo, dir string) error
 }
 
+// Namespaces looks up namespaces, and keeps those that are opened. meta.Client implements it.
+type Namespaces interface {
+	auth.Namespaces
+	CancelKnownCollection(ctx context.Context, namespace uint32) error
+}
+
 // Timelines says which clients of writable namespaces are fenced. state.Service implements it.
 type Timelines interface {
 	// NewTimeline returns the timeline for a client that opens a namespace now, or a status error.
@@ -64,7 +70,7 @@ type Config struct {
 	Cache      Cache
 	Ownership  Ownership
 	Members    Membership
-	Namespaces auth.Namespaces
+	Namespaces Namespaces
 	Timelines  Timelines
 	URLs       *locate.Finder
 	Exporter   *Exporter
@@ -157,6 +163,15 @@ func (m *Manager) locationOf(ctx context.Context, req *kvdv1.OpenSessionRequest)
 
 // OpenSession opens a session and serves its event stream until the client or the node ends it.
 func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
+	err := m.openSession(req, stream)
+	if req.GetUrl() != "" && rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 10*time.Millisecond,
+			"the URL's namespace has just been dropped; the next attempt creates another")
+	}
+	return err
+}
+
+func (m *Manager) openSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
 	ctx := stream.Context()
 	spec := m.cfg.Members.Spec()
 	if want, have := req.GetClusterId(), spec.GetClusterId(); want != "" && want != have {
@@ -206,6 +221,10 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	s.directory = location.Prefix
 	s.writer.Store(writable && !auth.ClaimsPeer(ctx) && p.Allows(meta.RightWrite, ns))
 	s.timeline.Store(timeline)
+	// A collection that this node does not know of yet will find the session.
+	if err := m.cfg.Namespaces.CancelKnownCollection(ctx, ns.GetId()); err != nil {
+		return err
+	}
 	// The session must count as a writer first, or another namespace could take the prefix back at once. Later
 	// sessions name no URL, so that a client that has lost its prefix can still read.
 	if asksToWrite && req.GetUrl() != "" {

@@ -48,6 +48,8 @@ func newTestManager(t *testing.T) *Manager {
 	})
 }
 
+func (fakeCluster) CancelKnownCollection(context.Context, uint32) error { return nil }
+
 // touch records a change to a shard's route.
 func (t *Topology) touch(shard uint32) {
 	t.mu.Lock()

@@ -163,6 +163,8 @@ type sessionTable struct {
 		owned map[string]int
 		// ended is closed and replaced whenever a session ends.
 		ended chan struct{}
+		// closed says when the latest session of a cache namespace with each use ended.
+		closed map[use]time.Time
 	}
 }
 
@@ -170,6 +172,7 @@ func newSessionTable() *sessionTable {
 	t := &sessionTable{}
 	t.mu.byID = map[string]*session{}
 	t.mu.owned = map[string]int{}
+	t.mu.closed = map[use]time.Time{}
 	t.mu.ended = make(chan struct{})
 	return t
 }
@@ -219,6 +222,9 @@ func (t *sessionTable) close(s *session) {
 		}
 	}
 	delete(t.mu.byID, s.id)
+	if s.namespace.GetOrigin() != "" {
+		t.mu.closed[s.use()] = time.Now()
+	}
 	close(t.mu.ended)
 	t.mu.ended = make(chan struct{})
 	t.mu.Unlock()

@@ -123,6 +123,11 @@ func (t *sessionTable) usages(yield func(*session, usage) bool) {
 	}
 }
 
+// DeletePartialMatch deletes the series that have the given labels, like the method of a prometheus.MetricVec.
+func (m *Manager) DeletePartialMatch(labels prometheus.Labels) int {
+	return m.readBytes.DeletePartialMatch(labels)
+}
+
 func (m *Manager) collectUsage(ch chan<- prometheus.Metric) {
 	m.readBytes.Collect(ch)
 	counts := map[[3]string]float64{}

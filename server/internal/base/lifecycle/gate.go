@@ -12,7 +12,8 @@ type Gate struct {
 	}
 }
 
-func newGate() *Gate {
+// NewGate returns an open Gate.
+func NewGate() *Gate {
 	g := &Gate{}
 	g.mu.drained = make(chan struct{})
 	return g

@@ -9,7 +9,7 @@ import (
 )
 
 func TestGate(t *testing.T) {
-	g := newGate()
+	g := NewGate()
 	require.True(t, g.Enter())
 	require.True(t, g.Enter())
 	drained := g.Close()
@@ -24,11 +24,11 @@ func TestGate(t *testing.T) {
 	g.Leave()
 	<-drained
 	require.False(t, g.Enter())
-	<-newGate().Close()
+	<-NewGate().Close()
 
 	// No operation is in flight once the gate has drained.
 	for range 200 {
-		g := newGate()
+		g := NewGate()
 		var inside atomic.Int64
 		var wg sync.WaitGroup
 		for range 4 {

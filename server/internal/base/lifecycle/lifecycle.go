@@ -61,8 +61,8 @@ type State struct {
 // New returns a State in the Starting phase.
 func New(log *slog.Logger) *State {
 	s := &State{
-		Requests:  newGate(),
-		Proposals: newGate(),
+		Requests:  NewGate(),
+		Proposals: NewGate(),
 		log:       log,
 		health:    health.NewServer(),
 		stopping:  make(chan struct{}),

@@ -35,6 +35,12 @@ func (c Catalog) Next() uint64 {
 // Invalidate makes live clients stop using the origin's earlier answers about written directories.
 func (c Catalog) Invalidate() { c.Head.Invalidations++ }
 
+// InUse reports whether the catalog has a tag, a running job, a restore in progress or a leased revision.
+func (c Catalog) InUse(now time.Time) bool {
+	isLeased := func(r *kvdv1.Revision) bool { return r.LeasedUntilUnixMs > now.UnixMilli() }
+	return len(c.Tags)+len(c.Running())+len(c.IncomingIndexes) > 0 || slices.ContainsFunc(c.Revisions, isLeased)
+}
+
 // Revision returns the revision with an ID, or nil.
 func (c Catalog) Revision(id string) *kvdv1.Revision {
 	i := slices.IndexFunc(c.Revisions, func(r *kvdv1.Revision) bool { return r.Id == id })

@@ -103,3 +103,14 @@ func TestManyRevisionsBlockNothing(t *testing.T) {
 		require.NotNil(t, c.Revision(id), id)
 	}
 }
+
+func TestInUse(t *testing.T) {
+	now := time.Now()
+	later := now.Add(LeaseDuration)
+	c := New()
+	c.Add(&kvdv1.Revision{Id: "a"}, now)
+	require.True(t, c.InUse(now))
+	require.False(t, c.InUse(later))
+	c.Tags = []*kvdv1.Tag{{Name: "v1", Revision: "a"}}
+	require.True(t, c.InUse(later))
+}

@@ -22,6 +22,7 @@ func (c Catalog) Portable() *kvdv1.Catalog {
 	portable := proto.CloneOf(c.Catalog)
 	portable.Jobs = nil
 	portable.Restored = 0
+	portable.CollectionId = 0
 	portable.IncomingIndexes = nil
 	return portable
 }
@@ -47,6 +48,7 @@ func (s *Store) Restore(
 	slices.Sort(indexes)
 	indexes = slices.Compact(indexes)
 	c, err := s.Update(ctx, ns.GetId(), func(c Catalog) error {
+		c.CollectionId = 0 // A recovered catalog may have that of the old cluster.
 		if c.Restored < order {
 			c.IncomingIndexes = indexes
 		}

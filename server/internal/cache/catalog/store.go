@@ -34,13 +34,20 @@ type Records interface {
 	LedIndexes(namespace uint32) ([]uint64, error)
 }
 
+// Collections cancels the collection of idle namespaces. meta.Client implements it.
+type Collections interface {
+	// CancelCollection fails if the namespace has been dropped.
+	CancelCollection(ctx context.Context, namespace uint32) error
+}
+
 // Store reads and writes catalogs and listing indexes, whichever nodes hold them. It performs no
 // authorization, and returns status errors. All fields are required. It is safe for concurrent use.
 type Store struct {
-	Local   Records
-	Router  *router.Router
-	Chunks  *chunks.Reader
-	Archive Archive
+	Local       Records
+	Router      *router.Router
+	Chunks      *chunks.Reader
+	Archive     Archive
+	Collections Collections
 	// UploadTTL is how long a partial write of a listing index to the cluster is kept without being
 	// renewed.
 	UploadTTL time.Duration
@@ -137,6 +144,9 @@ func New() Catalog {
 //
 // change is called again, with a freshly read catalog, after a concurrent update or a write whose
 // outcome is unknown. It must therefore recognize a catalog that already has its effect.
+//
+// A collection of the namespace records its ID in the catalog once it has found nothing to keep. A later update
+// that leaves a revision or a running job first cancels the collection, and fails if that comes too late.
 func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalog) error) (Catalog, error) {
 	encoding := proto.MarshalOptions{Deterministic: true}
 	for {
@@ -145,8 +155,15 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 			return Catalog{}, err
 		}
 		before := c.forReaders()
+		collection := c.CollectionId
 		if err := change(c); err != nil {
 			return Catalog{}, err
+		}
+		if collection != 0 && c.CollectionId == collection && len(c.Revisions)+len(c.Running()) > 0 {
+			if err := s.Collections.CancelCollection(ctx, namespace); err != nil {
+				return Catalog{}, err
+			}
+			c.CollectionId = 0
 		}
 		newEdition := !proto.Equal(before, c.forReaders())
 		if newEdition {
@@ -181,13 +198,41 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 // only in updates that add to those. Other updates, such as deleting a tag, must succeed even then, or
 // a user could not shrink the catalog.
 func (c Catalog) CheckSize() error {
-	permanent := &kvdv1.Catalog{Head: c.Head, Tags: c.Tags, Revisions: c.Tagged().Revisions}
-	if proto.Size(permanent) > maxCatalogBytes {
+	if c.permanentBytes() > maxCatalogBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
 			"too many revisions in this bucket are tagged; delete tags with kvctl tag --delete, "+
 				"or give the dataset room of its own with kvctl namespace create")
 	}
 	return nil
+}
+
+func (c Catalog) permanentBytes() int {
+	return proto.Size(&kvdv1.Catalog{Head: c.Head, Tags: c.Tags, Revisions: c.Tagged().Revisions})
+}
+
+// Limits returns the highest use of the limits on tags among the given namespaces, according to the mirror.
+func (s *Store) Limits(namespaces []*kvdv1.NamespaceInfo) []*kvdv1.FixedLimit {
+	count := &kvdv1.FixedLimit{Kind: kvdv1.FixedLimit_KIND_TAGS, Limit: maxTags}
+	size := &kvdv1.FixedLimit{Kind: kvdv1.FixedLimit_KIND_TAG_BYTES, Limit: maxCatalogBytes}
+	raise := func(limit *kvdv1.FixedLimit, url string, used int) {
+		if int64(used) > limit.Used {
+			limit.Used = int64(used)
+			limit.Url = url
+		}
+	}
+	for _, ns := range namespaces {
+		c, _ := s.Mirror.Get(ns.GetId())
+		if len(c.GetTags()) == 0 {
+			continue
+		}
+		raise(size, ns.GetOrigin(), c.permanentBytes())
+		byURL := map[string]int{}
+		for _, tag := range c.Tags {
+			byURL[tag.Url]++
+			raise(count, tag.Url, byURL[tag.Url])
+		}
+	}
+	return []*kvdv1.FixedLimit{count, size}
 }
 
 func (s *Store) get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {

@@ -158,7 +158,10 @@ func (pool *sessionPool) run(key sessionKey, namespace string, s *session) {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	delete(pool.all, key)
-	pool.unreachable[key] = s.conn == nil
+	delete(pool.unreachable, key)
+	if s.conn == nil {
+		pool.unreachable[key] = true
+	}
 }
 
 // open opens a session that lasts until ctx is done, and connects with the first transport that

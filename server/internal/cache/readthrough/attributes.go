@@ -157,6 +157,5 @@ func (r attributesRecord) store(attributes string) {
 func (r attributesRecord) replace(index int64, data []byte) {
 	c := r.chunk(index, len(data))
 	r.tiers.drop(c)
-	r.tiers.disk.Put(r.tiers.diskKey(c), data)
-	r.tiers.admit(c, data)
+	r.tiers.keep(c, data)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -37,7 +38,10 @@ func TestFirstChunksCountTowardOriginMemory(t *testing.T) {
 		o, err := origin.Open(stores, "s3://b/", origin.NewMemory(8*layout.ChunkSize))
 		require.NoError(t, err)
 		defer o.Close()
-		st := &store{origin: &meteredOrigin{raw: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")}}
+		st := &store{
+			caching: lifecycle.NewGate(),
+			origin:  &meteredOrigin{raw: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")},
+		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second/2)
 		defer cancel()
 		var lookups sync.WaitGroup

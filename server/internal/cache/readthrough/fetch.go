@@ -228,7 +228,7 @@ func parseChunks(
 			c.length = int(part.GetLength())
 		}
 		switch req.GetMode() {
-		case kvdv1.FetchRequest_MODE_LOCATE, kvdv1.FetchRequest_MODE_DROP, kvdv1.FetchRequest_MODE_RELEASE:
+		case kvdv1.FetchRequest_MODE_LOCATE, kvdv1.FetchRequest_MODE_RELEASE:
 		default:
 			size += layout.FetchSize(c.size, c.skip, c.length)
 		}

@@ -111,14 +111,7 @@ func indexStatus(err error) error {
 func (st *store) storeIndexChunk(ctx context.Context, c *chunk, data []byte) {
 	ctx, cancel := context.WithTimeout(ctx, indexWriteWait)
 	defer cancel()
-	_ = st.disk.Store(ctx, st.diskKey(c), data, diskcache.EvictOwn)
-}
-
-// DropIndex removes the index of a revision from the caches of all nodes.
-func (s *Service) DropIndex(ctx context.Context, namespace uint32, r *kvdv1.Revision) {
-	for batch := range batchesOf(indexObject(namespace, r)) {
-		s.DropEverywhere(ctx, namespace, batch)
-	}
+	st.storeOnDisk(ctx, c, data, diskcache.EvictOwn)
 }
 
 // cachedIndex is the index.File for this node's own lookups. Like a client, it reads ranges from the

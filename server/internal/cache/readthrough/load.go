@@ -3,6 +3,7 @@ package readthrough
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -87,7 +88,7 @@ func (warmDestination) newBuffer(size int) *buffer { return newHeapBuffer(size) 
 // ends by counting what is actually cached.
 func (d warmDestination) keep(ctx context.Context, c *chunk, data []byte) {
 	d.store.admit(c, data)
-	_ = d.store.disk.Store(ctx, d.store.diskKey(c), data, d.evicts)
+	d.store.storeOnDisk(ctx, c, data, d.evicts)
 }
 
 func (warmDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
@@ -341,9 +342,19 @@ func (p *prefetchedChunks) expired() (keys []layout.CacheKey) {
 	return keys
 }
 
+func (p *prefetchedChunks) keys() []layout.CacheKey {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Collect(maps.Keys(p.chunks))
+}
+
 // addPrefetched keeps the first chunk of an object, which is in buf, for the client that is about
 // to fetch it. It does nothing if the chunk is already cached or being loaded.
 func (st *store) addPrefetched(ctx context.Context, o origin.Object, buf *buffer) {
+	if !st.caching.Enter() {
+		return
+	}
+	defer st.caching.Leave()
 	c := &chunk{}
 	wanted := &kvdv1.FetchRequest_Chunk{Key: []byte(o.Key), Version: []byte(o.Version), Size: o.Size}
 	if !st.identify(c, wanted) || c.size != len(buf.data) || st.locate(c) != kvdv1.Tier_TIER_ORIGIN {

@@ -16,6 +16,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -78,7 +79,7 @@ func newLoadFixture(t *testing.T) *loadFixture {
 	require.NoError(t, err)
 	counts := newMetrics(prometheus.NewRegistry()).forNamespace("data")
 	return &loadFixture{
-		t, &store{origin: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}}, object,
+		t, &store{caching: lifecycle.NewGate(), origin: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}}, object,
 	}
 }
 

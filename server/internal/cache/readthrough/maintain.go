@@ -3,22 +3,17 @@ package readthrough
 import (
 	"context"
 	"fmt"
-	"iter"
 	"slices"
-	"sync"
 
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/diskcache"
-	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Maintain implements kvdv1.CacheServer. Other nodes call it to locate, warm or drop chunks on this
+// Maintain implements kvdv1.CacheServer. Other nodes call it to locate or warm chunks on this
 // node.
 func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainServer) error {
 	var resp *kvdv1.FetchResponse
@@ -30,7 +25,7 @@ func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainS
 	return stream.Send(resp)
 }
 
-// maintainHere serves a request to locate, warm or drop cached chunks on this node. It performs no
+// maintainHere serves a request to locate or warm cached chunks on this node. It performs no
 // authorization.
 func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
@@ -104,11 +99,7 @@ func (s *Service) maintain(
 	resp := &kvdv1.FetchResponse{Done: true, Table: st.table()}
 	for _, c := range wanted {
 		resp.Results = append(resp.Results, &c.result)
-		if req.GetMode() == kvdv1.FetchRequest_MODE_DROP {
-			st.drop(c)
-		} else {
-			c.result.Tier = backing.locate(c)
-		}
+		c.result.Tier = backing.locate(c)
 	}
 	release()
 	switch req.GetMode() {
@@ -140,7 +131,7 @@ func (st *store) prefetch(ctx context.Context, wanted []*chunk) error {
 	return nil
 }
 
-// maintainAt sends a request to locate, warm or drop cached chunks to a node, which may be this
+// maintainAt sends a request to locate or warm cached chunks to a node, which may be this
 // one.
 func (s *Service) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	if node == s.cfg.NodeID {
@@ -177,33 +168,4 @@ func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchReq
 			c.Err = rpcerr.FromItem(results[i].GetError())
 		}
 	}
-}
-
-// batchesOf yields the chunks of an object, as many at a time as a request without data can name.
-func batchesOf(o origin.Object) iter.Seq[[]*chunks.Chunk] {
-	return func(yield func([]*chunks.Chunk) bool) {
-		count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
-		for first := int64(0); first < count; first += layout.MaxCacheBatch {
-			batch := make([]*chunks.Chunk, min(count-first, layout.MaxCacheBatch))
-			for i := range batch {
-				batch[i] = &chunks.Chunk{Object: o, Index: first + int64(i)}
-			}
-			if !yield(batch) {
-				return
-			}
-		}
-	}
-}
-
-// DropEverywhere removes a batch of chunks from all nodes, because any node may have cached one. It
-// ignores nodes that fail, where newer data eventually displaces the chunks.
-func (s *Service) DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk) {
-	req := chunks.NewRequest(namespace, kvdv1.FetchRequest_MODE_DROP, batch)
-	var wg sync.WaitGroup
-	for _, n := range s.cfg.Chunks.Nodes() {
-		if n.Health() != nodehealth.Failed {
-			wg.Go(func() { _, _ = s.maintainAt(ctx, n.ID, req) })
-		}
-	}
-	wg.Wait()
 }

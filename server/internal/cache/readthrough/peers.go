@@ -222,6 +222,10 @@ func (st *store) loadLocalCopies(
 // has no memory to spare, it rejects the chunk or soon replaces it, so the overflow cache on the
 // heap gets the chunk too.
 func (st *store) keepLocalCopy(c *chunk, b blocks) {
+	if !st.caching.Enter() {
+		return
+	}
+	defer st.caching.Leave()
 	resident := st.admitLocalCopy(c, b)
 	if !resident || !st.memory.HasSpareMemory() {
 		st.overflow.add(c.key, b)
@@ -231,6 +235,10 @@ func (st *store) keepLocalCopy(c *chunk, b blocks) {
 // admitLocalCopy offers a chunk that is kept only for this host's clients to the arena, and reports
 // whether the chunk is now there.
 func (st *store) admitLocalCopy(c *chunk, b blocks) (resident bool) {
+	if !st.caching.Enter() {
+		return false
+	}
+	defer st.caching.Leave()
 	return st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
 }
 
@@ -358,6 +366,15 @@ func (r *overflowCache) drop(key layout.CacheKey) {
 	defer r.mu.Unlock()
 	if _, ok := r.copies[key]; ok {
 		r.dropLocked(slices.IndexFunc(r.order, func(e overflowEntry) bool { return e.key == key }))
+	}
+}
+
+// clear removes all chunks.
+func (r *overflowCache) clear() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for len(r.order) > 0 {
+		r.dropLocked(len(r.order) - 1)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
@@ -85,7 +86,8 @@ type Service struct {
 
 	mu struct {
 		sync.Mutex
-		stores map[uint32]*store // by namespace ID
+		stores      map[uint32]*store // by namespace ID
+		suspensions map[uint64]suspension
 	}
 }
 
@@ -102,6 +104,7 @@ func New(cfg Config) *Service {
 	}
 	s.overflow.limit = int(cmp.Or(cfg.OverflowBytes, defaultOverflowBytes))
 	s.mu.stores = map[uint32]*store{}
+	s.mu.suspensions = map[uint64]suspension{}
 	registerDiskMetrics(cfg.Metrics, cfg.Disk)
 	return s
 }
@@ -131,14 +134,22 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		return nil, err
 	}
 	counts := s.metrics.forNamespace(ns.GetName())
+	s.applyQuota(ns)
+	return s.addStoreLocked(ns, &meteredOrigin{o, counts, s.cfg.Logger}), nil
+}
+
+// addStoreLocked gives a namespace a new store.
+func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *store {
+	namespace := ns.GetId()
 	st := &store{
 		namespace:         namespace,
 		scope:             layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
-		origin:            &meteredOrigin{o, counts, s.cfg.Logger},
+		origin:            o,
+		caching:           lifecycle.NewGate(),
 		cluster:           s.cfg.Chunks,
 		disk:              s.cfg.Disk,
 		memory:            s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
-		counts:            counts,
+		counts:            o.counts,
 		log:               s.cfg.Logger,
 		owned:             s.cfg.Owned,
 		namespaces:        s.cfg.ListNamespaces,
@@ -151,9 +162,11 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		indexLoads:        semaphore.NewWeighted(maxIndexLoads),
 		catalogs:          s.cfg.Catalogs,
 	}
-	s.applyQuota(ns)
+	if s.isSuspendedLocked(namespace) {
+		st.caching.Close()
+	}
 	s.mu.stores[namespace] = st
-	return st, nil
+	return st
 }
 
 // Open opens a cache namespace's chunk store ahead of the first request, so that the arena counts
@@ -210,10 +223,11 @@ func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), 
 // expires the chunks that are kept on the heap. Call it periodically.
 func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 	s.overflow.expire()
+	s.resumeExpired()
 	if s.cfg.Disk == nil {
 		return
 	}
-	for id := range s.cfg.Disk.Namespaces() {
+	for _, id := range s.cfg.Disk.NamespaceIDs() {
 		if ns := namespaces.ByID(id); ns != nil {
 			s.applyQuota(ns)
 		} else if namespaces.Dropped(id) {

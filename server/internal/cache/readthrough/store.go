@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -32,6 +33,9 @@ type store struct {
 	log        *slog.Logger
 	owned      func() func(layout.KeyHash) bool // see Config.Owned
 	namespaces func() []*kvdv1.NamespaceInfo    // see Config.ListNamespaces
+
+	// caching admits whatever adds a chunk to a tier. Once it is closed, the store only passes reads through.
+	caching *lifecycle.Gate
 
 	// info is the namespace's record from when the store was opened. Only its immutable fields are
 	// still reliable.
@@ -303,12 +307,29 @@ func withGracePeriod(ctx context.Context) (_ context.Context, answered func(), c
 
 // keep offers a whole chunk to the memory and disk caches, without waiting for the disk.
 func (st *store) keep(c *chunk, data []byte) {
+	if !st.caching.Enter() {
+		return
+	}
+	defer st.caching.Leave()
 	st.disk.Put(st.diskKey(c), data)
 	st.admit(c, data)
 }
 
+// storeOnDisk waits for the disk tier to write or decline a chunk.
+func (st *store) storeOnDisk(ctx context.Context, c *chunk, data []byte, evicts diskcache.Eviction) {
+	if !st.caching.Enter() {
+		return
+	}
+	defer st.caching.Leave()
+	_ = st.disk.Store(ctx, st.diskKey(c), data, evicts)
+}
+
 // admit tries to cache a verified chunk in memory. The cache's admission policy may reject it.
 func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
+	if !st.caching.Enter() {
+		return layout.Place{}, false
+	}
+	defer st.caching.Leave()
 	at, ok := st.memory.Lookup(c.key[:])
 	if !ok {
 		at, ok = st.memory.Admit(arena.Item{Key: c.key[:], Value: data, Flags: layout.FlagLocal})
@@ -351,6 +372,11 @@ func (st *store) table() *kvdv1.IndexTable {
 	}
 }
 
+// close frees the store's memory. Requests that still use the store cache nothing.
 func (st *store) close() {
+	st.caching.Close()
+	for _, key := range st.prefetched.keys() {
+		st.cachePrefetched(context.Background(), key, readDestination{store: st})
+	}
 	st.memory.Drop()
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -33,7 +34,7 @@ func TestSlotOutlivesAbandonedDiskRead(t *testing.T) {
 		}})
 		defer disk.Close()
 		memory := a.OpenNamespace(1)
-		st := &store{namespace: 1, disk: disk, memory: memory.OpenLocal()}
+		st := &store{caching: lifecycle.NewGate(), namespace: 1, disk: disk, memory: memory.OpenLocal()}
 
 		// Fill the arena, because a chunk that it admits does not go through a slot.
 		data := bytes.Repeat([]byte{1}, layout.ChunkSize)

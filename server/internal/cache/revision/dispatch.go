@@ -205,25 +205,3 @@ func (d *dispatcher) sendToOwners(
 	}
 	return group.Wait()
 }
-
-// dropEverywhere removes the cached chunks of the listed objects from all nodes.
-func (d *dispatcher) dropEverywhere(ctx context.Context, entries iter.Seq2[index.Entry, error]) error {
-	var b batch
-	flush := func() {
-		d.cache.DropEverywhere(ctx, d.namespace, requests(b.chunks))
-		b = batch{}
-	}
-	for c, err := range chunksOf(ctx, entries) {
-		if err != nil {
-			return err
-		}
-		if !b.fits(c, layout.MaxCacheBatch*layout.ChunkSize) {
-			flush()
-		}
-		b.add(c)
-	}
-	if len(b.chunks) > 0 {
-		flush()
-	}
-	return ctx.Err()
-}

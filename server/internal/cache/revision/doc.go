@@ -1,12 +1,11 @@
 // Package revision runs the jobs of cache namespaces, and serves the requests that read or change a
 // catalog. Package catalog defines catalogs, revisions, listings and indexes.
 //
-// A job works on one prefix of a namespace's origin. There are five kinds:
+// A job works on one prefix of a namespace's origin. There are four kinds:
 //
 //   - A listing lists the prefix, and adds the result as a revision (list.go).
 //   - A warm-up has the owners of a revision's chunks load them from the origin (warm.go).
 //   - A measurement counts how much of a revision is cached.
-//   - An eviction drops the prefix's chunks.
 //   - A job of the kind find adds the revision with a given ID (find.go).
 //
 // A job can take hours, and a thousand ranks may request the same one at once. It must therefore

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -189,6 +190,7 @@ func (s *Service) listingSlots(namespace uint32) *semaphore.Weighted {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.listings[namespace] == nil {
+		maps.DeleteFunc(s.mu.listings, func(id uint32, _ *semaphore.Weighted) bool { return s.cfg.Namespaces.Dropped(id) })
 		s.mu.listings[namespace] = semaphore.NewWeighted(maxParallelListings)
 	}
 	return s.mu.listings[namespace]

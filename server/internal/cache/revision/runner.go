@@ -121,13 +121,13 @@ func hasRoomFor(c catalog.Catalog, want *kvdv1.Job) bool {
 
 // existing returns a job whose result can answer the request for want, or nil if a new job is
 // needed. For a retried request, it returns the job with the same ID. Otherwise it looks for an
-// equivalent running job, except for a listing or an eviction: a job that began before such a request
+// equivalent running job, except for a listing: a job that began before such a request
 // could miss recent changes.
 func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job, requester *origin.Requester) *kvdv1.Job {
 	if j := c.Job(want.Id); j != nil {
 		return j
 	}
-	if want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_EVICT {
+	if want.Kind == kvdv1.Job_KIND_LIST {
 		return nil
 	}
 	for _, j := range c.Running() {
@@ -311,8 +311,6 @@ func (s *Service) perform(ctx context.Context, r *run) error {
 		return s.list(ctx, r)
 	case kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
 		return s.warm(ctx, r)
-	case kvdv1.Job_KIND_EVICT:
-		return s.evict(ctx, r)
 	case kvdv1.Job_KIND_FIND:
 		return s.find(ctx, r)
 	default:

@@ -43,8 +43,6 @@ type Cache interface {
 	MaintainAtOwners(
 		ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
 	) error
-	DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk)
-	DropIndex(ctx context.Context, namespace uint32, r *kvdv1.Revision)
 }
 
 // State backs up the namespaces' catalogs of revisions and tags to a bucket, if one is configured,
@@ -60,6 +58,7 @@ type State interface {
 // Directory knows the cluster's namespaces. meta.Client implements it.
 type Directory interface {
 	auth.Namespaces
+	catalog.Collections
 	ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, error)
 	LatestList(ctx context.Context) []*kvdv1.NamespaceInfo
 }
@@ -149,7 +148,7 @@ func (s *Service) update(
 func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJobServer) error {
 	ctx := stream.Context()
 	want := req.GetJob()
-	ns, err := s.authorize(ctx, rightFor(want), req.GetNamespaceId())
+	ns, err := s.authorize(ctx, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
 		return err
 	}
@@ -180,15 +179,6 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		return err
 	}
 	return stream.Send(&kvdv1.RunJobResponse{Done: true, Job: finished})
-}
-
-// rightFor returns the permission that starting a job requires.
-func rightFor(j *kvdv1.Job) meta.Right {
-	switch j.GetKind() {
-	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE, kvdv1.Job_KIND_FIND:
-		return meta.RightRead
-	}
-	return meta.RightWrite
 }
 
 func checkJob(j *kvdv1.Job) error {

@@ -156,6 +156,12 @@ func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagRes
 	if err != nil {
 		return nil, err
 	}
+	// A node whose metadata lags could otherwise store the tag in a namespace that has been collected.
+	if meta.IsUnnamed(change.ns) {
+		if err := s.cfg.Directory.CancelCollection(ctx, change.ns.GetId()); err != nil {
+			return nil, err
+		}
+	}
 	tag := &kvdv1.Tag{Url: change.url, Name: req.GetName(), Revision: req.GetRevision()}
 	for _, c := range change.existing {
 		if err := c.AddTag(tag); err != nil { // it names another revision there

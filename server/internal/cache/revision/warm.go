@@ -1,11 +1,8 @@
 package revision
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"errors"
-	"iter"
 	"math"
 	"time"
 
@@ -170,59 +167,4 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 		}
 	})
 	return nil
-}
-
-// evict removes the objects with the job's prefix from the nodes' caches. Chunks are stored under hashes,
-// so it has to learn their versions: from the revisions, and from the origin for what was read live. Any
-// other version stays cached until newer data displaces it.
-func (s *Service) evict(ctx context.Context, r *run) error {
-	d := s.newDispatcher(r)
-	if err := s.evictRevisions(ctx, r, d); err != nil {
-		return err
-	}
-	return s.withListing(ctx, r, func(l listing) error {
-		if err := d.dropEverywhere(ctx, l.view.All(ctx)); err != nil {
-			return err
-		}
-		return s.finish(ctx, r, nil, nil)
-	})
-}
-
-// evictRevisions drops the objects that any intact revision has under the job's prefix, and the cached
-// indexes of the revisions there.
-func (s *Service) evictRevisions(ctx context.Context, r *run, d *dispatcher) error {
-	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
-	if err != nil {
-		return err
-	}
-	previous := map[string]*kvdv1.Revision{} // by prefix
-	for _, revision := range c.Revisions {
-		reader := s.cfg.Catalogs.NewReader(r.ns)
-		view := reader.View(revision).Prefix(string(r.job.Prefix))
-		entries := view.All(ctx)
-		if dropped := previous[string(revision.Prefix)]; dropped != nil {
-			entries = newEntries(ctx, reader.View(dropped).Prefix(string(r.job.Prefix)), view)
-		}
-		switch err := d.dropEverywhere(ctx, entries); {
-		case err == nil:
-			previous[string(revision.Prefix)] = revision
-		case !errors.Is(err, index.ErrDamaged):
-			return err
-		}
-		if bytes.HasPrefix(revision.Prefix, r.job.Prefix) {
-			s.cfg.Cache.DropIndex(ctx, r.ns.GetId(), revision)
-		}
-	}
-	return nil
-}
-
-// newEntries yields the entries of to that from lacks.
-func newEntries(ctx context.Context, from, to index.View) iter.Seq2[index.Entry, error] {
-	return func(yield func(index.Entry, error) bool) {
-		for change, err := range index.Diff(ctx, from, to) {
-			if (err != nil || change.New.Key != "") && !yield(change.New, err) {
-				return
-			}
-		}
-	}
 }

@@ -107,9 +107,22 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 	if g.recorded.Load().contains(n.written) {
 		return nil
 	}
+	var dirs dirset.Set
+	for _, key := range n.written {
+		dirs = dirs.Union(dirset.Set{dirset.Dir(key)})
+	}
 	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), func(c catalog.Catalog) error {
-		for _, key := range n.written {
-			c.Head.Written = dirset.Set(c.Head.Written).Union(dirset.Set{dirset.Dir(key)})
+		// If this node's metadata lags, only the catalog shows that the namespace may have been collected: it is
+		// marked, or was deleted.
+		if meta.IsUnnamed(ns) && (c.CollectionId != 0 || len(c.Head.Written) == 0) {
+			if err := s.cfg.Meta.CancelCollection(ctx, ns.GetId()); err != nil {
+				return err
+			}
+			c.CollectionId = 0
+		}
+		c.Head.Written = dirset.Set(c.Head.Written).Union(dirs)
+		if len(dirs) > 0 { // A lock must not need disk space.
+			c.Next() // see trim.go
 		}
 		return nil
 	})
@@ -121,10 +134,17 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 	if !proto.Equal(current(all, ns).GetOwnership(), s.cfg.Meta.Namespaces.ByID(ns.GetId()).GetOwnership()) {
 		return errChanging
 	}
-	if err := s.announce(ctx, all, ns, c.Head.Written); err != nil {
+	if err := s.announce(ctx, all, ns, dirs, s.writeExternal); err != nil {
 		return err
 	}
-	g.recorded.Store(&recordedDirs{replica: r, term: term, written: c.Head.Written})
+	if err := s.announce(ctx, all, ns, c.Head.Written, s.addExternal); err != nil {
+		return err
+	}
+	recorded := &recordedDirs{replica: r, term: term}
+	if len(dirs) > 0 { // Otherwise an earlier leader's trim may yet succeed.
+		recorded.written = c.Head.Written
+	}
+	g.recorded.Store(recorded)
 	return nil
 }
 
@@ -136,25 +156,41 @@ func overlap(a, b *kvdv1.NamespaceInfo) bool {
 // announce makes the written directories of ns external in the namespaces that overlap it.
 func (s *Service) announce(
 	ctx context.Context, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, written dirset.Set,
+	add func(ctx context.Context, namespace uint32, dirs dirset.Set) error,
 ) error {
 	for _, other := range all {
 		if !overlap(ns, other) {
 			continue
 		}
-		if err := s.addExternal(ctx, other.GetId(), written.Rebase(ns.GetOrigin(), other.GetOrigin())); err != nil {
+		dirs := written.Rebase(ns.GetOrigin(), other.GetOrigin())
+		if len(dirs) == 0 {
+			continue
+		}
+		if err := add(ctx, other.GetId(), dirs); err != nil && !isDropped(err) {
 			return err
 		}
 	}
 	return nil
 }
 
+func isDropped(err error) bool {
+	return rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE
+}
+
+// addExternal is like writeExternal, but does nothing if this node's mirror has the directories.
 func (s *Service) addExternal(ctx context.Context, namespace uint32, dirs dirset.Set) error {
 	known, _ := s.cfg.Catalogs.Mirror.Get(namespace)
 	if dirset.Set(known.GetHead().GetExternal()).ContainsAll(dirs) {
 		return nil
 	}
+	return s.writeExternal(ctx, namespace, dirs)
+}
+
+// writeExternal adds to a namespace's external directories.
+func (s *Service) writeExternal(ctx context.Context, namespace uint32, dirs dirset.Set) error {
 	_, err := s.cfg.Catalogs.Update(ctx, namespace, func(c catalog.Catalog) error {
 		c.Head.External = dirset.Set(c.Head.External).Union(dirs)
+		c.Next() // see trim.go
 		return nil
 	})
 	return err
@@ -169,7 +205,7 @@ func (s *Service) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 		}
 		c, err := s.cfg.Catalogs.Read(ctx, other.GetId())
 		if err == nil {
-			err = s.announce(ctx, []*kvdv1.NamespaceInfo{ns}, other, c.Head.Written)
+			err = s.announce(ctx, []*kvdv1.NamespaceInfo{ns}, other, c.Head.Written, s.addExternal)
 		}
 		s.logUnannounced(other, err)
 	}
@@ -184,7 +220,7 @@ func (s *Service) Reconcile(ctx context.Context) {
 	all := s.cfg.Meta.Namespaces.List()
 	for _, ns := range all {
 		if c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId()); ok && ns.HasQueue() && s.cfg.Catalogs.Leads(ns.GetId()) {
-			s.logUnannounced(ns, s.announce(ctx, all, ns, c.GetHead().GetWritten()))
+			s.logUnannounced(ns, s.announce(ctx, all, ns, c.GetHead().GetWritten(), s.addExternal))
 		}
 	}
 }

@@ -13,7 +13,7 @@
 // to the heads of the overlapping namespaces, as an external directory. Their readers ask the origin there, and
 // so see a write as soon as it has been uploaded.
 //
-// Both sets only grow, so that a reader's decision to consult records or the origin is never outdated.
+// A directory leaves both sets after its last record has been removed (trim.go).
 //
 // # Ownership
 //

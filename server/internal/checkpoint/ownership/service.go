@@ -3,6 +3,7 @@ package ownership
 import (
 	"context"
 	"log/slog"
+	"maps"
 	"math"
 	"sync"
 	"sync/atomic"
@@ -11,6 +12,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
@@ -35,6 +37,10 @@ type Queues interface {
 	IsClean(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
 	// Forget removes the records of the uploaded keys under a prefix, and reports whether none is left.
 	Forget(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
+	// AwaitProposals waits until this node has applied the changes that it has proposed.
+	AwaitProposals(context.Context, *kvdv1.NamespaceInfo) error
+	// AddRecordDirs returns the union of a set and the directories in which this node's replica has records.
+	AddRecordDirs(context.Context, *kvdv1.NamespaceInfo, dirset.Set) (dirset.Set, error)
 	// AnnounceMark has all live nodes look for a namespace's newest mark.
 	AnnounceMark(context.Context, *kvdv1.NamespaceInfo)
 }
@@ -108,6 +114,7 @@ func (s *Service) gateOf(namespace uint32) *gate {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.gates[namespace] == nil {
+		maps.DeleteFunc(s.gates, func(id uint32, _ *gate) bool { return s.cfg.Meta.Namespaces.Dropped(id) })
 		s.gates[namespace] = &gate{
 			writes:    semaphore.NewWeighted(allWrites),
 			releasing: semaphore.NewWeighted(1),

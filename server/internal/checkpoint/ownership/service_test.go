@@ -103,6 +103,15 @@ func (f *fixture) Forget(context.Context, *kvdv1.NamespaceInfo, string) (bool, e
 	return f.onForget(), nil
 }
 
+func (f *fixture) AwaitProposals(context.Context, *kvdv1.NamespaceInfo) error { return nil }
+
+func (f *fixture) AddRecordDirs(_ context.Context, _ *kvdv1.NamespaceInfo, dirs dirset.Set) (dirset.Set, error) {
+	if f.dirty.Load() {
+		return dirs.Union(dirset.Set{dirset.Dir(sharedKey)}), nil
+	}
+	return dirs, nil
+}
+
 func (f *fixture) PrepareDir(context.Context, *kvdv1.NamespaceInfo, string, []*kvdv1.NamespaceInfo) error {
 	return f.originErr
 }
@@ -298,5 +307,26 @@ func TestManyPrefixesAreReplacedByTheirAncestor(t *testing.T) {
 		outer := f.cluster.Meta.Namespaces.ByID(f.outer.GetId())
 		require.True(t, meta.OwnsAll(outer, "sweep/"))
 		require.False(t, meta.OwnsAll(outer, ""))
+	})
+}
+
+func TestTrimWaitsForAnAdmittedWrite(t *testing.T) {
+	clustertest.RunCases(t, map[string]bool{"that succeeds": true, "that fails": false}, func(t *testing.T, stored bool) {
+		f := newFixture(t)
+		isWritten := func() bool { return dirset.Set(f.catalog(f.outer).Head.Written).Contains(sharedKey) }
+		done, err := f.Admit(t.Context(), f.outer, sharedKey)
+		require.NoError(t, err)
+		time.AfterFunc(time.Second, func() {
+			f.dirty.Store(stored)
+			done()
+		})
+		require.NoError(t, f.TrimWritten(t.Context(), f.outer, nil))
+		require.NoError(t, f.TrimExternal(t.Context(), f.inner))
+		require.Equal(t, stored, isWritten())
+		require.Equal(t, stored, f.isExternal(f.inner))
+
+		require.NoError(t, f.write(sharedKey))
+		require.True(t, isWritten())
+		require.True(t, f.isExternal(f.inner))
 	})
 }

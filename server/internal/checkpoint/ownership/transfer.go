@@ -142,6 +142,9 @@ func (s *Service) dirToMark(ns *kvdv1.NamespaceInfo, dir string) string {
 // Release implements kvdv1.OwnershipServer.
 func (s *Service) Release(ctx context.Context, req *kvdv1.NamespacePrefix) (*kvdv1.PrefixUse, error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
+	if isDropped(err) {
+		return &kvdv1.PrefixUse{}, nil
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -100,6 +101,7 @@ func (l *leader) confirm(
 		if r.Version == 0 || r.Dirty {
 			return result, nil
 		}
+		l.lastRead.Store(dirset.Dir(name), arrived)
 		if found != nil && agrees(*found) {
 			result.AgeNs = 0
 			return result, nil

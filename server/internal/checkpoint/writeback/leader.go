@@ -34,6 +34,9 @@ type leader struct {
 	ctx  context.Context // canceled when the term ends
 	stop context.CancelFunc
 
+	// lastRead has the time.Time at which a client last had a record confirmed, by directory.
+	lastRead sync.Map
+
 	clean struct {
 		sync.Mutex
 		latest *cleanScan // see cleanValues

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -13,7 +14,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
-	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // A mark is an object with a unique name that is written to a namespace's origin when the namespace
@@ -61,6 +61,12 @@ func (s *Service) AnnounceMark(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 func (s *Service) watchMarks(ctx context.Context) {
 	seen := map[uint32]time.Time{}
 	for {
+		for id := range seen {
+			if s.cfg.Namespaces.Dropped(id) {
+				delete(seen, id)
+				s.cfg.SeenMarks.forget(s.cfg.Cache.MarkID(&kvdv1.NamespaceInfo{Id: id}))
+			}
+		}
 		for _, ns := range s.cfg.Namespaces.List() {
 			due := ns.HasQueue() && time.Since(seen[ns.GetId()]) >= markCheckInterval
 			// An error is ignored here, because an upload to the origin makes the same check, and
@@ -85,9 +91,9 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 	return o.CheckMark(ctx)
 }
 
-// seenMarks implements origin.SeenMarks with a file in the data directory. It remembers in which
+// SeenMarks implements origin.SeenMarks with a file in the data directory. It remembers in which
 // buckets this node has seen a mark.
-type seenMarks struct {
+type SeenMarks struct {
 	fs   vfs.FS
 	path string
 	log  *slog.Logger
@@ -100,8 +106,8 @@ type seenMarks struct {
 // node may recreate a deleted mark only in those buckets. Failures to read or write the record are
 // only logged, because a node that forgets a mark either sees it again or leaves recreating it to
 // another node.
-func OpenSeenMarks(fs vfs.FS, dataDir string, log *slog.Logger) origin.SeenMarks {
-	s := &seenMarks{fs: fs, path: fs.PathJoin(dataDir, seenMarksFile), log: log, set: map[string]bool{}}
+func OpenSeenMarks(fs vfs.FS, dataDir string, log *slog.Logger) *SeenMarks {
+	s := &SeenMarks{fs: fs, path: fs.PathJoin(dataDir, seenMarksFile), log: log, set: map[string]bool{}}
 	var stored []string
 	if err := datadir.ReadRecord(fs, s.path, &stored); err != nil {
 		log.Warn("failed to read which marks this node has seen", "err", err)
@@ -112,13 +118,15 @@ func OpenSeenMarks(fs vfs.FS, dataDir string, log *slog.Logger) origin.SeenMarks
 	return s
 }
 
-func (s *seenMarks) Contains(mark string) bool {
+// Contains implements origin.SeenMarks.
+func (s *SeenMarks) Contains(mark string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.set[mark]
 }
 
-func (s *seenMarks) Add(mark string) {
+// Add implements origin.SeenMarks.
+func (s *SeenMarks) Add(mark string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.set[mark] {
@@ -128,4 +136,11 @@ func (s *seenMarks) Add(mark string) {
 	if err := datadir.WriteRecord(s.fs, s.path, slices.Sorted(maps.Keys(s.set))); err != nil {
 		s.log.Warn("failed to record that this node has seen a mark", "err", err)
 	}
+}
+
+// forget removes the mark with an ID, in all locations. The file follows with the next Add.
+func (s *SeenMarks) forget(id string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.set, func(mark string, _ bool) bool { return strings.HasPrefix(mark, id) })
 }

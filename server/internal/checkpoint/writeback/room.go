@@ -185,6 +185,9 @@ func (t *claimTable) release(namespace uint32, bytes int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.pending[namespace] -= bytes
+	if t.pending[namespace] == 0 {
+		delete(t.pending, namespace)
+	}
 }
 
 // writersWaiting reports whether a write to a namespace has recently been told to wait for room.

@@ -185,7 +185,7 @@ type Config struct {
 	Drives    Drives
 	Holder    Holder
 	Permits   Permits
-	SeenMarks origin.SeenMarks
+	SeenMarks *SeenMarks
 
 	Life    *lifecycle.State
 	Clock   clock.Clock
@@ -485,13 +485,16 @@ func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(
 }
 
 // Evict implements kvdv1.WriteBackServer. It evicts uploaded values to free disk space on the
-// requesting node.
+// requesting node, or all of them.
 func (s *Service) Evict(ctx context.Context, req *kvdv1.EvictRequest) (*kvdv1.EvictResponse, error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
 	}
 	return &kvdv1.EvictResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		if req.GetNodeId() == 0 {
+			return l.evictAll(ctx)
+		}
 		return l.evictFromNode(ctx, req)
 	})
 }

@@ -100,6 +100,14 @@ func (l *leader) evict(ctx context.Context, keep int64) error {
 	}
 }
 
+// evictAll replaces the values that were uploaded before the call by stubs.
+func (l *leader) evictAll(ctx context.Context) error {
+	if _, err := l.cfg.Shards.Barrier(ctx, l.replica.Number); err != nil {
+		return err
+	}
+	return l.evict(ctx, 0)
+}
+
 // evictFromNode is like evict, but counts and evicts only what takes space on one node.
 func (l *leader) evictFromNode(ctx context.Context, req *kvdv1.EvictRequest) error {
 	if l.replica.Usage(l.ns.GetId()).CleanBytes <= req.GetKeepBytes() {

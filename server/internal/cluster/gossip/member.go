@@ -64,8 +64,8 @@ func (e Event) Moved() bool {
 	return e.Before.NodeID != 0 && (e.Before.Address != e.Member.Address || e.Before.GossipAddr != e.Member.GossipAddr)
 }
 
-// maxMembers limits the number of known peers. Additional nodes are rejected.
-const maxMembers = 1024
+// MaxMembers limits the number of known peers. Additional nodes are rejected.
+const MaxMembers = 1024
 
 // table holds the known peers and implements memberlist's delegates. Memberlist holds its lock
 // while calling them, so they must not block or call back into it.
@@ -137,8 +137,8 @@ func (t *table) NotifyAlive(n *memberlist.Node) error {
 	have := t.mu.members[n.Name]
 	switch {
 	case err != nil:
-	case have == nil && len(t.mu.members) >= maxMembers:
-		err = fmt.Errorf("member limit of %d reached", maxMembers)
+	case have == nil && len(t.mu.members) >= MaxMembers:
+		err = fmt.Errorf("member limit of %d reached", MaxMembers)
 	case have != nil && m.BootSeq < have.BootSeq:
 		// Messages from an earlier boot are normal after a peer restarts, so return without logging.
 		return fmt.Errorf("stale message from boot %d, but the current one is %d", m.BootSeq, have.BootSeq)

@@ -171,3 +171,11 @@ func (c *Client) ProposeNode(ctx context.Context, op *kvdv1.NodeOp) (NodeResult,
 	return Propose[NodeResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Node{Node: op}},
 		"the membership change may or may not have been applied; check kvctl members")
 }
+
+// Limits returns the use of the limits on namespaces and tokens.
+func (c *Client) Limits() []*kvdv1.FixedLimit {
+	return []*kvdv1.FixedLimit{
+		{Kind: kvdv1.FixedLimit_KIND_NAMESPACES, Used: int64(c.Namespaces.Count()), Limit: MaxNamespaces},
+		{Kind: kvdv1.FixedLimit_KIND_TOKENS, Used: int64(len(c.Tokens.Records())), Limit: maxTokens},
+	}
+}

@@ -58,10 +58,10 @@ func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*
 		}
 		namespaces = append(namespaces, ns)
 	}
-	if have := c.Namespaces.Count(); have+len(namespaces) > maxNamespaces {
+	if have := c.Namespaces.Count(); have+len(namespaces) > MaxNamespaces {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			"cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces),
-			maxNamespaces)
+			MaxNamespaces)
 	}
 	tokens, err := c.tokensToImport(req.GetTokens())
 	if err != nil {
@@ -114,6 +114,7 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	ns.StorageQuotaBytes = 0
 	ns.DirtyLimitBytes = 0
 	ns.RollbackAfterMs = 0
+	ns.CollectionId = 0
 	ns.PossibleLoss = ""
 	ns.RolledBack = false
 	ns.Restored = false

@@ -189,10 +189,10 @@ func errDropped(id uint32) error {
 }
 
 func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kvdv1.CreateNamespaceResponse, error) {
-	if c.Namespaces.ByName(ns.GetName()) == nil && c.Namespaces.Count() >= maxNamespaces {
+	if c.Namespaces.ByName(ns.GetName()) == nil && c.Namespaces.Count() >= MaxNamespaces {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			"cluster has reached its limit of %d namespaces; "+
-				"drop unused ones with kvctl namespace drop, or without a cluster, run kvd clean", maxNamespaces)
+				"drop unused ones with kvctl namespace drop, or without a cluster, run kvd clean", MaxNamespaces)
 	}
 	if ns.GetOrigin() != "" {
 		ns.CreatedUnixMs = c.Clock.Now().UnixMilli()

@@ -21,9 +21,9 @@ const DefaultNamespace = "default"
 
 const (
 	defaultNamespaceID = 1
-	// maxNamespaces is a soft limit. It is checked before proposing, so concurrent requests may
+	// MaxNamespaces is a soft limit. It is checked before proposing, so concurrent requests may
 	// exceed it.
-	maxNamespaces = 1024
+	MaxNamespaces = 1024
 	// minQuotaBytes is the smallest quota allowed. A smaller one is unusable and probably means
 	// that the user forgot the unit.
 	minQuotaBytes = 1 << 20
@@ -185,6 +185,8 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 		return n.update(b, op.GetUpdate())
 	case op.GetOwnership() != nil:
 		return n.changeOwnership(b, op.GetOwnership())
+	case op.GetCollection() != nil:
+		return n.changeCollection(b, op.GetCollection())
 	case op.GetDrop() != 0:
 		return n.drop(b, op.GetDrop())
 	case op.GetShardLoss() != nil:

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"maps"
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -100,12 +101,18 @@ func (s *Shard) FreeMemory() {
 	}
 }
 
-// FreeNamespace releases the arena memory of a dropped namespace and keeps it from using more.
+// FreeNamespace releases the arena memory of a dropped namespace and keeps it from using more. Once the
+// shard stores nothing of the namespace, it forgets it.
 func (s *Shard) FreeNamespace(namespace uint32) {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
 	if sp := s.Space(namespace); sp != nil {
 		sp.Drop()
+	}
+	if s.Usage(namespace) == (Usage{}) {
+		next := maps.Clone(s.Spaces())
+		delete(next, namespace)
+		s.spaces.Store(&next)
 	}
 }
 

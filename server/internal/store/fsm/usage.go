@@ -199,6 +199,9 @@ func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	u.DirtyBytes += sign * change.DirtyBytes
 	u.CleanBytes += sign * change.CleanBytes
 	t.byNamespace[namespace] = u
+	if u == (Usage{}) {
+		delete(t.byNamespace, namespace)
+	}
 }
 
 // set replaces the table's contents with those of another, which must not be used again.

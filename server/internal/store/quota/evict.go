@@ -80,13 +80,11 @@ func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 func (m *Manager) purge(ctx context.Context) (err error) {
 	pending := map[uint32][]*replica.Replica{}
 	for _, r := range m.cfg.Replicas.All() {
-		for id, space := range r.Spaces() {
+		for id := range r.Spaces() {
 			if !m.cfg.Namespaces.Dropped(id) {
 				continue
 			}
-			if _, _, ok := space.Table(); ok {
-				r.FreeNamespace(id)
-			}
+			r.FreeNamespace(id)
 			if u := r.Usage(id); r.ServedTerm() != 0 && u.Keys+u.Chunks > 0 {
 				pending[id] = append(pending[id], r)
 			}

@@ -1,0 +1,322 @@
+package server
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	labURL       = "s3://lab/"
+	testIdleTime = 8 * time.Second
+)
+
+// A sharedCluster has tokens and a state, and cleans up after testIdleTime.
+type sharedCluster struct {
+	*cacheFixture
+	bucket  *MemBucket
+	refused atomic.Bool // whether uploads of files named "stuck" fail
+}
+
+func withSharedCluster(t *testing.T, nodes int, f func(*testing.T, *sharedCluster)) {
+	virtual(t, func(t *testing.T) {
+		virtualNet.BufferBytes = 8 << 10 // There are many short connections.
+		s := &sharedCluster{bucket: NewMemBucket(false, func(string, []byte, bool) {})}
+		store := s.bucket.Store("lab", func(_ context.Context, key string, size int, serve func() error) error {
+			time.Sleep(time.Millisecond)
+			if size > 0 && strings.HasSuffix(key, "/stuck") && s.refused.Load() {
+				return origin.Answered(origin.ErrDenied)
+			}
+			return serve()
+		})
+		s.cacheFixture = startWritable(t, nodes, 0, func(cfg *Config) {
+			cfg.Stores = append(cfg.Stores, store)
+			cfg.State = labURL + "state"
+			cfg.IdleTime = testIdleTime
+			cfg.ArenaBytes = 256 << 20
+		}).cacheFixture
+		s.ctx = t.Context()
+		f(t, s)
+	})
+}
+
+// grant returns the configuration of a writer with a new token for a directory, and that token's ID.
+func (s *sharedCluster) grant(dir string) (client.Config, string) {
+	grants := []admin.Grant{{Namespace: labURL + dir, Read: true, Write: true}}
+	token, info, err := s.admin.CreateToken(s.ctx, admin.TokenSpec{Name: rand.Text(), Grants: grants})
+	require.NoError(s.t, err)
+	cfg := s.cfg
+	cfg.Token = token
+	cfg.TokenFile = ""
+	cfg.Namespace = labURL + dir
+	cfg.Writable = true
+	return cfg, info.ID
+}
+
+func (s *sharedCluster) open(cfg client.Config) *client.Client {
+	c, err := client.Dial(s.ctx, cfg)
+	require.NoError(s.t, err)
+	return c
+}
+
+func (s *sharedCluster) save(c *client.Client, key, value string) {
+	_, err := c.Put(s.ctx, []byte(key), []byte(value))
+	require.NoError(s.t, err)
+}
+
+// runJob saves one file, and leaves its upload to the cluster.
+func (s *sharedCluster) runJob(cfg client.Config, key, value string) {
+	c := s.open(cfg)
+	defer c.Close()
+	s.save(c, key, value)
+}
+
+func (s *sharedCluster) requireFile(c *client.Client, key, want string) {
+	s.t.Helper()
+	v, err := c.Get(s.ctx, []byte(key))
+	require.NoError(s.t, err)
+	require.Equal(s.t, want, string(v.Data))
+}
+
+func (s *sharedCluster) namespace(dir string) *kvdv1.NamespaceInfo {
+	return s.metaLeader().cluster.Namespaces.ByName(labURL + dir)
+}
+
+func (s *sharedCluster) head(dir string) *kvdv1.Head {
+	c, err := s.nodes[0].cache.Catalogs.Read(s.ctx, s.namespace(dir).GetId())
+	require.NoError(s.t, err)
+	return c.Head
+}
+
+// evictDir removes what a job has read, which would keep its namespace for a day.
+func (s *sharedCluster) evictDir(dir string) {
+	_, err := s.admin.Evict(s.ctx, labURL+dir, admin.EvictOptions{Force: true})
+	require.NoError(s.t, err)
+}
+
+func (s *sharedCluster) awaitCleanup() { time.Sleep(3 * testIdleTime) }
+
+func TestCleanupKeepsWhatCannotBeRecreated(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		s.refused.Store(true)
+		kept := map[string]func(client.Config){
+			"dirty/": func(cfg client.Config) { s.runJob(cfg, "stuck", "weights") },
+			"open/": func(cfg client.Config) {
+				cfg.Writable = false
+				c := s.open(cfg)
+				t.Cleanup(func() { _ = c.Close() })
+			},
+			"listed/": func(cfg client.Config) {
+				c := s.open(cfg)
+				defer c.Close()
+				require.NoError(t, c.Flush(s.ctx, nil, nil))
+				_, err := c.Listing(s.ctx, nil)
+				require.NoError(t, err)
+			},
+			"configured/": func(cfg client.Config) {
+				_, err := s.admin.UpdateNamespace(s.ctx, cfg.Namespace, admin.NamespaceUpdate{DirtyLimit: new(uint64(1 << 30))})
+				require.NoError(t, err)
+			},
+			"lost/": func(client.Config) {
+				req := &kvdv1.UpdateNamespaceRequest{NamespaceId: s.namespace("lost/").GetId(), PossibleLoss: new("a test")}
+				_, err := s.nodes[0].cluster.Meta.UpdateNamespace(s.ctx, req)
+				require.NoError(t, err)
+			},
+		}
+		for dir, use := range kept {
+			cfg, _ := s.grant(dir)
+			s.runJob(cfg, "model", "weights")
+			use(cfg)
+		}
+		finished, _ := s.grant("finished/")
+		s.runJob(finished, "model", "weights")
+		s.awaitCleanup()
+		require.Nil(t, s.namespace("finished/"))
+		for dir := range kept {
+			require.NotNil(t, s.namespace(dir), dir)
+		}
+		s.refused.Store(false)
+		s.awaitCleanup()
+		require.Equal(t, "weights", string(s.bucket.Contents("dirty/stuck")))
+	})
+}
+
+func TestCleanupRacesWithUse(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		n := s.nodes[0]
+		uses := map[string]func(*kvdv1.NamespaceInfo) error{
+			"write": func(ns *kvdv1.NamespaceInfo) error {
+				done, err := n.checkpoint.Ownership.Admit(s.ctx, ns, "key")
+				if err == nil {
+					done()
+				}
+				return err
+			},
+			"revision": func(ns *kvdv1.NamespaceInfo) error {
+				_, err := n.cache.Catalogs.Update(s.ctx, ns.GetId(), func(c catalog.Catalog) error {
+					c.Add(&kvdv1.Revision{Id: "new"}, time.Now())
+					return nil
+				})
+				return err
+			},
+			"setting": func(ns *kvdv1.NamespaceInfo) error {
+				req := &kvdv1.UpdateNamespaceRequest{NamespaceId: ns.GetId(), DirtyLimitBytes: new(uint64(1 << 30))}
+				_, err := n.cluster.Meta.UpdateNamespace(s.ctx, req)
+				return err
+			},
+		}
+		// begin takes all steps of a new namespace's collection but the last.
+		begin := func(dir string) (_ client.Config, finish func() (dropped bool)) {
+			require.NoError(t, s.bucket.Set(dir+"file", []byte("data")))
+			cfg, _ := s.grant(dir)
+			cfg.Writable = false
+			require.NoError(t, s.open(cfg).Close())
+			const collection = 7
+			id := s.namespace(dir).GetId()
+			step := func(action kvdv1.CollectionOp_Action) bool {
+				op := &kvdv1.CollectionOp{Action: action, NamespaceId: id, CollectionId: collection}
+				resp, err := n.cluster.Meta.ChangeCollection(s.ctx, op)
+				require.NoError(t, err)
+				return resp.GetDropped()
+			}
+			step(kvdv1.CollectionOp_ACTION_BEGIN)
+			_, err := n.cache.Catalogs.Update(s.ctx, id, func(c catalog.Catalog) error {
+				c.CollectionId = collection
+				return nil
+			})
+			require.NoError(t, err)
+			return cfg, func() bool { return step(kvdv1.CollectionOp_ACTION_FINISH) }
+		}
+
+		cfg, finish := begin("session/")
+		require.NoError(t, s.open(cfg).Close())
+		require.False(t, finish())
+		for name, use := range uses {
+			_, finish := begin(name + "-early/")
+			require.NoError(t, use(s.namespace(name+"-early/")), name)
+			require.False(t, finish(), name)
+
+			_, finish = begin(name + "-late/")
+			ns := s.namespace(name + "-late/")
+			require.True(t, finish(), name)
+			require.Equal(t, kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, rpcerr.ReasonOf(use(ns)), name)
+		}
+	})
+}
+
+func TestCleanupFailsAClientThatWasCutOff(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		cfg, _ := s.grant("job/")
+		var cutOff atomic.Bool
+		connected, disconnect := context.WithCancel(s.ctx)
+		defer disconnect()
+		remote := cfg
+		remote.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+			if cutOff.Load() {
+				return nil, syscall.EHOSTUNREACH
+			}
+			conn, err := testDial(ctx, addr)
+			if err == nil && connected.Err() == nil {
+				context.AfterFunc(connected, func() { _ = conn.Close() })
+			}
+			return conn, err
+		}
+		c := s.open(remote)
+		defer c.Close()
+		s.save(c, "model", "old")
+		s.requireFile(c, "model", "old")
+		s.evictDir("job/")
+		cutOff.Store(true)
+		disconnect()
+		s.awaitCleanup()
+		require.Nil(t, s.namespace("job/"))
+
+		s.runJob(cfg, "model", "new")
+		cutOff.Store(false)
+		_, err := c.Get(s.ctx, []byte("model"))
+		// A request can overtake the session, and a denial does not reveal whether a namespace exists.
+		require.True(t, errors.Is(err, client.ErrUnknownNamespace) || errors.Is(err, client.ErrDenied), "%v", err)
+		_, err = c.Put(s.ctx, []byte("model"), []byte("late"))
+		require.Error(t, err)
+		require.Error(t, c.Flush(s.ctx, nil, nil))
+	})
+}
+
+func TestCleanupSplitsWrittenDirectoriesAgain(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		require.NoError(t, s.bucket.Set("team/proj/0/model", []byte("old")))
+		team, _ := s.grant("team/proj/")
+		wide, _ := s.grant("team/")
+		var readers []*client.Client
+		for _, cfg := range []client.Config{team, wide} {
+			cfg.Namespace = team.Namespace
+			cfg.Writable = false
+			cfg.TTL = time.Hour
+			c := s.open(cfg)
+			defer c.Close()
+			s.requireFile(c, "0/model", "old")
+			readers = append(readers, c)
+		}
+		in := func(dir string) client.Config {
+			cfg := team
+			cfg.Namespace += dir
+			return cfg
+		}
+		running := s.open(in("running/"))
+		defer running.Close()
+		s.save(running, "model", "weights")
+		s.runJob(in("0/"), "model", "new")
+		for i := range 25 {
+			s.runJob(in(fmt.Sprintf("%0200d/", i)), "model", "weights")
+		}
+		require.True(t, dirset.Set(s.head("team/proj/").Written).Contains("data/sample"))
+
+		s.awaitCleanup()
+		require.Equal(t, []string{"running/*"}, s.head("team/proj/").Written)
+		require.Equal(t, []string{"proj/running/*"}, s.head("team/").External)
+		for _, c := range readers {
+			s.requireFile(c, "0/model", "new") // It has never seen that directory in a head.
+		}
+		s.refused.Store(true)
+		s.runJob(in("0/"), "stuck", "dirty")
+		s.requireFile(readers[0], "0/stuck", "dirty")
+		s.refused.Store(false)
+	})
+}
+
+func TestCleanupReachesTheSuccessor(t *testing.T) {
+	testutil.Slow(t)
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		cfg, _ := s.grant("job/")
+		s.runJob(cfg, "model", "weights")
+		collected := s.namespace("job/").GetId()
+		s.awaitCleanup()
+		s.stopNode(0)
+		s.cfgs[0].DataDir = t.TempDir()
+		s.mustStart(0)
+		require.Nil(t, s.namespace("job/"))
+		c := s.open(cfg)
+		defer c.Close()
+		require.Greater(t, s.namespace("job/").GetId(), collected)
+		s.requireFile(c, "model", "weights")
+		require.NoError(t, c.Flush(s.ctx, nil, nil))
+	})
+}

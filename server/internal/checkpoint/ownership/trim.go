@@ -1,0 +1,142 @@
+package ownership
+
+import (
+	"context"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+)
+
+// # Trimming directories
+//
+// A trim reads a catalog, makes sure that nobody needs a directory, and removes it by compare-and-swap. Whoever
+// comes to need the directory in between would still find it in the head, and so have nothing to write. It
+// therefore advances the catalog's sequence, which makes the swap fail.
+//
+// For example, a leader finds a directory empty, and is paused. Its successor admits a write there. Without the
+// successor's update, the old leader could then remove the directory, and hide the write from readers.
+
+// TrimWritten removes the written directories that have no records and lie under none of the active ones. This
+// node must lead the namespace's queue.
+func (s *Service) TrimWritten(ctx context.Context, ns *kvdv1.NamespaceInfo, active []string) error {
+	known, _ := s.cfg.Catalogs.Mirror.Get(ns.GetId())
+	written := dirset.Set(known.GetHead().GetWritten())
+	var needed dirset.Set
+	for _, dir := range active {
+		needed = needed.Union(written.Under(dir))
+	}
+	// Looking first keeps a trim that has nothing to do from disturbing writers.
+	needed, err := s.cfg.Queues.AddRecordDirs(ctx, ns, needed)
+	if err != nil || needed.ContainsAll(written) {
+		return err
+	}
+
+	g := s.gateOf(ns.GetId())
+	if err := g.recording.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer g.recording.Release(1)
+	term, err := s.ledTerm(ctx, ns)
+	if err != nil {
+		return err
+	}
+	if err := g.restrict(ctx, needed); err != nil {
+		return err
+	}
+	if err := s.cfg.Queues.AwaitProposals(ctx, ns); err != nil {
+		return err
+	}
+	needed, err = s.cfg.Queues.AddRecordDirs(ctx, ns, needed)
+	if err != nil {
+		return err
+	}
+	_, err = s.cfg.Catalogs.Update(ctx, ns.GetId(), func(c catalog.Catalog) error {
+		if current, err := s.ledTerm(ctx, ns); err != nil || current != term {
+			return errChanging
+		}
+		c.Head.Written = trim(c.Head, c.Head.Written, needed)
+		return nil
+	})
+	return err
+}
+
+// ledTerm returns the term in which this node leads a namespace's queue, as a quorum confirms.
+func (s *Service) ledTerm(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64, error) {
+	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns.GetId()))
+	if err != nil {
+		return 0, err
+	}
+	term := r.ServedTerm()
+	if term == 0 {
+		return 0, errChanging
+	}
+	return term, nil
+}
+
+// restrict stops admitting writes outside dirs, and waits for those in flight. The caller holds g.recording.
+func (g *gate) restrict(ctx context.Context, dirs dirset.Set) error {
+	if r := g.recorded.Load(); r != nil {
+		g.recorded.Store(&recordedDirs{replica: r.replica, term: r.term, written: r.written.Intersect(dirs)})
+	}
+	if err := g.writes.Acquire(ctx, allWrites); err != nil {
+		return err
+	}
+	g.writes.Release(allWrites)
+	return nil
+}
+
+// trim returns the needed part of one of a head's sets. If that is not all, it notes so in the head, because a
+// client may have an answer of the origin from before the directory was written.
+func trim(head *kvdv1.Head, dirs, needed dirset.Set) dirset.Set {
+	if needed.ContainsAll(dirs) {
+		return dirs
+	}
+	head.TrimmedEdition = head.Edition + 1
+	return dirs.Intersect(needed)
+}
+
+// TrimExternal removes the external directories of ns that are no longer written in any namespace.
+func (s *Service) TrimExternal(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	fromMirror := func(_ context.Context, namespace uint32) (catalog.Catalog, error) {
+		c, _ := s.cfg.Catalogs.Mirror.Get(namespace)
+		return c, nil
+	}
+	known, _ := s.cfg.Catalogs.Mirror.Get(ns.GetId())
+	needed, err := writtenInside(ctx, s.cfg.Meta.Namespaces.List(), ns, fromMirror)
+	if err != nil || needed.ContainsAll(known.GetHead().GetExternal()) {
+		return err
+	}
+	_, err = s.cfg.Catalogs.Update(ctx, ns.GetId(), func(c catalog.Catalog) error {
+		all, err := s.cfg.Meta.ListNamespaces(ctx)
+		if err != nil {
+			return err
+		}
+		needed, err := writtenInside(ctx, all, ns, s.cfg.Catalogs.Read)
+		if err != nil {
+			return err
+		}
+		c.Head.External = trim(c.Head, c.Head.External, needed)
+		return nil
+	})
+	return err
+}
+
+// writtenInside returns the directories of ns that are written in any namespace. Its own count, because a
+// release makes them external.
+func writtenInside(
+	ctx context.Context, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo,
+	read func(context.Context, uint32) (catalog.Catalog, error),
+) (dirs dirset.Set, err error) {
+	for _, other := range all {
+		if !other.HasQueue() || (other.GetId() != ns.GetId() && !overlap(ns, other)) {
+			continue
+		}
+		c, err := read(ctx, other.GetId())
+		if err != nil {
+			return nil, err
+		}
+		dirs = dirs.Union(dirset.Set(c.GetHead().GetWritten()).Rebase(other.GetOrigin(), ns.GetOrigin()))
+	}
+	return dirs, nil
+}

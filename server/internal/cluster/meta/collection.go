@@ -1,0 +1,107 @@
+package meta
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// This file has the meta group's part in dropping idle namespaces. Package cleanup has the protocol.
+
+// IsImplicit reports whether opening the URL of ns would create an equivalent namespace, so that its record has
+// no setting, loss or acknowledgment of a loss to keep. A field that is not named here counts as a setting.
+func IsImplicit(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) bool {
+	implicit := &kvdv1.NamespaceInfo{
+		Id:            ns.GetId(),
+		Name:          ns.GetOrigin(),
+		Origin:        ns.GetOrigin(),
+		OneSided:      true,
+		CreatedUnixMs: ns.GetCreatedUnixMs(),
+		RolledBack:    ns.GetRolledBack(),
+		Ownership:     ns.GetOwnership(),
+		CollectionId:  ns.GetCollectionId(),
+	}
+	if ns.GetRestored() {
+		isSame := func(other *kvdv1.NamespaceInfo) bool { return other.GetId() == ns.GetId() }
+		inheritRestore(slices.DeleteFunc(slices.Clone(all), isSame), implicit)
+	}
+	return ns.GetPossibleLoss() == "" && proto.Equal(ns, implicit)
+}
+
+// ChangeCollection commits an operation, which can be repeated.
+func (c *Client) ChangeCollection(
+	ctx context.Context, op *kvdv1.CollectionOp,
+) (*kvdv1.ChangeCollectionResponse, error) {
+	return Serve(ctx, c, kvdv1.Cleanup_ChangeCollection_FullMethodName, op,
+		func(ctx context.Context, op *kvdv1.CollectionOp) (*kvdv1.ChangeCollectionResponse, error) {
+			r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Collection: op})
+			return &kvdv1.ChangeCollectionResponse{Dropped: r.Info == nil}, err
+		})
+}
+
+// CancelCollection keeps any collection that has begun from dropping a namespace. It fails with
+// REASON_UNKNOWN_NAMESPACE if it comes too late.
+func (c *Client) CancelCollection(ctx context.Context, id uint32) error {
+	resp, err := c.ChangeCollection(ctx, &kvdv1.CollectionOp{Action: kvdv1.CollectionOp_ACTION_CANCEL, NamespaceId: id})
+	if resp.GetDropped() {
+		return errDropped(id)
+	}
+	return err
+}
+
+// CancelKnownCollection is like CancelCollection, but needs no quorum unless this node knows of a collection.
+func (c *Client) CancelKnownCollection(ctx context.Context, id uint32) error {
+	ns, err := c.NamespaceByID(ctx, id)
+	if err != nil || ns.GetCollectionId() == 0 {
+		return err
+	}
+	return c.CancelCollection(ctx, id)
+}
+
+func (n *Namespaces) changeCollection(b *engine.Batch, op *kvdv1.CollectionOp) (NamespaceResult, error) {
+	have := n.ByID(op.GetNamespaceId())
+	if have == nil {
+		return NamespaceResult{}, nil
+	}
+	ns := proto.CloneOf(have)
+	ns.CollectionId = 0
+	switch op.GetAction() {
+	case kvdv1.CollectionOp_ACTION_BEGIN:
+		ns.CollectionId = op.GetCollectionId()
+	case kvdv1.CollectionOp_ACTION_FINISH:
+		isCurrent := have.GetCollectionId() != 0 && have.GetCollectionId() == op.GetCollectionId()
+		if isCurrent && IsImplicit(n.List(), have) && !OwnsAny(have, "") {
+			if err := n.returnPrefixes(b, have.GetOrigin()); err != nil {
+				return NamespaceResult{}, err
+			}
+			return n.drop(b, have.GetId())
+		}
+	}
+	return NamespaceResult{Info: ns}, n.store(b, ns)
+}
+
+// returnPrefixes gives the unowned prefixes that overlap a URL back to the namespaces that have released them
+// from a wider one. The record of such a namespace would otherwise grow with each job that has run inside it.
+func (n *Namespaces) returnPrefixes(b *engine.Batch, url string) error {
+	for _, ns := range n.List() {
+		prefixes := ns.GetOwnership().GetPrefixes()
+		for _, dir := range slices.Sorted(maps.Keys(prefixes)) {
+			isReleased := dir != "" && !prefixes[dir] && objecturl.Overlap(ns.GetOrigin()+dir, url)
+			if !isReleased || IsOwned(n.List(), ns, dir) {
+				continue
+			}
+			ns = proto.CloneOf(ns)
+			delete(ns.Ownership.Prefixes, dir)
+			if err := n.store(b, ns); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
