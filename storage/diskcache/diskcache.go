@@ -33,6 +33,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -279,7 +280,7 @@ type Eviction int
 const (
 	evictFair Eviction = iota // those of a namespace with more than its fair share
 	EvictOwn                  // those of the write's namespace
-	EvictAny
+	EvictAny                  // any that the fair share of another namespace does not protect
 )
 
 // Store stores a chunk and waits until it is written. It returns [ErrFull], [ErrNoDrive] or ctx's
@@ -321,6 +322,17 @@ func (c *Cache) DropNamespace(id uint32) {
 	for _, d := range c.drives {
 		d.updateNamespace(id, func(ns *namespace) { ns.dropped = true })
 	}
+}
+
+// NamespaceIDs returns the namespaces of which the cache has chunks, a quota or statistics.
+func (c *Cache) NamespaceIDs() (ids []uint32) {
+	for _, d := range c.drives {
+		d.mu.Lock()
+		ids = slices.AppendSeq(ids, maps.Keys(d.namespaces))
+		d.mu.Unlock()
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
 }
 
 // SetQuota bounds the disk space of a namespace, and evicts the excess in the background. Zero

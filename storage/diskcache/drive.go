@@ -38,6 +38,9 @@ type namespace struct {
 	dropped  bool
 	reuse    reuseEstimator
 	declined instant // Put declines chunks before this time without asking the writer
+
+	warmUntil time.Time // zero unless the namespace is warm; see fairshare.go
+	claim     float64   // as a part of the drive, when a victim was last chosen
 }
 
 // A drive stores chunks in one directory. Only its writer goroutine changes files and adds or
@@ -53,6 +56,7 @@ type drive struct {
 	monitor   monitor
 	readSlots chan struct{} // a semaphore
 	wake      chan struct{} // tells the writer that there is work
+	erasures  chan erasure
 	linger    *time.Timer   // does the same, later
 	opened    chan struct{} // closed after the first attempt to load the index
 	closed    chan struct{} // closed when the writer has exited
@@ -80,6 +84,7 @@ func newDrive(cache *shared, dir string) *drive {
 		log:        logutil.RateLimited(cache.cfg.Logger.With("dir", dir)),
 		readSlots:  make(chan struct{}, maxBatches),
 		wake:       make(chan struct{}, 1),
+		erasures:   make(chan erasure),
 		linger:     time.NewTimer(lingerTime),
 		opened:     make(chan struct{}),
 		closed:     make(chan struct{}),

@@ -87,6 +87,9 @@ func (d *drive) serve() error {
 			err = d.writeQueued()
 		case <-d.linger.C:
 			err = d.writeQueued()
+		case e := <-d.erasures:
+			err = d.erase(e.selects)
+			e.done <- err
 		case <-ticker.C:
 			err = d.tidy()
 		case <-d.cache.stop:
@@ -113,6 +116,9 @@ func (d *drive) tidy() error {
 		}
 	}
 	for id, ns := range d.namespaces {
+		if ns.isWarm() && time.Now().After(ns.warmUntil) {
+			ns.warmUntil = time.Time{}
+		}
 		if ns.dropped {
 			delete(d.namespaces, id)
 		} else if ns.quota > 0 {

@@ -3,6 +3,7 @@ package ownership
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -23,8 +24,12 @@ type recordedDirs struct {
 	written dirset.Set
 }
 
-func (r *recordedDirs) contains(key string) bool {
-	return r != nil && !r.replica.Retired() && r.replica.ServedTerm() == r.term && r.written.Contains(key)
+// contains reports whether r is of the current term, and has the directories of the keys.
+func (r *recordedDirs) contains(keys []string) bool {
+	if r == nil || r.replica.Retired() || r.replica.ServedTerm() != r.term {
+		return false
+	}
+	return !slices.ContainsFunc(keys, func(key string) bool { return !r.written.Contains(key) })
 }
 
 func mayWrite(ns *kvdv1.NamespaceInfo, key string) bool {
@@ -33,12 +38,29 @@ func mayWrite(ns *kvdv1.NamespaceInfo, key string) bool {
 
 // Admit returns once this node may propose a change of a key. The caller calls done when the proposal has ended.
 func (s *Service) Admit(ctx context.Context, ns *kvdv1.NamespaceInfo, key string) (done func(), err error) {
+	keys := []string{key}
+	return s.admit(ctx, ns, needs{owned: keys, written: keys})
+}
+
+// AdmitLocks is like Admit for a proposal that locks or reserves keys. It does not affect their readers.
+func (s *Service) AdmitLocks(ctx context.Context, ns *kvdv1.NamespaceInfo, keys []string) (done func(), err error) {
+	return s.admit(ctx, ns, needs{owned: keys})
+}
+
+// needs holds the preconditions of a proposal.
+type needs struct {
+	owned   []string // keys that the namespace must own
+	written []string // keys that must lie in written directories
+}
+
+func (s *Service) admit(ctx context.Context, ns *kvdv1.NamespaceInfo, n needs) (done func(), err error) {
 	g := s.gateOf(ns.GetId())
+	isMissing := func(key string) bool { return !mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) }
 	isReady := func() bool {
-		return g.recorded.Load().contains(key) && mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key)
+		return g.recorded.Load().contains(n.written) && !slices.ContainsFunc(n.owned, isMissing)
 	}
 	if !isReady() {
-		if err := s.prepare(ctx, g, ns, key); err != nil {
+		if err := s.prepare(ctx, g, ns, n); err != nil {
 			return nil, notProposed(err)
 		}
 	}
@@ -60,8 +82,8 @@ func notProposed(err error) error {
 	return err
 }
 
-// prepare makes the namespace the owner of a key, and records the key's directory.
-func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo, key string) error {
+// prepare acquires the keys and records the directories that a proposal needs.
+func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo, n needs) error {
 	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns.GetId()))
 	if err != nil {
 		return err
@@ -70,7 +92,10 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 	if term == 0 {
 		return rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	if !mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) {
+	for _, key := range n.owned {
+		if mayWrite(s.cfg.Meta.Namespaces.ByID(ns.GetId()), key) {
+			continue
+		}
 		if err := s.Acquire(ctx, ns, dirset.Dir(key)); err != nil {
 			return err
 		}
@@ -79,11 +104,26 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 		return err
 	}
 	defer g.recording.Release(1)
-	if g.recorded.Load().contains(key) {
+	if g.recorded.Load().contains(n.written) {
 		return nil
 	}
+	var dirs dirset.Set
+	for _, key := range n.written {
+		dirs = dirs.Union(dirset.Set{dirset.Dir(key)})
+	}
 	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), func(c catalog.Catalog) error {
-		c.Head.Written = dirset.Set(c.Head.Written).Union(dirset.Set{dirset.Dir(key)})
+		// If this node's metadata lags, only the catalog shows that the namespace may have been collected: it is
+		// marked, or was deleted.
+		if meta.IsUnnamed(ns) && (c.CollectionId != 0 || len(c.Head.Written) == 0) {
+			if err := s.cfg.Meta.CancelCollection(ctx, ns.GetId()); err != nil {
+				return err
+			}
+			c.CollectionId = 0
+		}
+		c.Head.Written = dirset.Set(c.Head.Written).Union(dirs)
+		if len(dirs) > 0 { // A lock must not need disk space.
+			c.Next() // see trim.go
+		}
 		return nil
 	})
 	if err != nil {
@@ -94,10 +134,17 @@ func (s *Service) prepare(ctx context.Context, g *gate, ns *kvdv1.NamespaceInfo,
 	if !proto.Equal(current(all, ns).GetOwnership(), s.cfg.Meta.Namespaces.ByID(ns.GetId()).GetOwnership()) {
 		return errChanging
 	}
-	if err := s.announce(ctx, all, ns, c.Head.Written); err != nil {
+	if err := s.announce(ctx, all, ns, dirs, s.writeExternal); err != nil {
 		return err
 	}
-	g.recorded.Store(&recordedDirs{replica: r, term: term, written: c.Head.Written})
+	if err := s.announce(ctx, all, ns, c.Head.Written, s.addExternal); err != nil {
+		return err
+	}
+	recorded := &recordedDirs{replica: r, term: term}
+	if len(dirs) > 0 { // Otherwise an earlier leader's trim may yet succeed.
+		recorded.written = c.Head.Written
+	}
+	g.recorded.Store(recorded)
 	return nil
 }
 
@@ -109,25 +156,41 @@ func overlap(a, b *kvdv1.NamespaceInfo) bool {
 // announce makes the written directories of ns external in the namespaces that overlap it.
 func (s *Service) announce(
 	ctx context.Context, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, written dirset.Set,
+	add func(ctx context.Context, namespace uint32, dirs dirset.Set) error,
 ) error {
 	for _, other := range all {
 		if !overlap(ns, other) {
 			continue
 		}
-		if err := s.addExternal(ctx, other.GetId(), written.Rebase(ns.GetOrigin(), other.GetOrigin())); err != nil {
+		dirs := written.Rebase(ns.GetOrigin(), other.GetOrigin())
+		if len(dirs) == 0 {
+			continue
+		}
+		if err := add(ctx, other.GetId(), dirs); err != nil && !isDropped(err) {
 			return err
 		}
 	}
 	return nil
 }
 
+func isDropped(err error) bool {
+	return rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE
+}
+
+// addExternal is like writeExternal, but does nothing if this node's mirror has the directories.
 func (s *Service) addExternal(ctx context.Context, namespace uint32, dirs dirset.Set) error {
 	known, _ := s.cfg.Catalogs.Mirror.Get(namespace)
 	if dirset.Set(known.GetHead().GetExternal()).ContainsAll(dirs) {
 		return nil
 	}
+	return s.writeExternal(ctx, namespace, dirs)
+}
+
+// writeExternal adds to a namespace's external directories.
+func (s *Service) writeExternal(ctx context.Context, namespace uint32, dirs dirset.Set) error {
 	_, err := s.cfg.Catalogs.Update(ctx, namespace, func(c catalog.Catalog) error {
 		c.Head.External = dirset.Set(c.Head.External).Union(dirs)
+		c.Next() // see trim.go
 		return nil
 	})
 	return err
@@ -142,7 +205,7 @@ func (s *Service) Inherit(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 		}
 		c, err := s.cfg.Catalogs.Read(ctx, other.GetId())
 		if err == nil {
-			err = s.announce(ctx, []*kvdv1.NamespaceInfo{ns}, other, c.Head.Written)
+			err = s.announce(ctx, []*kvdv1.NamespaceInfo{ns}, other, c.Head.Written, s.addExternal)
 		}
 		s.logUnannounced(other, err)
 	}
@@ -157,7 +220,7 @@ func (s *Service) Reconcile(ctx context.Context) {
 	all := s.cfg.Meta.Namespaces.List()
 	for _, ns := range all {
 		if c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId()); ok && ns.HasQueue() && s.cfg.Catalogs.Leads(ns.GetId()) {
-			s.logUnannounced(ns, s.announce(ctx, all, ns, c.GetHead().GetWritten()))
+			s.logUnannounced(ns, s.announce(ctx, all, ns, c.GetHead().GetWritten(), s.addExternal))
 		}
 	}
 }

@@ -3,6 +3,7 @@ package ownership
 import (
 	"context"
 	"log/slog"
+	"maps"
 	"math"
 	"sync"
 	"sync/atomic"
@@ -11,6 +12,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
@@ -19,11 +21,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Shards maps keys to shards. kv.Shards implements it.
+// Shards gives access to this node's shards. kv.Shards implements it.
 type Shards interface {
 	ShardOf(key []byte) uint32
 	// Barrier returns the replica of a shard that this node leads.
 	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+	// RevokeLocks revokes the locks and reservations under a prefix if they have all expired, and reports whether
+	// none is left.
+	RevokeLocks(ctx context.Context, namespace uint32, prefix string) (bool, error)
 }
 
 // Queues gives access to the upload queues that this node leads. writeback.Service implements it.
@@ -32,6 +37,10 @@ type Queues interface {
 	IsClean(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
 	// Forget removes the records of the uploaded keys under a prefix, and reports whether none is left.
 	Forget(ctx context.Context, ns *kvdv1.NamespaceInfo, prefix string) (bool, error)
+	// AwaitProposals waits until this node has applied the changes that it has proposed.
+	AwaitProposals(context.Context, *kvdv1.NamespaceInfo) error
+	// AddRecordDirs returns the union of a set and the directories in which this node's replica has records.
+	AddRecordDirs(context.Context, *kvdv1.NamespaceInfo, dirset.Set) (dirset.Set, error)
 	// AnnounceMark has all live nodes look for a namespace's newest mark.
 	AnnounceMark(context.Context, *kvdv1.NamespaceInfo)
 }
@@ -105,6 +114,7 @@ func (s *Service) gateOf(namespace uint32) *gate {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.gates[namespace] == nil {
+		maps.DeleteFunc(s.gates, func(id uint32, _ *gate) bool { return s.cfg.Meta.Namespaces.Dropped(id) })
 		s.gates[namespace] = &gate{
 			writes:    semaphore.NewWeighted(allWrites),
 			releasing: semaphore.NewWeighted(1),

@@ -43,7 +43,7 @@ type fixture struct {
 	outer, inner *kvdv1.NamespaceInfo
 
 	localWriter, remoteWriter writer
-	dirty                     atomic.Bool
+	dirty, locked             atomic.Bool
 	onForget                  func() (forgotten bool)
 
 	queueErr, originErr, leaseErr, saveErr error
@@ -95,8 +95,21 @@ func (f *fixture) IsClean(context.Context, *kvdv1.NamespaceInfo, string) (bool, 
 	return f.queueErr == nil && !f.dirty.Load(), f.queueErr
 }
 
+func (f *fixture) RevokeLocks(context.Context, uint32, string) (bool, error) {
+	return !f.locked.Load(), nil
+}
+
 func (f *fixture) Forget(context.Context, *kvdv1.NamespaceInfo, string) (bool, error) {
 	return f.onForget(), nil
+}
+
+func (f *fixture) AwaitProposals(context.Context, *kvdv1.NamespaceInfo) error { return nil }
+
+func (f *fixture) AddRecordDirs(_ context.Context, _ *kvdv1.NamespaceInfo, dirs dirset.Set) (dirset.Set, error) {
+	if f.dirty.Load() {
+		return dirs.Union(dirset.Set{dirset.Dir(sharedKey)}), nil
+	}
+	return dirs, nil
 }
 
 func (f *fixture) PrepareDir(context.Context, *kvdv1.NamespaceInfo, string, []*kvdv1.NamespaceInfo) error {
@@ -146,6 +159,18 @@ func TestReadersKnowOfADirectoryBeforeItsFirstWrite(t *testing.T) {
 		require.True(t, dirset.Set(f.catalog(f.outer).Head.Written).Contains(sharedKey))
 		require.True(t, f.isExternal(f.inner))
 		require.False(t, f.isExternal(f.outer))
+	})
+}
+
+func TestLockAcquiresADirectoryWithoutMakingItWritten(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		const key = "dataset/lock"
+		f := newFixture(t)
+		done, err := f.AdmitLocks(t.Context(), f.outer, []string{key})
+		require.NoError(t, err)
+		done()
+		require.True(t, meta.OwnsKey(f.cluster.Meta.Namespaces.ByID(f.outer.GetId()), key))
+		require.False(t, dirset.Set(f.catalog(f.outer).Head.Written).Contains(key))
 	})
 }
 
@@ -224,6 +249,14 @@ func TestPrefixInUseKeepsItsOwner(t *testing.T) {
 				done()
 			})
 		},
+		"lock that was admitted before the release": func(f *fixture) {
+			done, err := f.AdmitLocks(f.t.Context(), f.outer, []string{sharedKey})
+			require.NoError(f.t, err)
+			time.AfterFunc(time.Second, func() {
+				f.locked.Store(true)
+				done()
+			})
+		},
 		"write just before the release finishes": func(f *fixture) {
 			f.onForget = func() bool { return assert.NoError(f.t, f.write(sharedKey)) }
 		},
@@ -274,5 +307,26 @@ func TestManyPrefixesAreReplacedByTheirAncestor(t *testing.T) {
 		outer := f.cluster.Meta.Namespaces.ByID(f.outer.GetId())
 		require.True(t, meta.OwnsAll(outer, "sweep/"))
 		require.False(t, meta.OwnsAll(outer, ""))
+	})
+}
+
+func TestTrimWaitsForAnAdmittedWrite(t *testing.T) {
+	clustertest.RunCases(t, map[string]bool{"that succeeds": true, "that fails": false}, func(t *testing.T, stored bool) {
+		f := newFixture(t)
+		isWritten := func() bool { return dirset.Set(f.catalog(f.outer).Head.Written).Contains(sharedKey) }
+		done, err := f.Admit(t.Context(), f.outer, sharedKey)
+		require.NoError(t, err)
+		time.AfterFunc(time.Second, func() {
+			f.dirty.Store(stored)
+			done()
+		})
+		require.NoError(t, f.TrimWritten(t.Context(), f.outer, nil))
+		require.NoError(t, f.TrimExternal(t.Context(), f.inner))
+		require.Equal(t, stored, isWritten())
+		require.Equal(t, stored, f.isExternal(f.inner))
+
+		require.NoError(t, f.write(sharedKey))
+		require.True(t, isWritten())
+		require.True(t, f.isExternal(f.inner))
 	})
 }

@@ -142,6 +142,9 @@ func (s *Service) dirToMark(ns *kvdv1.NamespaceInfo, dir string) string {
 // Release implements kvdv1.OwnershipServer.
 func (s *Service) Release(ctx context.Context, req *kvdv1.NamespacePrefix) (*kvdv1.PrefixUse, error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
+	if isDropped(err) {
+		return &kvdv1.PrefixUse{}, nil
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -182,6 +185,9 @@ func (s *Service) release(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvd
 	}
 	g.writes.Release(allWrites)
 	if idle, err := s.isIdle(ctx, ns, req); !idle {
+		return false, err
+	}
+	if unlocked, err := s.cfg.Shards.RevokeLocks(ctx, ns.GetId(), req.GetPrefix()); !unlocked {
 		return false, err
 	}
 	if forgotten, err := s.forget(ctx, ns, req.GetPrefix()); !forgotten {
