@@ -980,12 +980,15 @@ type StatusResponse struct {
 	// tokens other than the root token.
 	TokensTrustedUntilUnixMs int64 `protobuf:"varint,43,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
 	// Why the node cannot fetch the keys with which Kubernetes signs the tokens of service accounts.
-	IssuerFault   string       `protobuf:"bytes,44,opt,name=issuer_fault,json=issuerFault,proto3" json:"issuer_fault,omitempty"`
-	State         *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`       // Unset if the cluster keeps no state.
-	Timeline      *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"` // That of a namespace which has not been rolled back.
-	Pairs         *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	IssuerFault string `protobuf:"bytes,44,opt,name=issuer_fault,json=issuerFault,proto3" json:"issuer_fault,omitempty"`
+	// When the node's certificate or a CA that it depends on expires; zero without TLS.
+	CertificateExpiresUnixMs int64        `protobuf:"varint,85,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"`
+	RootTokenFingerprint     string       `protobuf:"bytes,86,opt,name=root_token_fingerprint,json=rootTokenFingerprint,proto3" json:"root_token_fingerprint,omitempty"` // Equal on nodes with the same root token; empty without one.
+	State                    *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`                                                             // Unset if the cluster keeps no state.
+	Timeline                 *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                                                       // That of a namespace which has not been rolled back.
+	Pairs                    *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1231,6 +1234,20 @@ func (x *StatusResponse) GetTokensTrustedUntilUnixMs() int64 {
 func (x *StatusResponse) GetIssuerFault() string {
 	if x != nil {
 		return x.IssuerFault
+	}
+	return ""
+}
+
+func (x *StatusResponse) GetCertificateExpiresUnixMs() int64 {
+	if x != nil {
+		return x.CertificateExpiresUnixMs
+	}
+	return 0
+}
+
+func (x *StatusResponse) GetRootTokenFingerprint() string {
+	if x != nil {
+		return x.RootTokenFingerprint
 	}
 	return ""
 }
@@ -3200,7 +3217,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xb9\v\n" +
+	"\rStatusRequest\"\xae\f\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -3237,7 +3254,9 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12.\n" +
 	"\x13read_without_quorum\x18* \x03(\tR\x11readWithoutQuorum\x12>\n" +
 	"\x1ctokens_trusted_until_unix_ms\x18+ \x01(\x03R\x18tokensTrustedUntilUnixMs\x12!\n" +
-	"\fissuer_fault\x18, \x01(\tR\vissuerFault\x12)\n" +
+	"\fissuer_fault\x18, \x01(\tR\vissuerFault\x12=\n" +
+	"\x1bcertificate_expires_unix_ms\x18U \x01(\x03R\x18certificateExpiresUnixMs\x124\n" +
+	"\x16root_token_fingerprint\x18V \x01(\tR\x14rootTokenFingerprint\x12)\n" +
 	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12(\n" +
 	"\x05pairs\x182 \x01(\v2\x12.kvd.v1.PairCountsR\x05pairs\x1aA\n" +

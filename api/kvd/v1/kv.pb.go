@@ -827,6 +827,7 @@ type Timeline struct {
 	HashSeed     uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`             // Equal in the clusters that descend from one another.
 	Generation   uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`                         // The cluster's position among those.
 	LastRollback uint64                 `protobuf:"varint,4,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"` // See Losses.last_rollback.
+	NamespaceId  uint32                 `protobuf:"varint,85,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`   // The namespace whose rollbacks last_rollback counts; zero for a gateway.
 	// The client relays the changes of jobs that it cannot tell apart. No rollback fences it. Instead, it may
 	// change nothing in the directory of an unresolved Loss.
 	Gateway       bool `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`
@@ -888,6 +889,13 @@ func (x *Timeline) GetGeneration() uint64 {
 func (x *Timeline) GetLastRollback() uint64 {
 	if x != nil {
 		return x.LastRollback
+	}
+	return 0
+}
+
+func (x *Timeline) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
 	}
 	return 0
 }
@@ -2201,7 +2209,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
 	"ackedBelow\x12\x1b\n" +
-	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\xa5\x01\n" +
+	"\topened_at\x18\x04 \x01(\x04R\bopenedAt\"\xc8\x01\n" +
 	"\bTimeline\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -2209,7 +2217,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12#\n" +
-	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\x12\x18\n" +
+	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\x12!\n" +
+	"\fnamespace_id\x18U \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\agateway\x18P \x01(\bR\agateway\"\xa7\x05\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
