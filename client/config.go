@@ -123,13 +123,17 @@ type Config struct {
 	TTL time.Duration
 
 	// Token authenticates the client. Alternatively, TokenFile names a file that contains the
-	// token; it is checked for changes at most once per second. At most one may be set.
+	// token; it is checked for changes at most once per second. At most one may be set. A new token
+	// must grant all of the Client's namespace. With a narrower one, calls return ErrDenied, so dial again.
 	Token, TokenFile string
 	// AllowPlaintextToken permits sending the token to non-loopback addresses without TLS, which
 	// exposes it to eavesdropping.
 	AllowPlaintextToken bool
 	// TLS, if set, secures gRPC and the tcp transport. See LoadTLS.
 	TLS *tls.Config
+	// CAFile, if set with TLS, names a PEM file whose certificates replace TLS.RootCAs. Each new connection
+	// checks it for changes, so that the Client outlasts a replacement of the CA.
+	CAFile string
 	// RequireTLS makes TLS mandatory. Unless AllowPlaintextReads is set, it also disables
 	// transports that send values over the network unencrypted, such as verbs.
 	RequireTLS          bool
@@ -264,6 +268,7 @@ func (c Config) connConfig() conn.Config {
 		TokenFile:           c.TokenFile,
 		AllowPlaintextToken: c.AllowPlaintextToken,
 		TLS:                 c.TLS,
+		RootCAs:             conn.ReloadCAs(c.CAFile, c.TLS),
 		Requester:           tuning.Of(&c).Requester,
 		Dialer:              c.Dialer,
 		Connect:             c.Connect,

@@ -3,7 +3,6 @@ package client
 import (
 	"cmp"
 	"crypto/tls"
-	"crypto/x509"
 	"fmt"
 	"os"
 	"strings"
@@ -13,8 +12,8 @@ import (
 
 // TLSFiles names the PEM files for a client's TLS configuration.
 type TLSFiles struct {
-	// CA contains the trusted root certificates. The default is the system pool. It is read only
-	// once, so long-running clients must be given both roots before a CA rotation.
+	// CA contains the trusted root certificates. The default is the system pool. To have a Client
+	// reload it when it changes, also set Config.CAFile.
 	CA string
 	// Cert and Key are the client certificate for mutual TLS. Set both or neither. They are
 	// reloaded when the files change.
@@ -27,14 +26,9 @@ type TLSFiles struct {
 func LoadTLS(f TLSFiles) (*tls.Config, error) {
 	cfg := &tls.Config{MinVersion: tls.VersionTLS13, ServerName: f.ServerName}
 	if f.CA != "" {
-		pem, err := os.ReadFile(f.CA)
-		if err != nil {
-			return nil, fmt.Errorf("%w: read CA file: %w; set KVD_CA to the cluster's ca.crt", ErrInvalid, err)
-		}
-		cfg.RootCAs = x509.NewCertPool()
-		if !cfg.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%w: CA file %s contains no PEM certificate; set KVD_CA to the cluster's ca.crt",
-				ErrInvalid, f.CA)
+		var err error
+		if cfg.RootCAs, err = conn.ReadCAs(f.CA); err != nil {
+			return nil, err
 		}
 	}
 	if (f.Cert == "") != (f.Key == "") {
@@ -77,5 +71,6 @@ func FromEnv(cfg Config) (Config, error) {
 	}
 	var err error
 	cfg.TLS, err = LoadTLS(f)
+	cfg.CAFile = cmp.Or(cfg.CAFile, f.CA)
 	return cfg, err
 }

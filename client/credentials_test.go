@@ -98,6 +98,24 @@ func TestTLS(t *testing.T) {
 	require.Equal(t, "tcp", c.Stats().Peers[0].Transport)
 }
 
+// Both gRPC and the tcp transport trust what the CA file has when they connect.
+func TestCAFileIsReloaded(t *testing.T) {
+	old, next := newAuthority(t), newAuthority(t)
+	server := next.server()
+	server.ClientAuth = tls.NoClientCert
+	f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{
+		Nodes: 1, Shards: 1, Server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(server))},
+		Targets: func(*clienttest.Node) []rdma.Provider { return []rdma.Provider{tcp.Provider{ServerTLS: server}} },
+	})}
+	loaded := mustTLS(t, TLSFiles{CA: old.path("ca.pem")})
+	old.write("ca.pem", next.ca.PEM)
+	c := f.dial(t, nil, func(c *Config) {
+		c.Providers, c.TLS, c.HostID = nil, loaded, "elsewhere"
+		c.CAFile = old.path("ca.pem")
+	})
+	require.Equal(t, "tcp", c.Stats().Peers[0].Transport)
+}
+
 func TestTLSMisconfigured(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		a := newAuthority(t)

@@ -47,6 +47,7 @@ func Dial(cfg client.Config) (*Client, error) {
 		TokenFile:           cfg.TokenFile,
 		AllowPlaintextToken: cfg.AllowPlaintextToken,
 		TLS:                 cfg.TLS,
+		RootCAs:             conn.ReloadCAs(cfg.CAFile, cfg.TLS),
 		Requester:           tuning.Of(&cfg).Requester,
 		Dialer:              cfg.Dialer,
 		Connect:             cfg.Connect,

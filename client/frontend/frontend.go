@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/revision"
+	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/stack"
 )
 
@@ -24,6 +25,13 @@ func AwaitCredentials(c *client.Client) {
 	}
 	layers.Cluster.Renewal().Enable()
 }
+
+// A GrantWatch says when to replace a Client of a URL with a new one, because its token has other grants.
+type GrantWatch = session.GrantWatch
+
+// WatchGrants follows the grants of a Client of a cluster. With [AwaitCredentials], its calls then also wait while
+// its token does not grant what it has opened. WatchGrants must be called at most once for a Client.
+func WatchGrants(c *client.Client) GrantWatch { return stack.Of(c).Cluster.WatchGrants() }
 
 // Unconfined reports whether the origin is a directory, and the cluster follows symbolic links that
 // leave it. Whoever can create a link there and read through this Client can then read any file

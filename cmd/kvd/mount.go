@@ -240,7 +240,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if s.local {
 		b, err = s.openLocal(ctx, source, point, &cfg, isNew)
 	} else {
-		b, err = s.openCluster(source, &cfg)
+		b, err = s.openCluster(source, &cfg, p.requestRestart)
 	}
 	if err != nil {
 		return err

@@ -6,6 +6,7 @@ import (
 	"os"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 )
@@ -14,7 +15,7 @@ import (
 type backend struct {
 	config client.Config
 	dial   func(context.Context, client.Config) (*client.Client, error)
-	// failed, which may be nil, delivers an error if the mount needs a new serving process.
+	// failed delivers an error if the mount needs a new serving process.
 	failed <-chan error
 	// close releases the backend after its client.
 	close func()
@@ -22,11 +23,23 @@ type backend struct {
 
 // The following functions open a backend, and adapt the mount's configuration to it.
 
-func (s *mountSettings) openCluster(source string, cfg *mount.Config) (backend, error) {
+// openCluster calls restart if the mount should get a new serving process once no program would notice.
+func (s *mountSettings) openCluster(source string, cfg *mount.Config, restart func()) (backend, error) {
 	if err := s.credentials.Load(cfg.Logger); err != nil {
 		return backend{}, usageError{err}
 	}
-	b := backend{config: s.cluster, dial: client.Dial, close: func() {}}
+	failed := make(chan error, 1)
+	dial := func(ctx context.Context, cfg client.Config) (*client.Client, error) {
+		c, err := client.Dial(ctx, cfg)
+		if err != nil {
+			return nil, err
+		}
+		grants := frontend.WatchGrants(c)
+		context.AfterFunc(grants.Ending, restart)
+		context.AfterFunc(grants.Ended, func() { failed <- context.Cause(grants.Ended) })
+		return c, nil
+	}
+	b := backend{config: s.cluster, dial: dial, failed: failed, close: func() {}}
 	s.credentials.Apply(&b.config)
 	b.config.Namespace, cfg.Prefix = splitSource(source)
 	b.config.Writable = s.writable

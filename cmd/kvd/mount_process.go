@@ -107,7 +107,7 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		return err
 	}
 	err = s.run(ctx, p, source, dir)
-	for attempt := 0; p.session.Resumed() && !p.started && !isPermanent(err); attempt++ {
+	for attempt := 0; p.session.Resumed() && !p.started && mayResume(err); attempt++ {
 		if attempt%60 == 0 {
 			p.log.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
 		}
@@ -129,6 +129,18 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 	}
 	return nil
 }
+
+// requestRestart has the effect of SIGHUP.
+func (p *servingProcess) requestRestart() {
+	select {
+	case p.hangup <- syscall.SIGHUP:
+	default:
+	}
+}
+
+// mayResume reports whether a mount that is in use should try again after a failure to start. A denial ends when
+// the token gets its grant back, or when what was written under the previous grant has been uploaded.
+func mayResume(err error) bool { return errors.Is(err, client.ErrDenied) || !isPermanent(err) }
 
 // isPermanent reports whether waiting would not cure a failure to start.
 func isPermanent(err error) bool {

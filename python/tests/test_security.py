@@ -1,3 +1,4 @@
+import json
 import logging
 import os
 import subprocess
@@ -17,9 +18,10 @@ def secured(tmp_path_factory):
     ca.issue_cert(host).private_key_and_cert_chain_pem.write_to_path(directory / "node.pem")
     (directory / "node.pem").chmod(0o600)
     subprocess.run([BIN / "kvctl", "token", "generate", "--file=token"], cwd=directory, check=True)
+    (directory / "store").mkdir()
     flags = f"""--data-dir=data --listen={host}:27400 --shards=1 --transports=tcp
         --tls-cert=node.pem --tls-key=node.pem --tls-peer-ca=ca.pem
-        --auth=tokens --auth-root-token-file=token"""
+        --auth=tokens --auth-root-token-file=token --store=file://{directory}/store"""
     options = {
         "endpoints": f"{host}:27400",
         "ca": directory / "ca.pem",
@@ -46,6 +48,31 @@ def test_environment(secured, monkeypatch):
 def test_credentials_are_per_client(secured, token):
     with pytest.raises(kvd.DeniedError):
         kvd.Client(**{**secured, "token_file": None}, token=token)
+
+
+def test_client_follows_a_narrower_token(secured, tmp_path):
+    def kvctl(*args):
+        flags = (f"--{name.replace('_', '-')}={value}" for name, value in secured.items())
+        return subprocess.check_output([BIN / "kvctl", *flags, "-o", "json", *args])
+
+    def grant(name, directory):
+        flags = f"--grant=file://{directory}:read,write", f"--file={tmp_path / name}"
+        created = json.loads(kvctl("token", "create", name, *flags))
+        (tmp_path / name).replace(tmp_path / "token")
+        return created["id"]
+
+    run = secured["ca"].parent / "store/team/run"
+    run.mkdir(parents=True)
+    wide = grant("wide", run.parent)
+    options = {**secured, "token_file": tmp_path / "token"}
+    with kvd.Client(f"file://{run}", writable=True, **options) as client:
+        grant("narrow", run)
+        client.put("before", b"1")
+        kvctl("token", "revoke", wide)
+        assert client.get("before") == b"1"
+        client.put("after", b"2")
+        client.flush()
+    assert (run / "after").read_bytes() == b"2"
 
 
 def test_missing_token_names_the_argument(secured):

@@ -222,6 +222,9 @@ func (d *dial) exchange(sock *net.TCPConn, addr string, a *answer) (net.Conn, we
 	var nc net.Conn = sock
 	if a.tls {
 		cfg := d.in.p.ClientTLS.Clone()
+		if roots := d.in.p.RootCAs; roots != nil {
+			cfg.RootCAs = roots()
+		}
 		if cfg.ServerName == "" {
 			cfg.ServerName = a.name
 		}

@@ -2,6 +2,7 @@ package tcp
 
 import (
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -32,6 +33,8 @@ type Provider struct {
 	// GetClientCertificate to rotate certificates. ClientTLS.ServerName overrides the name that the
 	// target advertises.
 	ClientTLS *tls.Config
+	// RootCAs, if set, returns the CAs that a new connection trusts in place of ClientTLS.RootCAs.
+	RootCAs func() *x509.CertPool
 
 	// MaxConnections limits a target's pending and established connections. Beyond it, Accept
 	// returns ErrExhausted. The default is 16384.

@@ -83,20 +83,20 @@ func (c boundConn) withClusterID(ctx context.Context) context.Context {
 }
 
 func (c boundConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
-	token := c.bearer.token(tokenCheckInterval)
+	token := c.bearer.token(TokenCheckInterval)
 	err := c.cc.Invoke(c.withClusterID(ctx), method, req, resp, opts...)
-	return c.mark(token, err)
+	return c.mark(ctx, token, err)
 }
 
 func (c boundConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	token := c.bearer.token(tokenCheckInterval)
+	token := c.bearer.token(TokenCheckInterval)
 	stream, err := c.cc.NewStream(c.withClusterID(ctx), desc, method, opts...)
 	if err != nil {
-		return nil, c.mark(token, err)
+		return nil, c.mark(ctx, token, err)
 	}
-	return markingStream{stream, c, token}, nil
+	return markingStream{stream, ctx, c, token}, nil
 }
 
 // Status fetches a node's status. If the Pool is bound by the time the response arrives, the node

@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/tls"
@@ -70,25 +71,70 @@ func (p *KeyPair) Load() (*tls.Certificate, error) {
 	return p.mu.good, nil
 }
 
-// explainedTLS adds a remedy to the error of a handshake. Only here does that error still have its type:
-// gRPC passes on nothing but its text.
-type explainedTLS struct {
+// ReadCAs returns the certificates in a PEM file.
+func ReadCAs(file string) (*x509.CertPool, error) {
+	pem, err := os.ReadFile(file)
+	if err != nil {
+		return nil, fmt.Errorf("%w: read CA file: %w; set KVD_CA to the cluster's ca.crt", ErrInvalid, err)
+	}
+	pool := x509.NewCertPool()
+	if !pool.AppendCertsFromPEM(pem) {
+		return nil, fmt.Errorf("%w: CA file %s contains no PEM certificate; set KVD_CA to the cluster's ca.crt",
+			ErrInvalid, file)
+	}
+	return pool, nil
+}
+
+// ReloadCAs returns a function that returns the certificates in a file as it changes, or nil without a file or
+// cfg. While the file is invalid, as it may be during a copy, the result is the last valid one, and at first the CAs of
+// cfg. It is never nil, which would stand for the system's CAs.
+func ReloadCAs(file string, cfg *tls.Config) func() *x509.CertPool {
+	if file == "" || cfg == nil {
+		return nil
+	}
+	var mu sync.Mutex
+	var loaded fileStamp
+	current := cmp.Or(cfg.RootCAs, x509.NewCertPool())
+	return func() *x509.CertPool {
+		mu.Lock()
+		defer mu.Unlock()
+		stamp, err := stampOf(file)
+		if err != nil || stamp == loaded {
+			return current
+		}
+		if pool, err := ReadCAs(file); err == nil {
+			current = pool
+			loaded = stamp
+		}
+		return current
+	}
+}
+
+// clientTLS verifies each connection with the current CAs, and adds a remedy to the error of a handshake. Only
+// here does that error still have its type: gRPC passes on nothing but its text.
+type clientTLS struct {
 	credentials.TransportCredentials
+	cfg     *tls.Config
+	rootCAs func() *x509.CertPool // may be nil
 }
 
 // ClientHandshake implements credentials.TransportCredentials.
-func (e explainedTLS) ClientHandshake(
+func (c clientTLS) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	secured, info, err := e.TransportCredentials.ClientHandshake(ctx, authority, raw)
+	cfg := c.cfg.Clone()
+	if c.rootCAs != nil {
+		cfg.RootCAs = c.rootCAs()
+	}
+	secured, info, err := credentials.NewTLS(cfg).ClientHandshake(ctx, authority, raw)
 	if _, untrusted := errors.AsType[x509.UnknownAuthorityError](err); untrusted {
 		err = fmt.Errorf("%w; the client's CA is missing or wrong: set KVD_CA to the cluster's ca.crt", err)
 	}
 	return secured, info, err
 }
 
-// tokenCheckInterval is how often the token file is checked for changes.
-const tokenCheckInterval = time.Second
+// TokenCheckInterval is how often the token file is checked for changes.
+const TokenCheckInterval = time.Second
 
 // bearer sends the token with each call. It implements credentials.PerRPCCredentials.
 type bearer struct {
@@ -97,7 +143,9 @@ type bearer struct {
 	log    *slog.Logger
 	mu     struct {
 		sync.Mutex
-		token     string
+		token     string // sent with calls
+		latest    string // read from the file
+		held      bool   // see Pool.HoldToken
 		stamp     fileStamp
 		checkedAt time.Time
 		failed    bool // the last reload failed and was logged
@@ -167,7 +215,10 @@ func (b *bearer) readLocked() error {
 	if err := checkToken("file "+b.file, token); err != nil {
 		return err
 	}
-	b.mu.token, b.mu.stamp = token, of
+	b.mu.latest, b.mu.stamp = token, of
+	if !b.mu.held {
+		b.mu.token = token
+	}
 	return nil
 }
 
@@ -193,9 +244,63 @@ func (b *bearer) token(maxAge time.Duration) string {
 	return b.mu.token
 }
 
+// replace is called when a node has rejected a call that began with the given token. It switches to the file's
+// token, and reports whether that is another one.
+func (b *bearer) replace(rejected string) bool {
+	if b == nil || b.file == "" {
+		return false
+	}
+	b.token(0)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.mu.token == rejected {
+		b.mu.token = b.mu.latest
+	}
+	return b.mu.token != rejected
+}
+
+// HoldToken makes a Pool with a token file keep each token until UseToken replaces it, or a node rejects it.
+func (p *Pool) HoldToken() {
+	p.bearer.mu.Lock()
+	defer p.bearer.mu.Unlock()
+	p.bearer.mu.held = true
+}
+
+// NextToken returns the token in the Pool's token file, or "" if that is in use or there is none.
+func (p *Pool) NextToken() string {
+	b := p.bearer
+	if b == nil {
+		return ""
+	}
+	b.token(0)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.mu.latest == b.mu.token {
+		return ""
+	}
+	return b.mu.latest
+}
+
+// UseToken makes later calls send a result of NextToken.
+func (p *Pool) UseToken(token string) {
+	p.bearer.mu.Lock()
+	defer p.bearer.mu.Unlock()
+	p.bearer.mu.token = token
+}
+
+type tokenKey struct{}
+
+// WithToken returns a context whose calls send the given token in place of their Pool's.
+func WithToken(ctx context.Context, token string) context.Context {
+	return context.WithValue(ctx, tokenKey{}, token)
+}
+
 // GetRequestMetadata implements credentials.PerRPCCredentials.
-func (b *bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	token := b.token(tokenCheckInterval)
+func (b *bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
+	token, ok := ctx.Value(tokenKey{}).(string)
+	if !ok {
+		token = b.token(TokenCheckInterval)
+	}
 	return map[string]string{"authorization": "Bearer " + token, kvdv1.ClientSecretHeader: b.secret}, nil
 }
 

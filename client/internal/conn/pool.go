@@ -5,6 +5,7 @@ package conn
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"fmt"
 	"io"
 	"log/slog"
@@ -46,6 +47,7 @@ type Config struct {
 	Token, TokenFile    string
 	AllowPlaintextToken bool
 	TLS                 *tls.Config
+	RootCAs             func() *x509.CertPool // see ReloadCAs; nil to use those of TLS
 	ConnectTimeout      time.Duration
 	Requester           string // sent as kvdv1.RequesterHeader, if set
 	Dialer              func(ctx context.Context, addr string) (net.Conn, error)
@@ -179,7 +181,7 @@ func (p *Pool) connect(addr string) (grpc.ClientConnInterface, error) {
 func (p *Pool) options() []grpc.DialOption {
 	creds := insecure.NewCredentials()
 	if p.cfg.TLS != nil {
-		creds = explainedTLS{credentials.NewTLS(p.cfg.TLS)}
+		creds = clientTLS{credentials.NewTLS(p.cfg.TLS), p.cfg.TLS, p.cfg.RootCAs}
 	}
 	opts := []grpc.DialOption{
 		grpc.WithTransportCredentials(creds),

@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"context"
 	"errors"
 	"io"
 	"log/slog"
@@ -17,10 +18,17 @@ import (
 // outage, which each layer of the client already knows how to wait for. A node forgets an expired token,
 // so a revoked one counts too. It is safe for concurrent use.
 type Renewal struct {
-	log     *slog.Logger
-	enabled atomic.Bool
-	warning rate.Sometimes
+	log      *slog.Logger
+	enabled  atomic.Bool
+	warning  rate.Sometimes
+	onDenial atomic.Pointer[DenialFunc]
 }
+
+// A DenialFunc reports whether a call that the node at addr has denied should wait as it does in an outage.
+type DenialFunc func(ctx context.Context, addr string, denial error) bool
+
+// OnDenial makes f decide about each later denial. Otherwise a denial is final.
+func (r *Renewal) OnDenial(f DenialFunc) { r.onDenial.Store(&f) }
 
 // NewRenewal returns a Renewal that is not enabled.
 func NewRenewal(log *slog.Logger) *Renewal {
@@ -46,11 +54,24 @@ func (r *Renewal) Awaits(err error) bool {
 	default:
 		return false
 	}
-	r.warning.Do(func() { r.log.Warn("waiting for new credentials; "+remedy, "cause", err.Error()) })
+	r.warn(remedy, err)
 	return true
 }
 
-// An awaitedError is a gRPC error that [FromRPC] classifies as ErrUnavailable instead of ErrUnauthenticated.
+// AwaitsGrant is like Awaits for the denial of a client whose token no longer grants what it has opened.
+func (r *Renewal) AwaitsGrant(denial error) bool {
+	if !r.enabled.Load() {
+		return false
+	}
+	r.warn("restore the grant, or put a token that has it in the token file", denial)
+	return true
+}
+
+func (r *Renewal) warn(remedy string, cause error) {
+	r.warning.Do(func() { r.log.Warn("waiting for new credentials; "+remedy, "cause", cause.Error()) })
+}
+
+// An awaitedError is a gRPC error that [FromRPC] classifies as ErrUnavailable instead of ErrDenied.
 type awaitedError struct{ error }
 
 func (e awaitedError) Unwrap() error { return e.error }
@@ -68,9 +89,20 @@ func (r *Renewal) mark(addr string, err error) error {
 
 // mark is like Renewal.mark for an RPC that began with the given token. If the token's file already
 // has another, the call is repeated even without a Renewal, so the old token can be revoked at once.
-func (c boundConn) mark(token string, err error) error {
-	if status.Code(err) == codes.Unauthenticated && c.bearer.token(0) != token {
-		return awaitedError{err}
+func (c boundConn) mark(ctx context.Context, token string, err error) error {
+	switch status.Code(err) {
+	case codes.Unauthenticated:
+		if c.bearer.replace(token) {
+			return awaitedError{err}
+		}
+	case codes.PermissionDenied:
+		awaits := c.renewal.onDenial.Load()
+		isAwaited := awaits != nil && (*awaits)(ctx, c.addr, FromRPC(c.addr, err))
+		// This comes second, because the answer above may be about a token that has just been replaced.
+		isReplaced := c.bearer.token(0) != token
+		if isAwaited || isReplaced {
+			return awaitedError{err}
+		}
 	}
 	return c.renewal.mark(c.addr, err)
 }
@@ -78,8 +110,11 @@ func (c boundConn) mark(token string, err error) error {
 // A markingStream applies boundConn.mark to the status of a stream.
 type markingStream struct {
 	grpc.ClientStream
+	ctx   context.Context
 	conn  boundConn
 	token string
 }
 
-func (s markingStream) RecvMsg(m any) error { return s.conn.mark(s.token, s.ClientStream.RecvMsg(m)) }
+func (s markingStream) RecvMsg(m any) error {
+	return s.conn.mark(s.ctx, s.token, s.ClientStream.RecvMsg(m))
+}

@@ -9,7 +9,7 @@ import (
 // Timeline is the text form of a kvdv1.Timeline. Package client re-exports and documents it.
 type Timeline string
 
-const timelineFormat = "%x-%d-%d-%t:%s"
+const timelineFormat = "%x-%d-%d-%d-%t:%s"
 
 // FormatTimeline returns the text form of t, which is empty if t is nil.
 func FormatTimeline(t *kvdv1.Timeline) Timeline {
@@ -17,7 +17,7 @@ func FormatTimeline(t *kvdv1.Timeline) Timeline {
 		return ""
 	}
 	return Timeline(fmt.Sprintf(timelineFormat,
-		t.GetHashSeed(), t.GetGeneration(), t.GetLastRollback(), t.GetGateway(), t.GetClusterId()))
+		t.GetHashSeed(), t.GetGeneration(), t.GetNamespaceId(), t.GetLastRollback(), t.GetGateway(), t.GetClusterId()))
 }
 
 // ParseTimeline is the inverse of FormatTimeline.
@@ -27,7 +27,7 @@ func ParseTimeline(text Timeline) (*kvdv1.Timeline, error) {
 	}
 	t := &kvdv1.Timeline{}
 	_, err := fmt.Sscanf(string(text), timelineFormat,
-		&t.HashSeed, &t.Generation, &t.LastRollback, &t.Gateway, &t.ClusterId)
+		&t.HashSeed, &t.Generation, &t.NamespaceId, &t.LastRollback, &t.Gateway, &t.ClusterId)
 	if err != nil {
 		return nil, fmt.Errorf("%w: timeline %q is not one that a Client has returned", ErrInvalid, text)
 	}

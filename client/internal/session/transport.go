@@ -192,7 +192,8 @@ func defaultProviders(cfg *Config) ([]rdma.Provider, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", conn.ErrInvalid, err)
 	}
-	return []rdma.Provider{&shm.Provider{}, devices, tcp.Provider{ClientTLS: cfg.TLS}}, nil
+	overTCP := tcp.Provider{ClientTLS: cfg.TLS, RootCAs: cfg.RootCAs}
+	return []rdma.Provider{&shm.Provider{}, devices, overTCP}, nil
 }
 
 // sameHost reports whether two host IDs name the same kernel. It ignores the Linux namespaces after

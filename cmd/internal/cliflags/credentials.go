@@ -98,6 +98,7 @@ func (c *Credentials) Load(log *slog.Logger) error {
 // Apply copies the loaded credentials to cfg.
 func (c *Credentials) Apply(cfg *client.Config) {
 	cfg.TLS = c.loaded
+	cfg.CAFile = c.files.CA
 	cfg.RequireTLS = c.requireTLS
 	cfg.AllowPlaintextReads = c.plainReads
 	cfg.Token = c.token

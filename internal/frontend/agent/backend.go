@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/json"
+	"errors"
 	"log/slog"
 	"slices"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/frontend/local"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 
@@ -43,12 +45,23 @@ type settings struct {
 	AllowPlaintextReads bool            `json:"allow_plaintext_reads"`
 }
 
+const redialInterval = 250 * time.Millisecond
+
 func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*client.Client, error) {
 	cfg, err := s.config(name, log)
 	if err != nil {
 		return nil, err
 	}
-	return client.Dial(ctx, cfg)
+	// A writer that comes back with other grants is denied until its previous namespace has given the directory up.
+	isReturningWriter := s.Writable && s.Timeline != ""
+	deadline := time.Now().Add(s.Timeout)
+	for {
+		c, err := client.Dial(ctx, cfg)
+		mayEnd := isReturningWriter && errors.Is(err, client.ErrDenied) && !errors.Is(err, client.ErrUnauthenticated)
+		if !mayEnd || time.Now().After(deadline) || !syncutil.Sleep(ctx, redialInterval) {
+			return c, err
+		}
+	}
 }
 
 func (s settings) config(name string, log *slog.Logger) (_ client.Config, err error) {
@@ -66,6 +79,7 @@ func (s settings) config(name string, log *slog.Logger) (_ client.Config, err er
 	files := client.TLSFiles{CA: s.CA, Cert: s.Cert, Key: s.Key, ServerName: s.ServerName}
 	if s.TLS || files != (client.TLSFiles{}) {
 		cfg.TLS, err = client.LoadTLS(files)
+		cfg.CAFile = s.CA
 	}
 	return cfg, err
 }
@@ -85,7 +99,8 @@ type backend struct {
 	done   chan struct{}      // closed once the reports have ended
 	ready  chan struct{}      // closed once client or err is set
 	client *client.Client
-	node   local.Backend // nil if the client has a cluster
+	node   local.Backend   // nil if the client has a cluster
+	ended  context.Context // set with client; see lost
 	err    error
 
 	// Guarded by backendSet.mu.
@@ -158,6 +173,13 @@ func startBackend(s settings, name string) *backend {
 			b.client, b.node, b.err = s.dialLocal(ctx, name, b.log)
 		} else {
 			b.client, b.err = s.dial(ctx, name, b.log)
+		}
+		switch {
+		case b.err != nil:
+		case s.Local:
+			b.ended = b.node.Lost()
+		default:
+			b.ended = frontend.WatchGrants(b.client).Ended
 		}
 		close(b.ready)
 		if b.err == nil {

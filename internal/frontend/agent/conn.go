@@ -40,7 +40,7 @@ type conn struct {
 	closeMeter func() // set by the opMeter request
 
 	cancel  context.CancelFunc // ends the request in progress, and all later ones
-	unwatch func() bool        // set while the loss of a local node would call cancel
+	unwatch func() bool        // set while the loss of the backend would call cancel
 }
 
 // A handler executes the connection's request. Its context ends when the client disconnects.
@@ -156,6 +156,8 @@ func serveConn(sock *socket, backends *backendSet) {
 				cancel()
 			}
 		}
+		// Python can repeat a write that it has failed to send, but not one that has got no response.
+		sock.shutdown()
 	})
 	for in := bufio.NewReaderSize(sock, 16<<10); c.req.read(in) == nil; {
 		if c.handle(ctx) != nil {
@@ -235,8 +237,8 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
 	cluster := frontend.ClusterID(c.client)
+	c.unwatch = context.AfterFunc(c.backend.ended, c.cancel)
 	if c.backend.node != nil {
-		c.unwatch = context.AfterFunc(c.backend.node.Lost(), c.cancel)
 		cluster = "" // each host has its own, but their ranks must still compare their listings
 	}
 	c.resp.Result = map[string]any{

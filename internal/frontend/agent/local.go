@@ -39,12 +39,12 @@ func (s settings) dialLocal(ctx context.Context, name string, log *slog.Logger) 
 	return c, handle, nil
 }
 
-// lost reports whether the backend's node is gone for good. Its connections then end, and Python's clients connect to
-// a new backend, as they do if the agent exits.
+// lost reports whether the backend's node is gone for good, or its token needs another namespace. Its connections
+// then end, and Python's clients connect to a new backend, as they do if the agent exits.
 func (b *backend) lost() bool {
 	select {
 	case <-b.ready:
-		return b.node != nil && b.node.Lost().Err() != nil
+		return b.err == nil && b.ended.Err() != nil
 	default:
 		return false
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 
@@ -19,7 +20,7 @@ import (
 const (
 	// stateFormat is the version of the state file. Raise it after changing the file's layout, the
 	// meaning of its contents, or the capabilities that are negotiated with the kernel.
-	stateFormat = 6
+	stateFormat = 7
 
 	slotsOffset   = 64 << 10
 	recordsOffset = slotsOffset + fuseconn.MaxSlots*fuseconn.SlotSize
@@ -92,6 +93,16 @@ func openState(file *os.File) (*state, error) {
 	}
 	s.generation++
 	return s, nil
+}
+
+// setTimeline uses a system call, which a kill cannot interrupt halfway as it could a copy.
+func (s *state) setTimeline(t client.Timeline) error {
+	padded := make([]byte, len(s.timeline))
+	copy(padded, t)
+	if _, err := s.file.WriteAt(padded, int64(unsafe.Offsetof(stateHeader{}.timeline))); err != nil {
+		return fmt.Errorf("update the mount's state: %w", err)
+	}
+	return nil
 }
 
 // requests returns the part of the state file that holds the kernel's unanswered requests.

@@ -165,7 +165,7 @@ func closeReader(r *client.Reader) {
 
 // loadLocked opens f.base unless it is already open or the file has uncommitted changes. It returns
 // errReplaced if the file was replaced or removed in the cluster. As an exception, it accepts a
-// longer version that starts with the contents that were hashed before a restart of the mount. It
+// version that starts with the contents that were hashed before a restart of the mount. It
 // leaves updating the inode's size to file.follow.
 func (f *file) loadLocked() error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
@@ -178,9 +178,13 @@ func (f *file) loadLocked() error {
 	if err != nil {
 		return err
 	}
-	if err := f.tree.checkVersion(r, f.inodes.copyOf(f.node)); err != nil {
+	n := f.inodes.copyOf(f.node)
+	if err := f.tree.checkVersion(r, n); err != nil {
 		_ = r.Close()
 		return err
+	}
+	if found := fileAttr(r.Info()); found.size == n.size && found.tag != n.tag {
+		f.inodes.setVersion(f.node, found)
 	}
 	f.base = r
 	return nil

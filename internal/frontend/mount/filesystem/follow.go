@@ -125,7 +125,9 @@ func (fs *FS) followAt(l dentry, found *attr) {
 	if node == nil || found == nil || !fs.isWritten(node) {
 		return
 	}
-	if n := fs.inodes.copyOf(node); n.tag != found.tag && n.size < found.size {
+	n := fs.inodes.copyOf(node)
+	mayContinue := n.size < found.size || (n.size == found.size && n.hasDigest())
+	if n.tag != found.tag && mayContinue {
 		// The error is ignored. If the existing inode cannot be extended, the lookup or listing
 		// treats the file as replaced and creates a new inode for the longer version.
 		_ = fs.follow(node, time.Now())
