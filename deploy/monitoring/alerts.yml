@@ -172,8 +172,8 @@ groups:
           description: Raise the limit (ulimit -n).
 
       - alert: KvdCertificateExpiring
-        expr: kvd_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        expr: kvd_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within a week."
+          summary: "The certificate of {{ $labels.instance }} expires within 30 days."
           description: Replace the certificate file. No restart is needed.

@@ -217,7 +217,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'kvd_certificate_expiry_timestamp_seconds{job="kvd", instance="a"}', values: 605400+0x30}
+      - {series: 'kvd_certificate_expiry_timestamp_seconds{job="kvd", instance="a"}', values: 2592600+0x30}
     alert_rule_test:
       - {alertname: KvdCertificateExpiring, eval_time: 9m}
       - alertname: KvdCertificateExpiring
@@ -225,7 +225,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvd, instance: a}
             exp_annotations:
-              summary: The certificate of a expires within a week.
+              summary: The certificate of a expires within 30 days.
               description: Replace the certificate file. No restart is needed.
 
   - interval: 1m

@@ -30,6 +30,9 @@ const (
 	RootTokenFile = "root.token"
 )
 
+// RenewBefore is how long before its expiry a certificate is due for renewal.
+const RenewBefore = 30 * 24 * time.Hour
+
 const (
 	caLifetime = 10 * 365 * 24 * time.Hour
 	// clockSkew backdates certificates, so that they are valid on hosts with a slow clock.
@@ -68,7 +71,8 @@ func Issue(ca KeyPair, name string, lifetime time.Duration, hosts ...string) (Ke
 	case !issuer.Leaf.IsCA:
 		return KeyPair{}, errors.New("load CA: its certificate is not permitted to sign other certificates")
 	case cert.NotAfter.After(issuer.Leaf.NotAfter):
-		return KeyPair{}, fmt.Errorf("the CA is valid only until %s; choose a shorter lifetime or create a new CA",
+		return KeyPair{}, fmt.Errorf("the CA is valid only until %s; choose a shorter lifetime or run "+
+			"kvctl cert ca --renew",
 			issuer.Leaf.NotAfter.Format(time.DateOnly))
 	case len(hosts) > 0:
 		cert.ExtKeyUsage = append(cert.ExtKeyUsage, x509.ExtKeyUsageServerAuth)

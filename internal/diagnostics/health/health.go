@@ -70,6 +70,8 @@ const (
 	NoQuorum            Code = "no_quorum"
 	ReadWithoutQuorum   Code = "read_without_quorum"
 	IssuerUnreachable   Code = "issuer_unreachable"
+	CertificateExpiring Code = "certificate_expiring"
+	RootTokensDiffer    Code = "root_tokens_differ"
 	TokensUnconfirmed   Code = "tokens_unconfirmed"
 	NotServing          Code = "not_serving"
 	QuorumAtRisk        Code = "quorum_at_risk"
@@ -185,6 +187,8 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkShards()
 		c.checkReadsWithoutQuorum()
 		c.checkIssuer()
+		c.checkCertificates()
+		c.checkRootTokens()
 		c.checkMembers()
 		c.checkUniformity()
 		c.checkOrigins()

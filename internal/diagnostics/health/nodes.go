@@ -83,7 +83,8 @@ func (c *checker) isAway(n admin.NodeReport) bool {
 	const silentMs = 2000 // two missed heartbeats
 	m := c.members[n.NodeID]
 	heard := m.GetLive() && m.GetLastSeenAgoMs() < silentMs
-	return c.caches[n.NodeID] && (n.Starting || (n.Err != nil && !heard))
+	answered := n.Err == nil || errors.Is(n.Err, client.ErrUnauthenticated) // as a node with another root token does
+	return c.caches[n.NodeID] && (n.Starting || (!answered && !heard))
 }
 
 // checkUnreachable reports a node that did not respond.

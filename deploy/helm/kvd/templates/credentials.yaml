@@ -17,6 +17,7 @@ spec:
   secretName: {{ include "kvd.tlsSecret" $ }}
   issuerRef: {{ toJson .Values.certManager.issuerRef }}
   dnsNames: {{ toJson $names }}
+  renewBefore: 1080h # 45 days, because a cluster is degraded for the last 30
   usages: [digital signature, server auth, client auth]
   privateKey: { algorithm: ECDSA }
 {{- else }}
