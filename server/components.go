@@ -203,6 +203,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 	return grpcapi.New(grpcapi.Config{
 		Auth:              n.access.Authenticator,
 		Limiter:           n.access.Limiter,
+		Audit:             n.access.Audit,
 		Exporter:          n.access.Exporter,
 		Requesters:        n.cfg.Requesters,
 		Members:           n.cluster.Members,
@@ -312,6 +313,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		LockTTL:        n.cfg.LockTTL,
 		Stores:         n.cfg.Stores,
 		Limiter:        n.access.Limiter,
+		Audit:          n.access.Audit,
 		Permits:        n.state,
 		WriteBack:      n.checkpoint.WriteBack,
 		Ownership:      n.checkpoint.Ownership,

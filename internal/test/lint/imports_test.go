@@ -27,7 +27,7 @@ var layers = map[string][]string{
 	"server/internal/cluster": {
 		"datadir", "health", "gossip", "peer", "router", "meta", "membership", "repair", "placement", "controller",
 	},
-	"server/internal/access": {"admission", "auth", "locate", "session"},
+	"server/internal/access": {"admission", "auth", "audit", "locate", "session"},
 	"server/internal/store": {
 		"fsm", "snapshot", "replica", "integrity", "kv", "quota", "sweeper", "salvage",
 	},

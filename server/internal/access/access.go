@@ -1,6 +1,7 @@
 // Package access decides who may use a node, and how much of it.
 //
 //   - Package auth identifies callers by tokens and TLS certificates, and checks their permissions.
+//   - Package audit records who has done what.
 //   - Package admission limits the requests and bytes that are in flight.
 //   - Package session lets a client read the node's memory, and tells it when leaders change.
 //   - Package locate finds the namespace that caches a URL.
@@ -17,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/access/locate"
 	"github.com/kvd-io/kvd/server/internal/access/session"
@@ -50,6 +52,7 @@ type Access struct {
 	// New sets these fields.
 	Authenticator *auth.Authenticator
 	Trust         *auth.Trust
+	Audit         *audit.Log
 	Limiter       *admission.Limiter
 	Exporter      *session.Exporter
 
@@ -65,6 +68,7 @@ func New(cfg Config) *Access {
 	return &Access{
 		cfg:      cfg,
 		Trust:    trust,
+		Audit:    audit.NewLog(cfg.Logger, cfg.Clock),
 		Limiter:  admission.NewLimiter(cfg.Limits),
 		Exporter: session.NewExporter(cfg.Exporter),
 		Authenticator: &auth.Authenticator{
@@ -149,8 +153,10 @@ func (a *Access) RevokeDropped() { a.Sessions.CloseDropped(a.cfg.Cluster.Namespa
 
 // Tick limits how long access tokens stay usable on a node that cannot learn of their revocation.
 // It records when the node was last able to, and ends the sessions opened with tokens once that was
-// too long ago (see auth.Trust). Call it every second. It never waits for another node.
+// too long ago (see auth.Trust). It also maintains the audit log. Call it every second. It never
+// waits for another node.
 func (a *Access) Tick() {
+	a.Audit.Tick()
 	if a.cfg.Auth.Mode != auth.ModeTokens {
 		return
 	}

@@ -3,57 +3,108 @@ package grpcapi
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"path"
 	"strings"
 
-	"google.golang.org/grpc/credentials"
-	grpcpeer "google.golang.org/grpc/peer"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
 )
 
 // maxAuditChars limits the length of a request in the audit log.
 const maxAuditChars = 1024
 
-// audit logs an administrative request of an authenticated caller, with its outcome.
+// admitAudited returns a status error unless p may now send a request that gets an audit record.
+func (s *Server) admitAudited(ctx context.Context, p auth.Principal) error {
+	return s.cfg.Audit.Admit(audit.CallerOf(ctx, p), audit.Requests, maxAuditChars)
+}
+
+// audit logs an administrative request that was admitted, with its outcome.
 func (s *Server) audit(ctx context.Context, p auth.Principal, method string, req any, err error) {
 	if r, ok := req.(*kvdv1.RebalanceRequest); ok && r.GetDryRun() {
 		return // a dry run changes nothing, and every health check sends one
 	}
-	principal := "anonymous"
-	switch {
-	case p.Token != nil:
-		principal = p.Token.Name()
-	case p.Peer && meta.IsForwarded(ctx):
+	if p.Peer && meta.IsForwarded(ctx) {
 		return // the forwarding node logs the request, because it knows the original caller
-	case p.Peer:
-		principal = "node"
-	case !p.Unrestricted:
-		return // unauthenticated callers must not be able to flood the log
 	}
-	record := slog.NewRecord(s.cfg.Clock.Now(), slog.LevelInfo, "audit", 0)
-	record.Add("action", path.Base(method), "principal", principal, "token_id", p.ID())
-	if from, ok := grpcpeer.FromContext(ctx); ok {
-		record.Add("from", from.Addr.String())
-		if info, ok := from.AuthInfo.(credentials.TLSInfo); ok && len(info.State.PeerCertificates) > 0 {
-			record.Add("certificate", info.State.PeerCertificates[0].Subject.CommonName)
+	details := []any{"result", status.Code(err).String()}
+	if m, ok := req.(proto.Message); ok {
+		details = append(details, "request", formatRequest(m))
+	}
+	s.cfg.Audit.Record(audit.CallerOf(ctx, p), path.Base(method), details...)
+}
+
+// A keyRequest concerns one key.
+type keyRequest interface {
+	GetNamespaceId() uint32
+	GetKey() []byte
+}
+
+// auditDenial logs a request, which may be nil, if err denies it to the holder of a valid token.
+func (s *Server) auditDenial(ctx context.Context, p auth.Principal, method string, req any, err error) {
+	if err == nil || p.Token == nil || rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_DENIED {
+		return
+	}
+	details := []any{"result", status.Code(err).String()}
+	// Other requests are not logged in full, because they can contain data.
+	if m, ok := req.(proto.Message); ok && rules[method].audited {
+		details = append(details, "request", formatRequest(m))
+	}
+	if r, ok := req.(keyRequest); ok && s.backend() != nil {
+		ns := s.backend().Meta.Namespaces.ByID(r.GetNamespaceId())
+		if url := kv.ObjectURL(ns, r.GetKey()); url != "" {
+			details = append(details, "url", url)
 		}
 	}
-	record.Add("result", status.Code(err).String())
-	if m, ok := req.(proto.Message); ok {
-		m = proto.Clone(m)
-		redact(m.ProtoReflect())
-		record.Add("request", fmt.Sprintf("%.*s", maxAuditChars, prototext.MarshalOptions{}.Format(m)))
+	details = append(details, "err", fmt.Sprintf("%.*s", maxAuditChars, status.Convert(err).Message()))
+	s.cfg.Audit.RecordDenial(audit.CallerOf(ctx, p), path.Base(method), details...)
+}
+
+// An auditedSession is the stream of a client's session, which it logs before the client can use it. That record is
+// the only trace of the client's one-sided reads.
+type auditedSession struct {
+	grpc.ServerStream
+	log    *audit.Log
+	caller audit.Caller
+	client string // the name that the client gives itself
+}
+
+// auditSession admits a request for a session, and returns the stream on which to serve it.
+func (s *Server) auditSession(ss grpc.ServerStream, p auth.Principal) (grpc.ServerStream, error) {
+	caller := audit.CallerOf(ss.Context(), p)
+	if p.Peer || caller.Anonymous() {
+		return ss, nil
 	}
-	// Call the handler directly, so that the log level cannot disable auditing.
-	_ = s.cfg.Logger.Handler().Handle(ctx, record)
+	return &auditedSession{ServerStream: ss, log: s.cfg.Audit, caller: caller}, s.admitAudited(ss.Context(), p)
+}
+
+func (s *auditedSession) RecvMsg(m any) error {
+	err := s.ServerStream.RecvMsg(m)
+	s.client = m.(*kvdv1.OpenSessionRequest).GetClientName()
+	return err
+}
+
+func (s *auditedSession) SendMsg(m any) error {
+	if o := m.(*kvdv1.SessionEvent).GetOpened(); o != nil {
+		s.log.Record(s.caller, "OpenSession", "result", "OK", "url", o.GetOrigin()+o.GetPrefix(),
+			"namespace", o.GetNamespace(), "writable", o.GetWritable(), "client", s.client)
+	}
+	return s.ServerStream.SendMsg(m)
+}
+
+func formatRequest(m proto.Message) string {
+	m = proto.Clone(m)
+	redact(m.ProtoReflect())
+	return fmt.Sprintf("%.*s", maxAuditChars, prototext.MarshalOptions{}.Format(m))
 }
 
 // redact recursively clears the fields of m that are derived from secrets.

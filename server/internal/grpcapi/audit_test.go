@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
@@ -20,7 +21,7 @@ import (
 func TestAudit(t *testing.T) {
 	var out bytes.Buffer
 	log := slog.New(slog.NewJSONHandler(&out, &slog.HandlerOptions{Level: slog.LevelError}))
-	s := New(Config{Clock: clock.System, Logger: log})
+	s := New(Config{Clock: clock.System, Logger: log, Audit: audit.NewLog(log, clock.System)})
 	token := &kvdv1.TokenRecord{Info: &kvdv1.TokenInfo{Id: "42", Name: "alice"}, SecretSha256: []byte("digest")}
 	req := &kvdv1.ImportClusterRequest{Tokens: []*kvdv1.TokenRecord{token}}
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(meta.ForwardedKey, "1"))

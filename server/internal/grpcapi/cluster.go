@@ -41,6 +41,10 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.BootId = self.GetBootId()
 	resp.Incarnation = self.GetIncarnation()
 	resp.StartedUnixMs = s.started.UnixMilli()
+	resp.RootTokenFingerprint = s.cfg.Auth.Credentials.RootTokenFingerprint()
+	if t := s.cfg.Auth.Credentials.TLS; t != nil {
+		resp.CertificateExpiresUnixMs = t.Expiry().UnixMilli()
+	}
 	resp.ServerCpuSeconds = cpuSeconds()
 	if err := s.cfg.Life.Damage(); err != nil {
 		resp.Damage = err.Error()

@@ -45,6 +45,7 @@ type conn struct {
 	releaseSlot     func()        // ends the count toward maxUnauthenticated
 	budget          *rate.Limiter // limits the bytes read until the connection is authenticated
 	authenticated   atomic.Bool
+	signedByPeerCA  bool // the caller had such a certificate at the handshake
 
 	closeOnce sync.Once
 	closed    chan struct{}
@@ -77,6 +78,9 @@ func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 		// The server does not require tokens, so a client that has completed the handshake has
 		// nothing more to prove. Lift the limits on unauthenticated connections now.
 		c.markAuthenticated()
+	}
+	if t := cc.srv.cfg.Auth.Credentials.TLS; t != nil {
+		c.signedByPeerCA = t.SignedByPeerCA(info)
 	}
 	return secured, info, err
 }

@@ -39,6 +39,11 @@ const (
 // invalid.
 func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, error) {
 	p, err := s.identify(ctx, r)
+	if err != nil && s.hasOutdatedCertificate(ctx) {
+		// A connection keeps the certificate with which it began, so only a new one can present the renewed one.
+		_ = evictor{connOf(ctx)}.Close()
+		return p, errOutdatedCertificate
+	}
 	for _, want := range metadata.ValueFromIncomingContext(ctx, kvdv1.ClusterIDHeader) {
 		switch id := s.cfg.Members.ClusterID(); {
 		case id == want:
@@ -54,6 +59,20 @@ func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, erro
 		}
 	}
 	return p, err
+}
+
+var errOutdatedCertificate = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+	"the connection's certificate is no longer valid; connect again")
+
+// hasOutdatedCertificate reports whether an RPC's connection began with a node's certificate that has since
+// expired, or whose CA is no longer trusted.
+func (s *Server) hasOutdatedCertificate(ctx context.Context) bool {
+	t := s.cfg.Auth.Credentials.TLS
+	if t == nil || !connOf(ctx).signedByPeerCA {
+		return false
+	}
+	from, _ := grpcpeer.FromContext(ctx)
+	return !t.SignedByPeerCA(from.AuthInfo)
 }
 
 // stateHint returns advice to append to a wrong-cluster error if this cluster found no saved state
@@ -232,15 +251,8 @@ func (s *Server) interceptUnary(
 			return nil, err
 		}
 		p, err := s.applyRule(ctx, r, req)
-		var resp any
-		if r.audited {
-			defer func() {
-				if !isBootstrapPoll(resp) {
-					s.audit(ctx, p, info.FullMethod, req, err)
-				}
-			}()
-		}
 		if err != nil {
+			s.auditDenial(ctx, p, info.FullMethod, req, err)
 			return nil, err
 		}
 		if r.audience != anyone && !r.selfAdmitting { // health checks must succeed under overload
@@ -250,10 +262,21 @@ func (s *Server) interceptUnary(
 			}
 			defer release()
 		}
+		if r.audited {
+			if err := s.admitAudited(ctx, p); err != nil {
+				return nil, err
+			}
+		}
+		var resp any
 		err = s.recoverPanic(info.FullMethod, func() (err error) {
 			resp, err = handler(auth.NewContext(ctx, p), req)
 			return err
 		})
+		if !r.audited {
+			s.auditDenial(ctx, p, info.FullMethod, req, err)
+		} else if !isBootstrapPoll(resp) {
+			s.audit(ctx, p, info.FullMethod, req, err)
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -304,6 +327,7 @@ func (s *Server) interceptStream(
 	r := rules[info.FullMethod]
 	p, err := s.applyRule(ss.Context(), r, nil)
 	if err != nil {
+		s.auditDenial(ss.Context(), p, info.FullMethod, nil, err)
 		return err
 	}
 	if r.audience == anyone || r.unaryLike {
@@ -316,12 +340,23 @@ func (s *Server) interceptStream(
 		}
 		defer release()
 	}
+	switch {
+	case r.audited:
+		err = s.admitAudited(ss.Context(), p)
+	case info.FullMethod == kvdv1.Access_OpenSession_FullMethodName:
+		ss, err = s.auditSession(ss, p)
+	}
+	if err != nil {
+		return err
+	}
 	ctx, stop := s.cfg.Auth.Watch(auth.NewContext(ss.Context(), p), p)
 	defer stop()
 	stream := &serverStream{ServerStream: ss, ctx: ctx, rule: r}
 	err = s.recoverPanic(info.FullMethod, func() error { return handler(srv, stream) })
 	if r.audited {
 		s.audit(ctx, p, info.FullMethod, stream.request, err)
+	} else {
+		s.auditDenial(ctx, p, info.FullMethod, nil, err)
 	}
 	if tokenRevoked(ctx) {
 		return meta.ErrTokenRevoked

@@ -30,6 +30,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -69,6 +70,7 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 		},
 		Limiter: admission.NewLimiter(admission.DefaultLimits),
 		Members: membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
+		Audit:   audit.NewLog(log, clock.System),
 		Stalls:  new(lifecycle.Stalls),
 		Life:    life,
 		Clock:   clock.System,

@@ -36,6 +36,7 @@ import (
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/access/session"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
@@ -77,6 +78,7 @@ const (
 type Config struct {
 	Auth    *auth.Authenticator
 	Limiter *admission.Limiter
+	Audit   *audit.Log
 	// Requesters is nil unless the node reads origins with the credentials of its clients.
 	Requesters *origin.Requesters
 

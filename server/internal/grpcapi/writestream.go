@@ -241,6 +241,7 @@ func (w *writeStream) start(
 	}
 	proposal, err := w.srv.backend().KV.StartPut(w.ctx, p, put, batch, done)
 	if err != nil {
+		w.srv.auditDenial(w.ctx, p, kvdv1.KV_Put_FullMethodName, put, err)
 		done(nil, err)
 	}
 	return proposal
@@ -258,9 +259,13 @@ func (w *writeStream) execute(
 	}
 	switch op := frame.GetOp().(type) {
 	case *kvdv1.WriteFrame_Put:
-		return w.srv.backend().KV.Put(ctx, p, op.Put)
+		resp, err := w.srv.backend().KV.Put(ctx, p, op.Put)
+		w.srv.auditDenial(ctx, p, kvdv1.KV_Put_FullMethodName, op.Put, err)
+		return resp, err
 	case *kvdv1.WriteFrame_Delete:
-		return w.srv.backend().KV.Delete(ctx, p, op.Delete)
+		resp, err := w.srv.backend().KV.Delete(ctx, p, op.Delete)
+		w.srv.auditDenial(ctx, p, kvdv1.KV_Delete_FullMethodName, op.Delete, err)
+		return resp, err
 	}
 	return nil, rpcerr.Invalid("write frame contains neither a put nor a delete")
 }

@@ -3,12 +3,14 @@ package state
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/objecturl"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
@@ -91,8 +93,38 @@ func (s *Service) NewTimeline(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kv
 		return nil, err
 	}
 	timeline := s.InitialTimeline()
+	timeline.NamespaceId = ns.GetId()
 	timeline.LastRollback = lastRollback
 	return timeline, nil
+}
+
+// ContinueTimeline returns the timeline of a client that opens a directory of ns with the timeline t of an earlier
+// client. If the grants have changed, t counts the rollbacks of another namespace. The result is then fenced if t
+// was, and also by every loss that ns has in the directory, because nothing orders those with t.
+func (s *Service) ContinueTimeline(
+	ctx context.Context, t *kvdv1.Timeline, ns *kvdv1.NamespaceInfo, directory string,
+) (*kvdv1.Timeline, error) {
+	previous := s.cfg.Meta.Namespaces.ByID(t.GetNamespaceId())
+	if previous.GetOrigin() == "" || previous.GetId() == ns.GetId() {
+		return t, nil
+	}
+	prefix, overlaps := objecturl.Intersect(ns.GetOrigin()+directory, previous.GetOrigin())
+	if !overlaps {
+		return t, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, lastRollbackTimeout)
+	defer cancel()
+	losses, err := s.cfg.Queues.Losses(ctx, previous.GetId())
+	if err != nil {
+		return nil, err
+	}
+	next := proto.CloneOf(t)
+	next.NamespaceId = ns.GetId()
+	next.LastRollback = 0
+	if t.GetLastRollback() > losses.GetLastRollback() || len(losses.Since(t.GetLastRollback(), []byte(prefix))) > 0 {
+		next.LastRollback = math.MaxUint64 // a namespace fences the clients of a rollback that it does not know
+	}
+	return next, nil
 }
 
 // CheckTimeline returns a status error if a change of clusters has fenced a timeline's clients, if that

@@ -27,6 +27,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/session"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cluster"
@@ -278,6 +279,7 @@ type KVConfig struct {
 	Stores         []origin.Store
 
 	Limiter   *admission.Limiter
+	Audit     *audit.Log
 	Permits   kv.Permits
 	WriteBack kv.WriteBack
 	Ownership kv.Ownership
@@ -296,6 +298,7 @@ func (s *Store) OpenKV(cfg KVConfig) {
 		Namespaces:     s.cluster.Meta,
 		Router:         s.cluster.Router,
 		Limiter:        cfg.Limiter,
+		Audit:          cfg.Audit,
 		Quotas:         s.Quotas,
 		Permits:        cfg.Permits,
 		WriteBack:      cfg.WriteBack,

@@ -49,16 +49,35 @@ func (m *tlsMaterial) checkHost(host string) error {
 // checkChain returns an error if the node's certificate does not chain to the CA that signs node
 // certificates.
 func (m *tlsMaterial) checkChain() error {
+	if _, err := m.chains(); err != nil {
+		return fmt.Errorf("%w: %w; check --tls-peer-ca and this host's clock", errUnusableCert, err)
+	}
+	return nil
+}
+
+// chains returns the valid chains from the node's certificate to the peer CAs or, without any, to the system's.
+func (m *tlsMaterial) chains() ([][]*x509.Certificate, error) {
 	intermediates := x509.NewCertPool()
 	for _, der := range m.cert.Certificate[1:] {
 		if c, err := x509.ParseCertificate(der); err == nil {
 			intermediates.AddCert(c)
 		}
 	}
-	if _, err := m.leaf.Verify(x509.VerifyOptions{Roots: m.peers, Intermediates: intermediates}); err != nil {
-		return fmt.Errorf("%w: %w; check --tls-peer-ca and this host's clock", errUnusableCert, err)
+	return m.leaf.Verify(x509.VerifyOptions{Roots: m.peers, Intermediates: intermediates})
+}
+
+// chainExpiry returns when the last of the chains expires or, if there is none, the certificate itself.
+func (m *tlsMaterial) chainExpiry() time.Time {
+	chains, err := m.chains()
+	if err != nil {
+		return m.leaf.NotAfter
 	}
-	return nil
+	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+	var firstToExpire []*x509.Certificate
+	for _, chain := range chains {
+		firstToExpire = append(firstToExpire, slices.MinFunc(chain, byExpiry))
+	}
+	return slices.MaxFunc(firstToExpire, byExpiry).NotAfter
 }
 
 // SetAddress checks that peers will accept the certificate of a node that advertises addr, and

@@ -44,3 +44,12 @@ func RecordRootToken(fs vfs.FS, dir string, token *meta.Token, log *slog.Logger)
 	}
 	return ErrRootTokenReplaced
 }
+
+// RootTokenFingerprint returns a few digits of the root token's hash, or "" if there is no such token. A node with a
+// new data directory cannot know that its token was replaced, so health checks compare those of all nodes.
+func (c Credentials) RootTokenFingerprint() string {
+	if c.RootToken == nil {
+		return ""
+	}
+	return hex.EncodeToString(c.RootToken.Record.GetSecretSha256()[:4])
+}

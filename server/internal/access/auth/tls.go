@@ -12,6 +12,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/credentials"
+
 	"github.com/kvd-io/kvd/internal/pki"
 )
 
@@ -69,6 +71,7 @@ func (c TLSConfig) validate(nodes int) error {
 type tlsMaterial struct {
 	cert    tls.Certificate
 	leaf    *x509.Certificate
+	expiry  time.Time      // see TLS.Expiry
 	clients *x509.CertPool // nil without ClientCAFile
 	peers   *x509.CertPool // nil without PeerCAFile
 	all     *x509.CertPool // union of clients and peers; nil if both are nil
@@ -113,6 +116,7 @@ func (c TLSConfig) load(host string) (*tlsMaterial, error) {
 	if err := cmp.Or(m.checkLeaf(), m.checkHost(host)); err != nil {
 		return nil, fmt.Errorf("--tls-cert %s: %w", c.CertFile, err)
 	}
+	m.expiry = m.chainExpiry()
 	return m, nil
 }
 
@@ -166,13 +170,10 @@ func warnIfReadable(log *slog.Logger, file string) {
 	}
 }
 
-// renewBefore is how long before a certificate expires the node starts to warn.
-const renewBefore = 7 * 24 * time.Hour
-
 func (m *tlsMaterial) warnIfExpiring(log *slog.Logger, file string) {
-	if time.Until(m.leaf.NotAfter) < renewBefore {
+	if time.Until(m.expiry) < pki.RenewBefore {
 		log.Warn("TLS certificate expires soon; replace the file (no restart needed)", "file", file,
-			"expires", m.leaf.NotAfter)
+			"expires", m.expiry)
 	}
 }
 
@@ -244,8 +245,8 @@ func (t *TLS) serverConfig() *tls.Config {
 	return cfg
 }
 
-// Expiry returns when the node's current certificate expires.
-func (t *TLS) Expiry() time.Time { return t.material().leaf.NotAfter }
+// Expiry returns when the node's current certificate expires, or a CA that it depends on.
+func (t *TLS) Expiry() time.Time { return t.material().expiry }
 
 // peerConfig returns the configuration for dialing other nodes.
 func (t *TLS) peerConfig() *tls.Config {
@@ -272,10 +273,13 @@ func (t *TLS) PeerReadConfig(hosts func() []string) *tls.Config {
 	}
 }
 
-// verifyPeer checks that a connection's certificate belongs to a node of this cluster. The peer CA
-// may sign other certificates too, so the certificate must also be valid for one of the given
-// hosts.
-func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
+// SignedByPeerCA reports whether a gRPC connection has a certificate from the peer CA that is valid now.
+func (t *TLS) SignedByPeerCA(info credentials.AuthInfo) bool {
+	secured, ok := info.(credentials.TLSInfo)
+	return ok && t.verifyPeerChain(secured.State) == nil
+}
+
+func (t *TLS) verifyPeerChain(state tls.ConnectionState) error {
 	m := t.material()
 	if m.peers == nil {
 		return errors.New("--tls-peer-ca is not set on this node")
@@ -288,11 +292,20 @@ func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
 	for _, c := range state.PeerCertificates[1:] {
 		intermediates.AddCert(c)
 	}
-	if _, err := leaf.Verify(x509.VerifyOptions{
+	_, err := leaf.Verify(x509.VerifyOptions{
 		Roots: m.peers, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
-	}); err != nil {
+	})
+	return err
+}
+
+// verifyPeer checks that a connection's certificate belongs to a node of this cluster. The peer CA
+// may sign other certificates too, so the certificate must also be valid for one of the given
+// hosts.
+func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
+	if err := t.verifyPeerChain(state); err != nil {
 		return err
 	}
+	leaf := state.PeerCertificates[0]
 	if t.cfg.ServerName != "" {
 		return leaf.VerifyHostname(t.cfg.ServerName)
 	}

@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/pki"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -211,17 +212,18 @@ func TestCertificateExpiryWarning(t *testing.T) {
 	nodes := testutil.NewCA(t, "nodes")
 	dir := t.TempDir()
 	cfg := tlsFiles(t, nodes, dir, "127.0.0.1")
+	cfg.PeerCAFile = "" // that CA expires soon itself
 	renew := func(left time.Duration) {
 		cert, key := nodes.Issue("node", time.Now().Add(left), "127.0.0.1")
 		testutil.ReplaceFile(t, cfg.KeyFile, key)
 		testutil.ReplaceFile(t, cfg.CertFile, cert)
 	}
 	logged := &lines{}
-	renew(2 * renewBefore)
+	renew(2 * pki.RenewBefore)
 	files, err := LoadTLS(cfg, slog.New(slog.NewTextHandler(logged, nil)))
 	require.NoError(t, err)
 	require.Zero(t, logged.count("expires soon"))
-	renew(renewBefore / 2)
+	renew(pki.RenewBefore / 2)
 	files.material()
 	require.Equal(t, 1, logged.count("expires soon"))
 }

@@ -43,6 +43,8 @@ type Ownership interface {
 type Timelines interface {
 	// NewTimeline returns the timeline for a client that opens a namespace now, or a status error.
 	NewTimeline(context.Context, *kvdv1.NamespaceInfo) (*kvdv1.Timeline, error)
+	// ContinueTimeline returns the timeline for a client that opens a directory with an earlier client's timeline.
+	ContinueTimeline(_ context.Context, _ *kvdv1.Timeline, _ *kvdv1.NamespaceInfo, dir string) (*kvdv1.Timeline, error)
 	// FencedTimelines returns a function that reports whether a client is fenced.
 	FencedTimelines(context.Context, *kvdv1.NamespaceInfo) func(t *kvdv1.Timeline, directory string) bool
 }
@@ -212,6 +214,13 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		if err := m.cfg.Ownership.AcquirePrefix(ctx, ns, location.Prefix); err != nil {
 			return err
 		}
+	}
+	// Only now can the namespace that had the prefix before lose no more writes there.
+	if writable && req.GetUrl() != "" && req.GetTimeline() != nil {
+		if timeline, err = m.cfg.Timelines.ContinueTimeline(ctx, timeline, ns, location.Prefix); err != nil {
+			return err
+		}
+		s.timeline.Store(timeline)
 	}
 	// If another process is running with this node's identity, no session may stay open. Detecting
 	// such a process ends the sessions in m.sessions (see EvictAll), so this check must come after

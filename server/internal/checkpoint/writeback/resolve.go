@@ -205,7 +205,7 @@ func (s *Service) addLosses(ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest, 
 	case !req.GetFlush(), req.GetTimeline() == nil: // a client that only reads has none
 		return nil
 	case known > losses.GetLastRollback():
-		return rpcerr.Fenced("its namespace was dropped")
+		return rpcerr.Fenced("its namespace was dropped or rolled back")
 	}
 	return kv.FencedError(ns, losses.Since(known, req.GetPrefix()))
 }

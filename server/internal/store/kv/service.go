@@ -43,6 +43,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/audit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -127,6 +128,7 @@ type Config struct {
 	Namespaces auth.Namespaces
 	Router     *router.Router
 	Limiter    *admission.Limiter
+	Audit      *audit.Log
 	Quotas     Quotas
 	Permits    Permits
 	WriteBack  WriteBack

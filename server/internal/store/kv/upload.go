@@ -200,7 +200,7 @@ func (s *Service) PutChunk(
 	}
 	key := layout.ChunkKey(layout.ValueID(req.GetId()), req.GetIndex())
 	op := &kvdv1.PutOp{NamespaceId: ns.GetId(), Key: key, Value: req.GetData(), Immutable: true}
-	return s.put(ctx, ns, op, s.nowMs())
+	return s.put(ctx, p, ns, op, s.nowMs())
 }
 
 // checkUploadID rejects an upload ID that does not contain a valid shard number. The chunks of such

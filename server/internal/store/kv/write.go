@@ -32,7 +32,7 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 	if err != nil {
 		return nil, err
 	}
-	return s.put(ctx, ns, op, now)
+	return s.put(ctx, p, ns, op, now)
 }
 
 // StartPut is like Put but adds the write to batch b instead of waiting for it to commit. Unless
@@ -169,10 +169,10 @@ func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
 }
 
 func (s *Service) put(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64,
+	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64,
 ) (*kvdv1.WriteResponse, error) {
 	size := len(op.GetValue())
-	resp, err := s.change(ctx, ns, op, putCommand(op, nowMs))
+	resp, err := s.change(ctx, p, ns, op, putCommand(op, nowMs))
 	s.countPut(ns, size, resp)
 	return resp, err
 }
@@ -231,7 +231,7 @@ func (s *Service) Delete(
 		op.Directory = req.GetDirectory()
 		cmd.Format = fsm.WriteBackFormat
 	}
-	return s.change(ctx, ns, op, cmd)
+	return s.change(ctx, p, ns, op, cmd)
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal

@@ -33,7 +33,7 @@ const (
 
 // change commits a client's put or delete of a key.
 func (s *Service) change(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, op fsm.TimelineWrite, cmd *kvdv1.Command,
+	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, op fsm.TimelineWrite, cmd *kvdv1.Command,
 ) (*kvdv1.WriteResponse, error) {
 	key := op.GetKey()
 	if !layout.IsWriteBackKey(key) {
@@ -43,7 +43,7 @@ func (s *Service) change(
 	if err != nil {
 		return nil, err
 	}
-	resp, err := s.write(ctx, key, cmd)
+	resp, err := s.writeAudited(ctx, p, ns, key, cmd)
 	done()
 	return s.acknowledge(ctx, ns, op, resp, err)
 }
