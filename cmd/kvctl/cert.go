@@ -36,7 +36,7 @@ func newCert(s *settings) *cobra.Command {
 		Long: `Create certificates without contacting a cluster. The first node certificate also creates a CA
 and a root token in --dir. Keep ca.key private: it is needed only to issue certificates.`,
 		Args: exactArgs(),
-		RunE: func(*cobra.Command, []string) error { return usagef("expected a command: node or client") },
+		RunE: func(*cobra.Command, []string) error { return usagef("expected a command: node, client or ca") },
 	}
 	var name string
 	node := &cobra.Command{
@@ -81,11 +81,12 @@ certificate's subdirectory and create it again.`,
 		sub.Flags().BoolVar(&c.renew, "renew", false, "replace an existing certificate")
 		cmd.AddCommand(sub)
 	}
+	cmd.AddCommand(c.newCA())
 	return cmd
 }
 
-// certHosts returns the DNS names and IP addresses of the node certificate at path.
-func certHosts(path string) ([]string, error) {
+// readCertificate returns the first certificate in a file.
+func readCertificate(path string) (*x509.Certificate, error) {
 	data, err := os.ReadFile(path)
 	if err != nil {
 		return nil, err
@@ -97,6 +98,24 @@ func certHosts(path string) ([]string, error) {
 	cert, err := x509.ParseCertificate(block.Bytes)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	return cert, nil
+}
+
+// issuedDirs returns the subdirectories of --dir that have a certificate.
+func (c *certSettings) issuedDirs() (dirs []string, _ error) {
+	certs, err := fs.Glob(os.DirFS(filepath.Clean(c.dir)), "*/"+pki.CertFile)
+	for _, cert := range certs {
+		dirs = append(dirs, filepath.Join(c.dir, filepath.Dir(cert)))
+	}
+	return dirs, err
+}
+
+// certHosts returns the DNS names and IP addresses of the node certificate at path.
+func certHosts(path string) ([]string, error) {
+	cert, err := readCertificate(path)
+	if err != nil {
+		return nil, err
 	}
 	hosts := cert.DNSNames
 	for _, ip := range cert.IPAddresses {
@@ -164,7 +183,7 @@ func (c *certSettings) loadCA(files map[string][]byte, create bool) (pki.KeyPair
 		return ca, err
 	}
 	if err := cmp.Or(certErr, keyErr); err != nil {
-		return pki.KeyPair{}, usagef("load CA: %w; set --dir to the directory that kvctl cert node created", err)
+		return pki.KeyPair{}, errNoCA(err)
 	}
 	return pki.KeyPair{Cert: cert, Key: key}, nil
 }
@@ -186,12 +205,12 @@ func (c *certSettings) loadRootToken(files map[string][]byte) ([]byte, error) {
 // checkRootTokenCopies fails if a node's subdirectory has another root token. One of the two has then
 // been replaced, and nothing says which.
 func (c *certSettings) checkRootTokenCopies(token []byte) error {
-	certs, err := fs.Glob(os.DirFS(filepath.Clean(c.dir)), "*/"+pki.CertFile)
+	dirs, err := c.issuedDirs()
 	if err != nil {
 		return err
 	}
-	for _, cert := range certs {
-		path := filepath.Join(c.dir, filepath.Dir(cert), pki.RootTokenFile)
+	for _, dir := range dirs {
+		path := filepath.Join(dir, pki.RootTokenFile)
 		other, err := os.ReadFile(path)
 		if errors.Is(err, fs.ErrNotExist) {
 			continue

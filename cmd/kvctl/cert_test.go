@@ -60,6 +60,19 @@ func TestCert(t *testing.T) {
 		require.EqualValues(t, 0o600, info.Mode(), secret)
 	}
 
+	old := string(read("ca.crt"))
+	require.Equal(t, exitUsage, exitCode(run("ca")))
+	require.NoError(t, run("ca --renew"))
+	require.NoError(t, run("node --renew"))
+	require.Error(t, verify("node", "::1", x509.ExtKeyUsageClientAuth), "the new CA must sign")
+	require.ErrorContains(t, run("ca --prune"), "certs/a.kvd.example still needs")
+	require.Contains(t, string(read("node/ca.crt")), old)
+	require.NoError(t, run("client a.kvd.example --renew"))
+	require.NoError(t, run("ca --prune"))
+	require.NotContains(t, string(read("node/ca.crt")), old)
+	roots.AppendCertsFromPEM(read("a.kvd.example/ca.crt"))
+	require.NoError(t, verify("node", "::1", x509.ExtKeyUsageClientAuth))
+
 	// A missing ca.key, which the operator may keep offline, must not cause a new CA to be created.
 	require.NoError(t, os.Remove("certs/ca.key"))
 	require.Equal(t, exitUsage, exitCode(run("node b --name b")))

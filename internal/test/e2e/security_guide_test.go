@@ -50,6 +50,10 @@ func TestSecurityGuide(t *testing.T) {
 	require.Regexp(t, `action=CreateToken principal=root .*result=OK .*alice`, audit)
 	require.Regexp(t, `action=CreateNamespace principal=alice .*result=PermissionDenied`, audit)
 
+	run("kvctl --token-file alice.token put s3://my-bucket/runs/alice/model.pt weights")
+	run("kvctl --token-file alice.token del s3://my-bucket/runs/alice/model.pt")
+	require.NoError(t, host.follow(operator, block("audit")))
+
 	run("cp certs/root.token old.token")
 	run(block("replace root token"))
 	run(block("renew"))
