@@ -1036,7 +1036,7 @@ type StatusResponse struct {
 	NoRoomReason string         `protobuf:"bytes,35,opt,name=no_room_reason,json=noRoomReason,proto3" json:"no_room_reason,omitempty"`
 	CacheDrives  []*CacheDrive  `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
 	WriteDrives  []*WriteDrive  `protobuf:"bytes,41,rep,name=write_drives,json=writeDrives,proto3" json:"write_drives,omitempty"`
-	Limits       []*FixedLimit  `protobuf:"bytes,91,rep,name=limits,proto3" json:"limits,omitempty"`
+	Limits       []*FixedLimit  `protobuf:"bytes,61,rep,name=limits,proto3" json:"limits,omitempty"`
 	OriginFaults []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
 	Role         Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	// The cache namespaces whose clients have lately read the catalog from the node's mirror.
@@ -1047,8 +1047,8 @@ type StatusResponse struct {
 	// Why the node cannot fetch the keys with which Kubernetes signs the tokens of service accounts.
 	IssuerFault string `protobuf:"bytes,44,opt,name=issuer_fault,json=issuerFault,proto3" json:"issuer_fault,omitempty"`
 	// When the node's certificate or a CA that it depends on expires; zero without TLS.
-	CertificateExpiresUnixMs int64        `protobuf:"varint,85,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"`
-	RootTokenFingerprint     string       `protobuf:"bytes,86,opt,name=root_token_fingerprint,json=rootTokenFingerprint,proto3" json:"root_token_fingerprint,omitempty"` // Equal on nodes with the same root token; empty without one.
+	CertificateExpiresUnixMs int64        `protobuf:"varint,62,opt,name=certificate_expires_unix_ms,json=certificateExpiresUnixMs,proto3" json:"certificate_expires_unix_ms,omitempty"`
+	RootTokenFingerprint     string       `protobuf:"bytes,63,opt,name=root_token_fingerprint,json=rootTokenFingerprint,proto3" json:"root_token_fingerprint,omitempty"` // Equal on nodes with the same root token; empty without one.
 	State                    *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"`                                                             // Unset if the cluster keeps no state.
 	Timeline                 *Timeline    `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                                                       // That of a namespace which has not been rolled back.
 	Pairs                    *PairCounts  `protobuf:"bytes,50,opt,name=pairs,proto3" json:"pairs,omitempty"`
@@ -3495,14 +3495,14 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0eno_room_reason\x18# \x01(\tR\fnoRoomReason\x125\n" +
 	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x125\n" +
 	"\fwrite_drives\x18) \x03(\v2\x12.kvd.v1.WriteDriveR\vwriteDrives\x12*\n" +
-	"\x06limits\x18[ \x03(\v2\x12.kvd.v1.FixedLimitR\x06limits\x128\n" +
+	"\x06limits\x18= \x03(\v2\x12.kvd.v1.FixedLimitR\x06limits\x128\n" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x12 \n" +
 	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12.\n" +
 	"\x13read_without_quorum\x18* \x03(\tR\x11readWithoutQuorum\x12>\n" +
 	"\x1ctokens_trusted_until_unix_ms\x18+ \x01(\x03R\x18tokensTrustedUntilUnixMs\x12!\n" +
 	"\fissuer_fault\x18, \x01(\tR\vissuerFault\x12=\n" +
-	"\x1bcertificate_expires_unix_ms\x18U \x01(\x03R\x18certificateExpiresUnixMs\x124\n" +
-	"\x16root_token_fingerprint\x18V \x01(\tR\x14rootTokenFingerprint\x12)\n" +
+	"\x1bcertificate_expires_unix_ms\x18> \x01(\x03R\x18certificateExpiresUnixMs\x124\n" +
+	"\x16root_token_fingerprint\x18? \x01(\tR\x14rootTokenFingerprint\x12)\n" +
 	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12(\n" +
 	"\x05pairs\x182 \x01(\v2\x12.kvd.v1.PairCountsR\x05pairs\x1aA\n" +

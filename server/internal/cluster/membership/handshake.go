@@ -14,10 +14,10 @@ import (
 // CONTRIBUTING.md.
 const (
 	// Protocol is the newest version of peer messages and log entries that this build supports.
-	Protocol = 18
+	Protocol = 19
 	// minProtocol is the oldest version that this build accepts from a peer. Nodes never fall back
 	// to an older version, so minProtocol must be raised whenever Protocol is.
-	minProtocol = 18
+	minProtocol = 19
 )
 
 // checkProtocol returns an error if either node's protocol version is older than the other node
