@@ -62,12 +62,14 @@ func (s *Service) ownBacklog(
 	if !req.GetFlush() {
 		return b, nil
 	}
-	if l := s.leaderOf(ns.GetId()); l != nil && req.GetWait() && b.GetChanges() == 0 {
-		l.uploader.discards.report(b, req.GetPrefix())
-	}
+	l := s.leaderOf(ns.GetId())
 	b.Pieces = nil // It lists most nodes of the cluster, and a flush has no use for it.
 	if b.GetChanges() == 0 && s.queueIsEmpty(ns) {
 		s.cfg.Permits.ReportClean(ctx, ns.GetId())
+	}
+	// This comes last, because any delay would make an earlier discard seem to have happened during the flush.
+	if l != nil && req.GetWait() && b.GetChanges() == 0 {
+		l.uploader.discards.report(b, req.GetPrefix())
 	}
 	return b, nil
 }
