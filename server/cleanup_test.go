@@ -135,6 +135,11 @@ func TestCleanupKeepsWhatCannotBeRecreated(t *testing.T) {
 				_, err := s.admin.UpdateNamespace(s.ctx, cfg.Namespace, admin.NamespaceUpdate{DirtyLimit: new(uint64(1 << 30))})
 				require.NoError(t, err)
 			},
+			"fenced/": func(client.Config) {
+				req := &kvdv1.UpdateNamespaceRequest{NamespaceId: s.namespace("fenced/").GetId(), RolledBack: true}
+				_, err := s.nodes[0].cluster.Meta.UpdateNamespace(s.ctx, req)
+				require.NoError(t, err)
+			},
 			"lost/": func(client.Config) {
 				req := &kvdv1.UpdateNamespaceRequest{NamespaceId: s.namespace("lost/").GetId(), PossibleLoss: new("a test")}
 				_, err := s.nodes[0].cluster.Meta.UpdateNamespace(s.ctx, req)

@@ -16,6 +16,9 @@ import (
 
 // IsImplicit reports whether opening the URL of ns would create an equivalent namespace, so that its record has
 // no setting, loss or acknowledgment of a loss to keep. A field that is not named here counts as a setting.
+//
+// A namespace that was rolled back is not implicit. A front end can open the URL again at any time with the
+// timeline of a closed client, and only this namespace's losses say whether that is fenced.
 func IsImplicit(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) bool {
 	implicit := &kvdv1.NamespaceInfo{
 		Id:            ns.GetId(),
@@ -23,7 +26,6 @@ func IsImplicit(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) bool {
 		Origin:        ns.GetOrigin(),
 		OneSided:      true,
 		CreatedUnixMs: ns.GetCreatedUnixMs(),
-		RolledBack:    ns.GetRolledBack(),
 		Ownership:     ns.GetOwnership(),
 		CollectionId:  ns.GetCollectionId(),
 	}
