@@ -17,6 +17,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/frontend"
 	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -262,6 +263,25 @@ func TestCleanupFailsAClientThatWasCutOff(t *testing.T) {
 		_, err = c.Put(s.ctx, []byte("model"), []byte("late"))
 		require.Error(t, err)
 		require.Error(t, c.Flush(s.ctx, nil, nil))
+	})
+}
+
+func TestCleanupMovesATimelineToTheNewNamespace(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		cfg, _ := s.grant("job/")
+		first := s.open(cfg)
+		s.save(first, "model", "weights")
+		timeline := frontend.Timeline(first)
+		require.NoError(t, first.Close())
+		s.awaitCleanup()
+		require.Nil(t, s.namespace("job/"))
+
+		fresh := s.open(cfg)
+		defer fresh.Close()
+		cfg.Timeline = timeline
+		returning := s.open(cfg)
+		defer returning.Close()
+		require.Equal(t, frontend.Timeline(fresh), frontend.Timeline(returning))
 	})
 }
 

@@ -104,6 +104,12 @@ func (s *Service) NewTimeline(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kv
 func (s *Service) ContinueTimeline(
 	ctx context.Context, t *kvdv1.Timeline, ns *kvdv1.NamespaceInfo, directory string,
 ) (*kvdv1.Timeline, error) {
+	if id := t.GetNamespaceId(); id != 0 && s.cfg.Meta.Namespaces.Dropped(id) {
+		// A collected namespace had no rollback. The next change of grants must look for those of ns.
+		next := proto.CloneOf(t)
+		next.NamespaceId = ns.GetId()
+		return next, nil
+	}
 	previous := s.cfg.Meta.Namespaces.ByID(t.GetNamespaceId())
 	if previous.GetOrigin() == "" || previous.GetId() == ns.GetId() {
 		return t, nil
