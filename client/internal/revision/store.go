@@ -89,7 +89,11 @@ func (h *Head) TrimmedSince(older *Head) (dirs dirset.Set, known bool) {
 		return nil, true
 	}
 	dirs = older.Written.Without(h.Written).Union(older.External.Without(h.External))
-	return dirs, h.trimmed == older.edition.number+1
+	isNext := h.trimmed == older.edition.number+1
+	// A trim usually follows an invalidation at once, whose edition changes no directory.
+	editions := h.edition.number - older.edition.number
+	invalidations := h.Invalidations - older.Invalidations
+	return dirs, isNext || editions == invalidations+1
 }
 
 // An edition orders the states of a catalog. Any state in a cluster's successor is the newer one.

@@ -33,6 +33,7 @@ func (c Catalog) Next() uint64 {
 }
 
 // Invalidate makes live clients stop using the origin's earlier answers about written directories.
+// The same update must change nothing else in the head, because clients that skip its edition rely on that.
 func (c Catalog) Invalidate() { c.Head.Invalidations++ }
 
 // InUse reports whether the catalog has a tag, a running job, a restore in progress or a leased revision.
