@@ -176,8 +176,29 @@ func (s *Service) members() []*kvdv1.NodeRecord {
 
 // Erase implements kvdv1.CleanupServer.
 func (s *Service) Erase(ctx context.Context, req *kvdv1.EraseRequest) (*kvdv1.EraseResponse, error) {
+	if err := s.awaitDrops(ctx); err != nil {
+		return nil, err
+	}
 	err := s.cfg.Cache.Erase(ctx, req.GetId(), req.GetNamespaceIds(), s.cfg.Meta.Namespaces.Dropped, 2*evictTimeout)
 	return &kvdv1.EraseResponse{}, err
+}
+
+// awaitDrops waits until this node knows which of its namespaces have been dropped. An eviction does not name
+// those, so a node whose metadata lags would keep their files.
+func (s *Service) awaitDrops(ctx context.Context) error {
+	known := s.cfg.Meta.Namespaces.List()
+	current, err := s.cfg.Meta.ListNamespaces(ctx)
+	if err != nil {
+		return err
+	}
+	exists := map[uint32]bool{}
+	for _, ns := range current {
+		exists[ns.GetId()] = true
+	}
+	isOutdated := func(ns *kvdv1.NamespaceInfo) bool {
+		return !exists[ns.GetId()] && !s.cfg.Meta.Namespaces.Dropped(ns.GetId())
+	}
+	return s.cfg.Meta.Await(ctx, func() bool { return !slices.ContainsFunc(known, isOutdated) })
 }
 
 // Resume implements kvdv1.CleanupServer.
