@@ -6,6 +6,16 @@ finds exactly one sample in each range has therefore skipped nothing, wherever t
 
 The offsets are followed by one integer for each run of the file: the number of samples that have
 their middle before it. These tell a loader which node owns a sample without all the offsets.
+
+A file that compresses many samples together has no such ranges. It is *unpacked* into a *copy*
+that does, and its index describes that copy. The index of a Parquet file ends with its schema.
+
+    offsets/ID-SAMPLES                             the index of a file that is read in place
+    offsets/ID.rows                                a copy
+    offsets/ID-SAMPLES-SIZE-SCHEMA_SIZE-SCHEMA_ID  the index of a copy that has SIZE bytes
+
+The names determine the sizes of both objects, so a listing shows which files are complete,
+whatever the order in which the objects have reached the bucket.
 """
 
 from __future__ import annotations
@@ -16,7 +26,7 @@ import json
 import posixpath
 import re
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import BinaryIO, NamedTuple
 
 from . import _tar
@@ -28,18 +38,22 @@ from ._types import Info, encode_key
 
 OFFSET_SIZE = 8
 INDEX_PREFIX = "offsets/"
+GZIP_SUFFIXES = (".gz", ".gzip")
+_ZSTD_SUFFIXES = (".zst", ".zstd")
 
 # The names of files that describe a dataset of any format, in lowercase.
 _DESCRIPTION = re.compile(
     r"(^|/)(readme|license)[^/]*$|\.(md|yaml|yml|idx|index|md5|sha256)$"
-    rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}-[0-9]+$"
+    rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}(-[-0-9a-f]+|\.rows)$"
 )
 _COMPRESSED_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|lz|lz4|lzo|zst|zstd|br|snappy|zip|z)$")
 _COMPRESSED_TAR_SUFFIX = re.compile(r"\.(tgz|tbz|tbz2|txz|tzst)$")
 _COMPRESSED_DATA = re.compile(rb"BZh.1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22M\x18")
 MAGIC_SIZE = 4096
 """The bytes at the start of a file by which compression and headers are recognized."""
-_INDEX_NAME = re.compile(rf"{INDEX_PREFIX}([0-9a-f]{{32}})-([0-9]+)")
+_INDEX_NAME = re.compile(
+    rf"{INDEX_PREFIX}([0-9a-f]{{32}})-([0-9]+)(?:-([0-9]+)-([0-9]+)-([0-9a-f]+))?"
+)
 
 
 class Suffixes(NamedTuple):
@@ -54,14 +68,17 @@ class Format(NamedTuple):
     """A format whose samples can be found only by reading the whole file."""
 
     suffixes: Suffixes
-    scan: Callable[[BinaryIO, int], Iterator[int]]
-    """Yields the offsets of the samples in a file of the given size, or raises `ValueError`."""
+    scan: Callable[[BinaryIO, int], Iterator[int]] | None = None
+    """Yields the offsets of the samples in a file of the given size, or raises `ValueError`.
+
+    It is None if the format cannot be read in place.
+    """
 
 
-def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
-    """Check that each line is JSON or blank. A sample includes the blank lines before it."""
-    start = end = 0
-    for number, line in enumerate(file, 1):
+def json_lines(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
+    """Yield each line that is not blank, and where it ends. Raise `ValueError` unless JSON."""
+    end = 0
+    for number, line in enumerate(lines, 1):
         end += len(line)
         if not line.strip(b" \t\r\n"):
             continue
@@ -70,12 +87,36 @@ def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
         except (ValueError, RecursionError) as error:
             problem = "is not valid JSON" if line.endswith(b"\n") else "is truncated"
             raise ValueError(f"line {number} {problem}: {getattr(error, 'msg', error)}") from None
+        yield line, end
+
+
+def _scan_lines(file: BinaryIO, size: int) -> Iterator[int]:
+    """A sample includes the blank lines before it."""
+    start = 0
+    for _, end in json_lines(file):
         yield start
         start = end
 
 
 TAR = Format(Suffixes((".tar",), metadata=(".json", ".parquet", ".csv", ".txt")), _tar.scan)
 JSON_LINES = Format(Suffixes((".jsonl", ".ndjson")), _scan_lines)
+PARQUET = Format(Suffixes((".parquet", ".parq", ".pq"), metadata=(".json", "_metadata")))
+
+
+def format_of(key: str) -> Format:
+    """Return the format in which a file is indexed."""
+    for kind in TAR, PARQUET:
+        if _uncompressed_name(key).endswith(kind.suffixes.data):
+            return kind
+    return JSON_LINES
+
+
+def needs_copy(key: str) -> bool:
+    """Report whether a file has to be unpacked, and can be."""
+    kind = format_of(key)
+    if kind is JSON_LINES:
+        return key.lower().endswith(GZIP_SUFFIXES + _ZSTD_SUFFIXES)
+    return kind is PARQUET
 
 
 def list_files(
@@ -147,19 +188,55 @@ def _uncompressed_name(key: str) -> str:
     return _COMPRESSED_SUFFIX.sub("", name)
 
 
-def index_id(data: Client, file: Info) -> str:
+class Index(NamedTuple):
+    """What the name of a file's index says."""
+
+    file: Info
+    id: str
+    samples: int
+    copy_size: int | None = None
+    """None if the file is read in place."""
+    schema_size: int = 0
+    schema_id: str = ""
+
+    @property
+    def key(self) -> str:
+        key = f"{INDEX_PREFIX}{self.id}-{self.samples}"
+        if self.copy_size is None:
+            return key
+        return f"{key}-{self.copy_size}-{self.schema_size}-{self.schema_id}"
+
+    @property
+    def data_size(self) -> int:
+        """The size of the file or copy that the offsets refer to."""
+        return self.file.size if self.copy_size is None else self.copy_size
+
+    @property
+    def schema_offset(self) -> int:
+        return (self.samples + 1 + len(run_starts(self.data_size))) * OFFSET_SIZE
+
+
+def index_id(data: Client, file: Info, columns: Sequence[str] | None) -> str:
     """Identify a version of a file in any cluster, whatever URL its key is relative to.
 
     The version alone does not. In a directory, it depends only on the file's size and mtime.
+    The ID of a Parquet file also depends on the chosen columns, but not on their order.
     """
     url = data._pool.url or data.namespace
     root = url.split("://", 1)[-1].rstrip("/")  # a store may have several schemes
     path = encode_key(f"{root}/{file.key}")
-    return hashlib.sha256(path + b"\0" + file.etag.encode()).hexdigest()[:32]
+    identity = [path, file.etag.encode()]
+    if columns and format_of(file.key) is PARQUET:
+        identity.append(json.dumps(sorted(columns)).encode())
+    return hashlib.sha256(b"\0".join(identity)).hexdigest()[:32]
 
 
-def index_key(data: Client, file: Info, samples: int) -> str:
-    return f"{INDEX_PREFIX}{index_id(data, file)}-{samples}"
+def schema_id(schema: bytes) -> str:
+    return hashlib.sha256(schema).hexdigest()[:16]
+
+
+def copy_key(file_id: str) -> str:
+    return f"{INDEX_PREFIX}{file_id}.rows"
 
 
 def run_starts(size: int) -> range:
@@ -167,14 +244,28 @@ def run_starts(size: int) -> range:
     return range(0, size, RUN_SIZE)
 
 
-def list_indexes(indexes: Client, data: Client, files: Iterable[Info]) -> dict[str, int]:
-    """Return the number of samples by key, for the files that have an index of the right size."""
-    by_id = {index_id(data, file): file for file in files}
-    counts = {}
+def list_indexes(
+    indexes: Client, data: Client, files: Iterable[Info], columns: Sequence[str] | None
+) -> dict[str, Index]:
+    """Return the indexes by file, omitting those that are incomplete or lack their copy."""
+    by_id = {index_id(data, file, columns): file for file in files}
+    copy_sizes: dict[str, int | None] = dict.fromkeys(map(copy_key, by_id))
+    complete = []
     for item in indexes.list(INDEX_PREFIX):
+        if item.key in copy_sizes:
+            copy_sizes[item.key] = item.size
         name = _INDEX_NAME.fullmatch(item.key)
-        if name and (file := by_id.get(name[1])):
-            samples = int(name[2])
-            if item.size == (samples + 1 + len(run_starts(file.size))) * OFFSET_SIZE:
-                counts[file.key] = samples
-    return counts
+        if not name or name[1] not in by_id:
+            continue
+        index = Index(by_id[name[1]], name[1], samples=int(name[2]))
+        if name[3]:
+            index = index._replace(
+                copy_size=int(name[3]), schema_size=int(name[4]), schema_id=name[5]
+            )
+        if item.size == index.schema_offset + index.schema_size:
+            complete.append(index)
+    return {
+        index.file.key: index
+        for index in complete
+        if index.copy_size == copy_sizes[copy_key(index.id)]
+    }

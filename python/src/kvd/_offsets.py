@@ -10,10 +10,9 @@ import numpy as np
 
 from ._client import Client
 from ._errors import FormatError
-from ._formats import OFFSET_SIZE, run_starts
+from ._formats import OFFSET_SIZE, Index
 from ._locality import Indices
 from ._ranges import EncodedRange, RangeFetcher
-from ._types import Info
 
 _BLOCK = 4096  # offsets that are read at a time
 _MAX_ENTRIES = 1 << 24  # 128 MiB
@@ -28,20 +27,16 @@ class Offsets:
     offset and the tag that says which offset it is, so that the processes need no lock.
     """
 
-    def __init__(
-        self, client: Client, keys: Sequence[str], files: Sequence[Info], counts: Sequence[int]
-    ) -> None:
+    def __init__(self, client: Client, indexes: Sequence[Index]) -> None:
         self._client = client
-        self._keys = keys  # of the indexes
-        self._files = files
-        self._counts = counts
+        self._indexes = indexes
         self._fetcher = RangeFetcher(client._pool, client._scope)
-        self._firsts = np.append(0, np.cumsum(np.array(counts) + 1))
+        self._firsts = np.append(0, np.cumsum([index.samples + 1 for index in indexes]))
         entries = min(int(self._firsts[-1]), _MAX_ENTRIES)
         self._cache = np.frombuffer(mmap.mmap(-1, entries * OFFSET_SIZE), np.int64)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return Offsets, (self._client, self._keys, self._files, self._counts)
+        return Offsets, (self._client, self._indexes)
 
     def locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
         """Return the offsets and lengths of samples, given by file and number within the file."""
@@ -54,16 +49,18 @@ class Offsets:
 
     def samples_before_runs(self) -> Iterator[Indices]:
         """Yield the table that follows the offsets in each file's index."""
-        ranges = (
-            (key.encode(), (count + 1) * OFFSET_SIZE, len(run_starts(file.size)) * OFFSET_SIZE)
-            for key, file, count in zip(self._keys, self._files, self._counts, strict=True)
-        )
+        ranges = []
+        for index in self._indexes:
+            start = (index.samples + 1) * OFFSET_SIZE
+            ranges.append((index.key.encode(), start, index.schema_offset - start))
         return (np.frombuffer(table, "<i8") for table in self._fetcher.fetch_all(ranges))
 
     def mismatch(self, file: int, reason: object) -> FormatError:
+        index = self._indexes[file]
+        what = "" if index.copy_size is None else "the copy of "
         return FormatError(
-            f"the index {self._keys[file]!r} in {self._client.namespace!r} does not fit "
-            f"{self._files[file].key!r}: {reason}; delete the index, and run python -m kvd.index"
+            f"the index {index.key!r} in {self._client.namespace!r} does not fit "
+            f"{what}{index.file.key!r}: {reason}; delete the index, and run python -m kvd.index"
         )
 
     def _look_up(self, files: Indices, numbers: Indices) -> Indices:
@@ -89,13 +86,13 @@ class Offsets:
         return laps + 1, slots
 
     def _range(self, file: int, first: int, limit: int) -> EncodedRange:
-        samples = self._counts[file]
-        key = self._keys[file].encode()
+        samples = self._indexes[file].samples
+        key = self._indexes[file].key.encode()
         return key, first * OFFSET_SIZE, min(limit, samples + 1 - first) * OFFSET_SIZE
 
     def _check(self, file: int, first: int, block: Indices) -> None:
-        size = self._files[file].size
-        is_last = first + len(block) > self._counts[file]
+        size = self._indexes[file].data_size
+        is_last = first + len(block) > self._indexes[file].samples
         is_inside = block.min() >= 0 and block.max() <= size
         if not is_inside or (first == 0 and block[0] != 0) or (is_last and block[-1] != size):
             raise self.mismatch(file, f"its offsets do not run from 0 to the file's size, {size}")

@@ -3,28 +3,41 @@
 from __future__ import annotations
 
 import abc
+import contextlib
+import dataclasses
 import hashlib
 import itertools
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import DTypeLike
 
-from . import _tokens
+from . import _tokens, _unpack
 from ._client import Client
-from ._errors import Error, FormatError, InvalidError, NotFoundError, OriginError
+from ._errors import (
+    Error,
+    FormatError,
+    InvalidError,
+    NotFoundError,
+    OriginError,
+    UnavailableError,
+    UnknownRevisionError,
+)
 from ._formats import (
     INDEX_PREFIX,
     MAGIC_SIZE,
     Format,
+    Index,
     Suffixes,
     check_only_metadata,
     check_uncompressed,
-    index_key,
+    copy_key,
+    format_of,
     list_files,
     list_indexes,
+    needs_copy,
 )
 from ._locality import Indices, Numbers, Owner
 from ._log import log
@@ -37,20 +50,27 @@ from ._types import Info, decode_key, encode_key
 # The chunk at each end of a span is fetched for two windows, which adds 3% to a span of this size.
 _MIN_SPAN = 32 << 20
 _MAX_SPANS_PER_WINDOW = 1024
+# After this long without progress in listing the indexes, a dataset looks for a stored listing.
+_LIST_TIMEOUT_NS = 5 * 10**9
 
 
 class FileSamples(Source):
     """The samples in some files of a revision, numbered in the order of the files.
 
     It takes memory for each file, but not for each sample. Its fetcher returns each sample's
-    range in place of a key.
+    range in place of a key. `client` reads `files`, which are those of `source` or their copies.
     """
 
     def __init__(
-        self, source: Source, files: list[Info], counts: Sequence[int], settings: object
+        self,
+        source: Source,
+        client: Client,
+        files: list[Info],
+        counts: Sequence[int],
+        settings: object,
     ) -> None:
         self._source = source
-        self.client = source.client
+        self.client = client
         self.fetcher = _SampleFetcher(self.client._pool, self.client._scope, views=True)
         self._keys = [encode_key(file.key) for file in files]
         self._sizes = np.array([file.size for file in files], np.int64)
@@ -69,8 +89,16 @@ class FileSamples(Source):
     def _samples_before_runs(self) -> Iterator[Indices]:
         """Yield, for each file, how many samples have their middle before each of its runs."""
 
+    @property
+    def dataset_client(self) -> Client:
+        return self._source.client
+
     def __len__(self) -> int:
         return int(self._firsts[-1])
+
+    def describe(self, sample: EncodedRange) -> str:
+        """Name a sample in a message."""
+        return f"the sample at byte {sample[1]} of {decode_key(sample[0])!r}"
 
     def select(self, indices: Iterable[int]) -> list[EncodedRange]:
         numbers = np.fromiter(self._checked(indices), np.int64)
@@ -146,47 +174,76 @@ class _SampleFetcher(RangeFetcher):
         return len(result[1])
 
 
+class Selection(NamedTuple):
+    """The arguments of a dataset that `python -m kvd.index` needs too."""
+
+    kind: Format
+    pattern: str | None
+    columns: Sequence[str] | None
+    revision: str | None
+    """The one that the user has asked for, if any. It is used only in advice."""
+
+
 class IndexedSamples(FileSamples):
-    """The samples of tar or JSON Lines files.
+    """The samples of files that have indexes, which `client` reads."""
 
-    `revision` is the one that the user has asked for, if any, and is used only in advice.
-    """
+    decoder: _unpack.Decoder | None = None
+    """Decodes the samples if they are read from copies."""
 
-    def __init__(
-        self, source: Source, kind: Format, pattern: str | None, index: Client, revision: str | None
-    ) -> None:
-        files = _find_files(source, kind.suffixes, pattern)
-        data = source.client
-        if index.origin:
-            # A live client would keep asking the bucket about the indexes during the job.
-            index = Listing(index, encode_key(INDEX_PREFIX)).client
-        indexed = list_indexes(index, data, files)
-        missing = [file for file in files if file.key not in indexed]
-        if missing:
+    def __init__(self, source: Source, selection: Selection, client: Client) -> None:
+        kind = selection.kind
+        files = _find_files(source, kind.suffixes, selection.pattern)
+        has_copies = _need_copies(kind, files)
+        if has_copies:
+            _unpack.require_packages(kind)
+        client, found = _find_indexes(client, source.client, files, selection.columns)
+        if missing := [file for file in files if file.key not in found]:
+            what = "copy" if has_copies else "index"
+            columns = " with these columns" if selection.columns else ""
             raise NotFoundError(
                 f"{len(missing)} of {len(files)} files, such as {missing[0].key!r}, have no "
-                f"complete index of their current version; run "
-                f"{_index_command(source, pattern, index.namespace, revision)}"
+                f"complete {what} of their current version{columns}; run "
+                f"{_index_command(source, selection, client.namespace, has_copies)}"
             )
-        counts = [indexed[file.key] for file in files]
-        keys = [index_key(data, file, indexed[file.key]) for file in files]
-        self._offsets = Offsets(index, keys, files, counts)
-        super().__init__(source, files, counts, kind.suffixes.data[0])
-        for number, file in enumerate(files):
-            if not counts[number]:
-                self._check_empty(kind, number, file)
+        indexes = [found[file.key] for file in files]
+        counts = [index.samples for index in indexes]
+        self._files = files
+        self._offsets = Offsets(client, indexes)
+        if has_copies:
+            schema = _unpack.common_schema(client, indexes)
+            self.decoder = _unpack.Decoder(schema, selection.columns)
+            # A copy keeps its file's ETag, so that unpacking it again does not change the digest.
+            # Its size is in the digest, because the order of windows depends on it.
+            copies = [
+                dataclasses.replace(index.file, key=copy_key(index.id), size=index.data_size)
+                for index in indexes
+            ]
+            super().__init__(source, client, copies, counts, [copy.size for copy in copies])
+        else:
+            super().__init__(source, source.client, files, counts, kind.suffixes.data[0])
+        for number, index in enumerate(indexes):
+            if not index.samples:
+                self._check_empty(kind, number, index)
 
-    def _check_empty(self, kind: Format, number: int, file: Info) -> None:
+    def _check_empty(self, kind: Format, number: int, index: Index) -> None:
         """Verify an index without samples, which no read of a sample would."""
-        with self.client.open(file.key) as reader:
-            try:
-                first = next(kind.scan(reader, file.size), None)
-            except Error:
-                raise
-            except ValueError as error:
-                raise self._offsets.mismatch(number, error) from None
-        if first is not None:
+        has_samples = bool(index.copy_size)
+        if kind.scan and index.copy_size is None:
+            with self.client.open(index.file.key) as reader:
+                try:
+                    has_samples = next(kind.scan(reader, index.file.size), None) is not None
+                except Error:
+                    raise
+                except ValueError as error:
+                    raise self._offsets.mismatch(number, error) from None
+        if has_samples:
             raise self._offsets.mismatch(number, "it has no samples, but the file does")
+
+    def describe(self, sample: EncodedRange) -> str:
+        if self.decoder is None:
+            return super().describe(sample)
+        file = self._files[self._keys.index(sample[0])]
+        return f"the sample at byte {sample[1]} of the copy of {file.key!r}"
 
     def mismatch(self, sample: EncodedRange, error: ValueError) -> FormatError:
         """Return the error for a range that does not hold exactly one sample.
@@ -204,29 +261,89 @@ class IndexedSamples(FileSamples):
         return self._offsets.samples_before_runs()
 
 
-def open_indexes(source: Source, pattern: str | None, url: str, revision: str | None) -> Client:
+def _need_copies(kind: Format, files: list[Info]) -> bool:
+    """Report whether all files are read from copies. Otherwise all must be readable in place."""
+    copied, in_place = [], []
+    for file in files:
+        if format_of(file.key) is kind and needs_copy(file.key):
+            copied.append(file.key)
+            continue
+        check_uncompressed(file.key)
+        if not kind.scan or needs_copy(file.key):
+            raise InvalidError(
+                f"{file.key!r} does not end in {' or '.join(kind.suffixes.data)}; rename it, or "
+                "leave it out with pattern="
+            )
+        in_place.append(file.key)
+    if copied and in_place:
+        raise InvalidError(
+            f"{copied[0]!r} is compressed, but {in_place[0]!r} is not; select one kind with "
+            "pattern=, and add two datasets to read both"
+        )
+    return bool(copied)
+
+
+def _find_indexes(
+    client: Client, data: Client, files: list[Info], columns: Sequence[str] | None
+) -> tuple[Client, dict[str, Index]]:
+    """Return a client that reads the indexes, and those that exist, by file."""
+    for view in _index_listings(client):
+        found = list_indexes(view, data, files, columns)
+        if len(found) == len(files):
+            break
+    return view, found
+
+
+def _index_listings(client: Client) -> Iterator[Client]:
+    """Yield the views in which to look for indexes. The last one is current.
+
+    They read revisions, because a live client would keep asking the bucket during the job. While
+    the bucket is down, a stored revision will do, since an index's name fixes its samples. It is
+    not the first choice, because its objects may have been deleted or rewritten.
+    """
+    if not client.origin:
+        yield client
+        return
+    prefix = encode_key(INDEX_PREFIX)
+    timeout_ns = client._scope.timeout_ns
+    try:
+        current = Listing(client._view(timeout_ns=min(timeout_ns, _LIST_TIMEOUT_NS)), prefix)
+    except UnavailableError:
+        for stored in sorted(client.revisions(), key=lambda each: each.created, reverse=True):
+            if INDEX_PREFIX.startswith(stored.prefix):
+                with contextlib.suppress(UnknownRevisionError):  # it has just been collected
+                    yield client.at(stored.id, prefix=prefix)
+        current = Listing(client, prefix)
+    yield current.client._view(timeout_ns=timeout_ns)
+
+
+def open_indexes(source: Source, selection: Selection, url: str) -> Client:
     """Return a client for the indexes of `source`, which the caller must close."""
     try:
         return source.client._sibling(url)
     except OriginError as error:
         if type(error) is not OriginError:  # a subclass names another cause
             raise
+        files = _find_files(source, selection.kind.suffixes, selection.pattern)
+        unpack = _need_copies(selection.kind, files)
         raise NotFoundError(
             f"failed to open the indexes: {error}; if you have yet to build them, run "
-            f"{_index_command(source, pattern, url, revision)}"
+            f"{_index_command(source, selection, url, unpack)}"
         ) from error
 
 
-def _index_command(
-    source: Source, pattern: str | None, index_url: str, revision: str | None
-) -> str:
+def _index_command(source: Source, selection: Selection, index_url: str, unpack: bool) -> str:
     words = ["python", "-m", "kvd.index", source.client.namespace, index_url]
     if isinstance(source, Listing) and source.prefix:
         words += "--prefix", decode_key(source.prefix)
-    if pattern:
-        words += "--pattern", pattern
-    if revision:
-        words += "--revision", revision
+    if selection.pattern:
+        words += "--pattern", selection.pattern
+    if selection.revision:
+        words += "--revision", selection.revision
+    if unpack:
+        words.append("--unpack")
+    if selection.columns:
+        words += "--columns", *selection.columns
     return shlex.join(words)
 
 
@@ -245,6 +362,8 @@ class TokenSamples(FileSamples):
         header: int | None,
     ) -> None:
         files = _find_files(source, _tokens.SUFFIXES, pattern)
+        for file in files:
+            check_uncompressed(file.key)
         headers = _tokens.read_npy_headers(source.client, files) if header is None else {}
         self._header = header or 0
         if dtype is None and len(headers) < len(files):
@@ -272,7 +391,8 @@ class TokenSamples(FileSamples):
         self._starts = np.array(starts, np.int64)
         self._length = length * self.dtype.itemsize
         self._stride = stride * self.dtype.itemsize
-        super().__init__(source, files, counts, (length, stride, self.dtype.str, self._header))
+        settings = length, stride, self.dtype.str, self._header
+        super().__init__(source, source.client, files, counts, settings)
         self._unchecked = {encode_key(f.key): f.size for f in files if f.key not in headers}
 
         short = [file.key for file, count in zip(files, counts, strict=True) if not count]
@@ -331,6 +451,4 @@ def _find_files(source: Source, suffixes: Suffixes, pattern: str | None) -> list
         rule = f"matches {pattern!r}" if pattern else f"ends in {' or '.join(suffixes.data)}"
         example = f", but there is {others[0].key!r}" if others else ""
         raise NotFoundError(f"no file {where} {rule}{example}")
-    for file in files:
-        check_uncompressed(file.key)
     return files

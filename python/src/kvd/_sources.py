@@ -35,8 +35,13 @@ class Source(abc.ABC):
     """Reads the results of `select`, and returns a `Sample` for each."""
 
     @property
+    def dataset_client(self) -> Client:
+        """The client of the dataset's URL. `client` differs from it if it reads copies."""
+        return self.client
+
+    @property
     def revision(self) -> str | None:
-        return self.client.revision
+        return self.dataset_client.revision
 
     @abc.abstractmethod
     def __len__(self) -> int: ...

@@ -1,7 +1,8 @@
-"""Builds the indexes that TarDataset and JsonLinesDataset need.
+"""Builds the indexes that TarDataset, JsonLinesDataset and ParquetDataset need.
 
 It reads each .tar, .jsonl and .ndjson file that has no index yet, checks it, and stores the offsets
-of its samples. Run it again if it is interrupted, or if files are added or replaced.
+of its samples. Parquet files, and JSON Lines files that end in .gz or .zst, also need a copy, which
+--unpack stores. Run it again if it is interrupted, or if files are added or replaced.
 """
 
 from __future__ import annotations
@@ -9,24 +10,34 @@ from __future__ import annotations
 import argparse
 import array
 import bisect
+import functools
 import multiprocessing
 import os
 import re
 import signal
 import sys
-from concurrent.futures import ProcessPoolExecutor, as_completed
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, as_completed
 
+from . import _unpack
 from ._client import Client
-from ._errors import Error, FormatError, NotFoundError
+from ._errors import Error, InvalidError, NotFoundError
 from ._formats import (
     INDEX_PREFIX,
     JSON_LINES,
+    PARQUET,
     TAR,
+    Index,
     check_uncompressed,
-    index_key,
+    copy_key,
+    format_of,
+    index_id,
     list_files,
     list_indexes,
+    needs_copy,
     run_starts,
+    schema_id,
 )
 from ._outage import OutagePolicy
 from ._types import Info
@@ -36,15 +47,27 @@ _SUFFIXES = TAR.suffixes.data + JSON_LINES.suffixes.data
 
 
 def _scan(data: Client, file: Info) -> array.array[int]:
-    scan = TAR.scan if file.key.lower().endswith(TAR.suffixes.data) else JSON_LINES.scan
+    """Return the offsets of a file's samples, and of its end."""
+    scan = format_of(file.key).scan
+    assert scan
     with data.open(file.key) as reader:
         check_uncompressed(file.key, reader.peek())
-        try:
-            return array.array("q", scan(reader, file.size))
-        except Error:
-            raise
-        except ValueError as error:
-            raise FormatError(error) from None
+        offsets = array.array("q", scan(reader, file.size))
+    offsets.append(file.size)
+    return offsets
+
+
+def _write_copy(
+    data: Client, indexes: Client, columns: Sequence[str] | None, file: Info, key: str
+) -> tuple[array.array[int], bytes]:
+    """Store a file's copy. Return the offsets of its samples and of its end, and its schema."""
+    offsets = array.array("q", [0])
+    with data.open(file.key) as reader, indexes.open(key, "wb") as writer:
+        schema, frames = _unpack.read_frames(reader, file, columns)
+        for frame in frames:
+            writer.write(frame)
+            offsets.append(writer.tell())
+    return offsets, schema
 
 
 def _samples_before_runs(offsets: array.array[int]) -> list[int]:
@@ -55,60 +78,104 @@ def _samples_before_runs(offsets: array.array[int]) -> list[int]:
     return [bisect.bisect_left(samples, start, key=middle) for start in run_starts(offsets[-1])]
 
 
-def _index_file(data: Client, indexes: Client, file: Info) -> int:
-    """Store the index of a file, and return its number of samples."""
-    offsets = OutagePolicy(data, _OUTAGE_SECONDS).run(_scan, data, file)
-    samples = len(offsets)
-    offsets.append(file.size)
+def _index_file(data: Client, indexes: Client, columns: Sequence[str] | None, file: Info) -> Index:
+    """Store the index of a file, and its copy if it needs one."""
+    file_id = index_id(data, file, columns)
+    outages = OutagePolicy(data, _OUTAGE_SECONDS)
+    if needs_copy(file.key):
+        offsets, schema = outages.run(_write_copy, data, indexes, columns, file, copy_key(file_id))
+        index = Index(file, file_id, len(offsets) - 1, offsets[-1], len(schema), schema_id(schema))
+    else:
+        offsets = outages.run(_scan, data, file)
+        schema = b""
+        index = Index(file, file_id, len(offsets) - 1)
     offsets.extend(_samples_before_runs(offsets))
     if sys.byteorder == "big":
         offsets.byteswap()
-    key = index_key(data, file, samples)
-    OutagePolicy(indexes, _OUTAGE_SECONDS).run(indexes.put, key, offsets)
-    return samples
+    OutagePolicy(indexes, _OUTAGE_SECONDS).run(indexes.put, index.key, b"".join([offsets, schema]))
+    return index
 
 
-def _index_files(data: Client, indexes: Client, files: list[Info], jobs: int) -> dict[str, int]:
-    """Return the number of samples by key for the files that it could index. Report progress."""
-    counts = {}
-    context = multiprocessing.get_context("fork")
-    # Ctrl-C ends the workers at once, which loses only the files that they are reading.
-    pool = ProcessPoolExecutor(jobs, context, signal.signal, (signal.SIGINT, signal.SIG_DFL))
+def _start_worker() -> None:
+    """End this worker at Ctrl-C or with its parent, which loses only the file that it reads."""
+
+    def exit_with_parent() -> None:
+        parent = multiprocessing.parent_process()
+        assert parent
+        parent.join()
+        os._exit(1)
+
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    threading.Thread(target=exit_with_parent, daemon=True).start()
+
+
+def _index_files(build: Callable[[Info], Index], files: list[Info], jobs: int) -> dict[str, Index]:
+    """Return the indexes that it could build, by file. Report progress."""
+    built = {}
+    workers = min(jobs, max(len(files), 1))
+    pool = ProcessPoolExecutor(workers, multiprocessing.get_context("fork"), _start_worker)
     try:
-        tasks = {pool.submit(_index_file, data, indexes, file): file for file in files}
+        tasks = {pool.submit(build, file): file for file in files}
         for done, task in enumerate(as_completed(tasks), 1):
             key = tasks[task].key
             try:
-                counts[key] = task.result()
-                outcome = f"{counts[key]} samples"
-            except Error as error:
+                built[key] = task.result()
+                outcome = f"{built[key].samples} samples"
+            except (Error, ValueError) as error:
                 outcome = f"failed: {error}"
             print(f"[{done}/{len(files)}] {key}: {outcome}", file=sys.stderr)
+    except BrokenExecutor:
+        raise Error("a worker has died; if memory ran out, continue with fewer --jobs") from None
     finally:
         pool.shutdown(cancel_futures=True)
-    return counts
+    return built
+
+
+def _select_files(data: Client, args: argparse.Namespace) -> list[Info]:
+    """Return the files of all parts, having checked that the flags suit them."""
+    # Tar files often have their metadata in Parquet files, which therefore count only on request.
+    suffixes = _SUFFIXES + PARQUET.suffixes.data if args.unpack else _SUFFIXES
+    files, _ = list_files(data, args.prefix, suffixes, args.pattern)
+    if not files:
+        where = f"{args.prefix!r} of {args.data}" if args.prefix else args.data
+        rule = f"match {args.pattern!r}" if args.pattern else f"end in {', '.join(suffixes)}"
+        remedy = "name them with --pattern" + ("" if args.unpack else ", or --unpack Parquet files")
+        raise NotFoundError(f"found no files that {rule} in {where}; {remedy}")
+    copied = [file.key for file in files if needs_copy(file.key)]
+    if copied and not args.unpack:
+        raise InvalidError(
+            f"{len(copied)} of {len(files)} files, such as {copied[0]!r}, compress many samples "
+            f"together; pass --unpack to store copies of them under {args.index}"
+        )
+    kinds = set(map(format_of, copied))
+    if args.columns and PARQUET not in kinds:
+        raise InvalidError("--columns applies only to unpacking Parquet files; omit it")
+    for kind in kinds:
+        _unpack.require_packages(kind)
+    return files
 
 
 def _run(args: argparse.Namespace) -> None:
+    columns = sorted(set(args.columns)) if args.columns else None
+    part, parts = args.part
     with Client(args.data) as client:
         data = client.at(args.revision or "", prefix=args.prefix)
-        files, _ = list_files(data, args.prefix, _SUFFIXES, args.pattern)
-        if not files:
-            where = f"{args.prefix!r} of {args.data}" if args.prefix else args.data
-            rule = f"match {args.pattern!r}" if args.pattern else f"end in {', '.join(_SUFFIXES)}"
-            raise NotFoundError(f"found no files that {rule} in {where}; name them with --pattern")
-        part, parts = args.part
-        files = files[part - 1 :: parts]
+        files = _select_files(data, args)[part - 1 :: parts]
 
         with Client(args.index, writable="://" in args.index) as indexes:
-            counts = list_indexes(indexes, data, files)
-            missing = [file for file in files if file.key not in counts]
-            built = _index_files(data, indexes, missing, args.jobs)
+            existing = list_indexes(indexes, data, files, columns)
+            missing = [file for file in files if file.key not in existing]
+            build = functools.partial(_index_file, data, indexes, columns)
+            built = _index_files(build, missing, args.jobs)
             indexes.flush(INDEX_PREFIX)
-    if failed := [file.key for file in missing if file.key not in built]:
-        raise Error(f"failed to index {len(failed)} of {len(files)} files, such as {failed[0]!r}")
-    samples = sum(counts.values()) + sum(built.values())
-    print(f"{samples} samples; files: {len(built)} indexed, {len(counts)} already indexed")
+            if failed := [file.key for file in missing if file.key not in built]:
+                raise Error(
+                    f"failed to index {len(failed)} of {len(files)} files, such as {failed[0]!r}"
+                )
+            found = existing | built
+            _unpack.common_schema(indexes, (found[file.key] for file in files))
+    samples = sum(index.samples for index in found.values())
+    print(f"{samples} samples; files: {len(built)} indexed, {len(existing)} already indexed")
 
 
 def _part(text: str) -> tuple[int, int]:
@@ -119,19 +186,29 @@ def _part(text: str) -> tuple[int, int]:
 
 
 def main(arguments: list[str] | None = None) -> None:
+    cores = len(os.sched_getaffinity(0))
     parser = argparse.ArgumentParser(prog="python -m kvd.index", description=__doc__)
     parser.add_argument("data", help="the URL or namespace of the files")
     parser.add_argument("index", help="the URL under which to store the indexes")
     parser.add_argument("--prefix", default="", help="index only the keys with this prefix")
     parser.add_argument(
         "--pattern",
-        help="index the files that match, such as '*.json'; all but .tar files must be JSON Lines",
+        help="index the files that match, such as '*.json'; all but .tar and .parquet files must "
+        "be JSON Lines",
+    )
+    parser.add_argument(
+        "--unpack",
+        action="store_true",
+        help="store copies of Parquet and compressed JSON Lines files with the indexes",
+    )
+    parser.add_argument(
+        "--columns", nargs="+", metavar="NAME", help="unpack only these columns of Parquet files"
     )
     parser.add_argument("--revision", help="index this ID, tag or file, not a new listing")
     parser.add_argument(
         "--jobs",
         type=int,
-        default=min(2 * len(os.sched_getaffinity(0)), 32),
+        default=max(cores, min(2 * cores, 32)),
         help="the number of files to read at a time (default: %(default)s)",
     )
     parser.add_argument(
@@ -146,7 +223,7 @@ def main(arguments: list[str] | None = None) -> None:
         parser.error("--jobs must be at least 1")
     try:
         _run(args)
-    except Error as error:
+    except (Error, ImportError) as error:
         sys.exit(f"kvd.index: {error}")
     except KeyboardInterrupt:
         sys.exit("kvd.index: interrupted; run it again to continue")

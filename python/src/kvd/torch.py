@@ -27,7 +27,7 @@ from numpy.typing import DTypeLike
 from . import _tar
 from ._client import Client, warn_of_skipped_names
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, TransformError
-from ._formats import JSON_LINES, TAR, Format
+from ._formats import JSON_LINES, PARQUET, TAR, Format
 from ._images import Images
 from ._loader.job import placement
 from ._loader.layout import BaseDataset, advise_revisions, indexes_like
@@ -36,7 +36,7 @@ from ._loader.mixture import Mixture
 from ._meter import TRANSFORM, WAIT, Meter
 from ._outage import OutagePolicy
 from ._ranges import EncodedRange
-from ._samples import FileSamples, IndexedSamples, TokenSamples, open_indexes
+from ._samples import FileSamples, IndexedSamples, Selection, TokenSamples, open_indexes
 from ._sources import KeyList, Listing, Sample, Source
 from ._tokens import check_vocabulary
 from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
@@ -48,6 +48,7 @@ __all__ = [
     "ImageFolder",
     "JsonLinesDataset",
     "Mixture",
+    "ParquetDataset",
     "TarDataset",
     "TokenDataset",
 ]
@@ -128,7 +129,6 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         if callable(keys):
             raise TypeError("the second argument selects keys; pass a function as transform=")
         client = Client(url) if isinstance(url, str) else url
-        self._pool = client._pool
         self._transform = transform
         self._views = views
         self._parent_placement = 0, 1
@@ -183,7 +183,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         """
         if not self.revision:
             raise InvalidError("cannot save the revision: the dataset's keys belong to none")
-        client = self._source.client
+        client = self._source.dataset_client
         return self._outages.run(lambda: client.save_revision(file, prefix=self._key_prefix))
 
     def __getstate__(self) -> dict[str, Any]:
@@ -250,9 +250,10 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             return self._outages.run(batch.read)
         # Scripts often look at the first sample before they create their loader.
         if not self._is_agreed and self.revision and any(indices) and self._placement()[1] > 1:
+            namespace = self._source.dataset_client.namespace
             raise InvalidError(
                 f"cannot tell whether all ranks have the same samples of "
-                f"{self._source.client.namespace!r}; give the dataset to kvd.torch.DataLoader "
+                f"{namespace!r}; give the dataset to kvd.torch.DataLoader "
                 f"first, or create it with revision={self.revision!r} on all ranks. A revision "
                 "file also works, and so does a tag in a cluster"
             )
@@ -290,7 +291,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         return placement() or self._parent_placement
 
     def _meter(self, loop: bool = False) -> Meter:
-        return Meter.of_thread(self._pool, self._placement()[0], loop)
+        return Meter.of_thread(self._source.client._pool, self._placement()[0], loop)
 
     @contextlib.contextmanager
     def _measure(self, phase: int) -> Iterator[Meter]:
@@ -520,7 +521,7 @@ class _FileDataset(Dataset[T], abc.ABC):
         try:
             return self.transform(sample)
         except Exception as error:
-            name = f"the sample at byte {where[1]} of {decode_key(where[0])!r}"
+            name = self._source.describe(where)
             raise TransformError(f"failed to transform {name}: {error!r}") from error
 
 
@@ -529,6 +530,7 @@ class _IndexedDataset(_FileDataset[T]):
 
     _format: Format
     _source: IndexedSamples
+    _columns: Sequence[str] | None = None
 
     def __init__(
         self,
@@ -551,14 +553,26 @@ class _IndexedDataset(_FileDataset[T]):
     def _select(self, source: Source) -> Source:
         with contextlib.ExitStack() as on_error:
             revision = source.client._revision_name if self._has_fixed_revision else None
+            selection = Selection(self._format, self._pattern, self._columns, revision)
             index = self._index
             if not isinstance(index, Client):
                 # An open client would keep the next attempt from seeing the URL become writable.
-                index = on_error.enter_context(open_indexes(source, self._pattern, index, revision))
+                index = on_error.enter_context(open_indexes(source, selection, index))
             index = index._view(timeout_ns=self._outages.attempt_ns)
-            samples = IndexedSamples(source, self._format, self._pattern, index, revision)
+            samples = IndexedSamples(source, selection, index)
             on_error.pop_all()
         return samples
+
+    @abc.abstractmethod
+    def _decode(self, where: EncodedRange, view: memoryview) -> Any:
+        """Return the one sample that `view` holds, or raise `ValueError`."""
+
+    def _convert(self, where: EncodedRange, view: memoryview) -> T:
+        try:
+            sample = self._decode(where, view)
+        except ValueError as error:
+            raise self._source.mismatch(where, error) from None
+        return self._apply_transform(where, sample)
 
 
 class TarDataset(_IndexedDataset[T]):
@@ -588,28 +602,78 @@ class TarDataset(_IndexedDataset[T]):
 
     _format = TAR
 
-    def _convert(self, where: EncodedRange, view: memoryview) -> T:
-        try:
-            sample = _tar.decode(view, decode_key(where[0]), self._views)
-        except ValueError as error:
-            raise self._source.mismatch(where, error) from None
-        return self._apply_transform(where, sample)
+    def _decode(self, where: EncodedRange, view: memoryview) -> Any:
+        return _tar.decode(view, decode_key(where[0]), self._views)
 
 
 class JsonLinesDataset(_IndexedDataset[T]):
-    """The values in uncompressed .jsonl or .ndjson files, one for each line that is not blank.
+    """The values in .jsonl or .ndjson files, one for each line that is not blank.
 
-    The arguments and errors are those of `TarDataset`, but `views` has no effect.
+    If the names also end in .gz or .zst, it reads the copies that `python -m kvd.index --unpack`
+    has stored under `index`, and needs kvd's extra [zstd]. Either all files are compressed or none.
+
+    The arguments and other errors are those of `TarDataset`, but `views` has no effect.
     """
 
     _format = JSON_LINES
 
-    def _convert(self, where: EncodedRange, view: memoryview) -> T:
-        try:
-            sample = json.loads(view.tobytes())
-        except ValueError as error:
-            raise self._source.mismatch(where, error) from None
-        return self._apply_transform(where, sample)
+    def _decode(self, where: EncodedRange, view: memoryview) -> Any:
+        decoder = self._source.decoder
+        return decoder(view) if decoder else json.loads(view.tobytes())
+
+
+class ParquetDataset(_IndexedDataset[T]):
+    """The rows of .parquet files, as the dictionaries that pyarrow's `to_pylist` returns.
+
+    It reads the copies that `python -m kvd.index --unpack` has stored under `index`, and needs
+    kvd's extra [parquet].
+
+    Args:
+        url: The URL of a bucket or directory, or a client for it.
+        columns: The top-level columns that were unpacked with `--columns`. The default is all.
+        keys, transform, index, pattern, revision, timeout, skip_invalid: As for `TarDataset`.
+
+    Raises:
+        NotFoundError: There are no such files, or one has no copy with exactly these columns.
+        FormatError: The files differ in the names or types of these columns or, when a sample is
+            read, its copy is damaged.
+    """
+
+    _format = PARQUET
+
+    def __init__(
+        self,
+        url: str | Client,
+        columns: Iterable[str] | None = None,
+        transform: Callable[[dict[str, Any]], T] | None = None,
+        *,
+        keys: Key | Iterable[Key | Info] = "",
+        index: str | Client,
+        pattern: str | None = None,
+        revision: str | os.PathLike[str] | None = None,
+        timeout: Duration = 600,
+        skip_invalid: bool = False,
+    ) -> None:
+        if isinstance(columns, str | bytes):
+            raise TypeError("columns must be a list of names; pass a prefix as keys=")
+        if columns is not None:
+            self._columns = list(dict.fromkeys(columns))
+            if not self._columns:
+                raise InvalidError("columns is empty; omit it to read all columns")
+        super().__init__(
+            url,
+            keys,
+            transform,
+            index=index,
+            pattern=pattern,
+            revision=revision,
+            timeout=timeout,
+            skip_invalid=skip_invalid,
+        )
+
+    def _decode(self, where: EncodedRange, view: memoryview) -> Any:
+        assert self._source.decoder
+        return self._source.decoder(view)
 
 
 class TokenDataset(_FileDataset[T]):

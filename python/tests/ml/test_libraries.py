@@ -1,11 +1,6 @@
 """Third-party libraries that reach kvd through fsspec."""
 
-import itertools
-import re
-from pathlib import Path
-
 import datasets
-import datasets.distributed
 import fsspec
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -14,8 +9,6 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 import webdataset
-
-import kvd
 
 
 @pytest.fixture
@@ -65,39 +58,6 @@ def test_hugging_face_streaming(url, kind, tmp_path, monkeypatch):
     )
     loader = torch.utils.data.DataLoader(stream, batch_size=None, num_workers=2)
     assert sorted(row["id"] for row in loader) == list(range(100))
-
-
-@pytest.mark.parametrize("suffix", ["parquet", "json.gz", "jsonl.zst"])
-def test_the_guides_recipe_streams_one_revision(origin, key, suffix, tmp_path, monkeypatch):
-    monkeypatch.setattr("datasets.config.HF_UPDATE_DOWNLOAD_COUNTS", False)
-    monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", tmp_path)
-    kind = "parquet" if suffix == "parquet" else "json"
-
-    def add_file(number):
-        rows = datasets.Dataset.from_dict({"id": range(number * 50, number * 50 + 50)})
-        with fsspec.open(f"{origin}/{key}/{number}.{suffix}", "wb", compression="infer") as file:
-            getattr(rows, f"to_{kind}")(file)
-
-    add_file(0)
-    add_file(1)
-    with kvd.Client(f"file://{origin}/{key}") as client:
-        client.tag(suffix)
-        add_file(2)
-
-    guide = (Path(__file__).parents[3] / "docs/reference/samples.md").read_text()
-    (recipe,) = re.findall(r"```python\n(rows = datasets.*?)```", guide, re.DOTALL)
-    recipe = recipe.replace("s3://datasets/web/*.parquet", f"file://{origin}/{key}/*.{suffix}")
-    recipe = recipe.replace('"parquet"', repr(kind)).replace('"v1"', repr(suffix))
-
-    def batches(rank, done):
-        variables = {"datasets": datasets, "itertools": itertools, "torch": torch}
-        variables |= {"rank": rank, "world_size": 2, "batches_done": done}
-        exec(recipe, variables)
-        return [batch["id"].tolist() for batch in variables["batches"]]
-
-    resumed = batches(0, done=0)[:3] + batches(0, done=3)
-    seen = itertools.chain(*resumed, *batches(1, done=0))
-    assert sorted(seen) == list(range(100))
 
 
 def test_webdataset(url):
