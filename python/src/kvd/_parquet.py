@@ -1,14 +1,16 @@
 """Encodes single rows of Parquet files. Import it only when it is needed.
 
 A row is a MessagePack array of its values, in the order of the sorted names of the columns. A value
-that MessagePack lacks, such as a timestamp, is cast to a *stored type* that it has. The reader has
-pyarrow cast it back, so that pyarrow alone decides which Python object represents it.
+that MessagePack lacks is stored as a *plain* one: a time as an integer, a decimal as a string, a
+map as a list of pairs, and an extension as its storage. The reader restores it from the schema.
+Arrow's casts would do the same, but lose items of some nested types.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
+from decimal import Decimal
 from typing import Any, BinaryIO
 
 import msgpack
@@ -43,7 +45,7 @@ class Reader:
         count = 0
         with _arrow_errors():
             for batch in self._batches():
-                columns = [_stored_values(batch.column(name)) for name in self._names]
+                columns = [_plain_values(batch.column(name)) for name in self._names]
                 yield from map(packer.pack, zip(*columns, strict=True))
                 count += batch.num_rows
         if count != self._file.metadata.num_rows:
@@ -65,9 +67,7 @@ class Decoder:
         types = _column_types(schema)
         stored_order = {name: position for position, name in enumerate(sorted(types))}
         self._positions = {name: stored_order[name] for name in columns or types}
-        self._casts = [
-            (name, _stored_type(kind), kind) for name, kind in types.items() if _needs_cast(kind)
-        ]
+        self._other_types = {name: kind for name, kind in types.items() if not _is_plain(kind)}
 
     def __reduce__(self) -> tuple[object, ...]:
         return Decoder, self._arguments
@@ -75,11 +75,8 @@ class Decoder:
     def __call__(self, encoded: bytes) -> dict[str, Any]:
         values = msgpack.unpackb(encoded)
         row = {name: values[position] for name, position in self._positions.items()}
-        if self._casts:
-            values = msgpack.unpackb(encoded, use_list=False)  # a map's items must be tuples
-        for name, stored_type, kind in self._casts:
-            stored = pa.array([values[self._positions[name]]], stored_type)
-            row[name] = stored.cast(kind).to_pylist()[0]
+        for name, kind in self._other_types.items():
+            row[name] = _from_plain(row[name], kind)
         return row
 
 
@@ -102,41 +99,54 @@ def _column_types(schema: bytes) -> dict[str, Any]:
     return {field.name: field.type for field in pa.ipc.read_schema(pa.py_buffer(schema))}
 
 
-def _stored_values(column: Any) -> Any:
-    if _needs_cast(column.type):
-        column = column.cast(_stored_type(column.type))
-    return column.to_pylist()
+def _is_plain(kind: Any) -> bool:
+    """Report whether MessagePack preserves pyarrow's values of a type."""
+    if isinstance(kind, pa.BaseExtensionType | pa.MapType):
+        return False
+    if pa.types.is_temporal(kind) or pa.types.is_decimal(kind):
+        return False
+    return all(_is_plain(kind.field(number).type) for number in range(kind.num_fields))
 
 
-def _needs_cast(kind: Any) -> bool:
-    """Report whether MessagePack would refuse or change pyarrow's values of a type."""
-    children = (kind.field(number).type for number in range(kind.num_fields))
-    return _stored_type(kind) != kind or pa.types.is_map(kind) or any(map(_needs_cast, children))
+def _plain_values(array: Any) -> Any:
+    return array.to_pylist() if _is_plain(array.type) else list(map(_to_plain, array))
 
 
-def _stored_type(kind: Any) -> Any:
-    # The stored values are thus the same whether or not a process has registered the extension.
+def _to_plain(scalar: Any) -> Any:
+    kind = scalar.type
+    if not scalar.is_valid:
+        return None
+    if _is_plain(kind):
+        return scalar.as_py()
     if isinstance(kind, pa.BaseExtensionType):
-        return _stored_type(kind.storage_type)
+        # The result is thus the same whether or not this process has registered the extension.
+        return _to_plain(scalar.value)
     if pa.types.is_temporal(kind):
-        return pa.int32() if kind.bit_width == 32 else pa.int64()
+        return scalar.value
     if pa.types.is_decimal(kind):
-        return pa.string()
+        return str(scalar.as_py())
     if pa.types.is_struct(kind):
-        return pa.struct(map(_stored_field, kind))
+        return {name: _to_plain(scalar[name]) for name in scalar}
     if pa.types.is_map(kind):
-        return pa.map_(_stored_field(kind.key_field), _stored_field(kind.item_field))
-    if pa.types.is_list(kind):
-        return pa.list_(_stored_field(kind.value_field))
-    if pa.types.is_large_list(kind):
-        return pa.large_list(_stored_field(kind.value_field))
-    if pa.types.is_fixed_size_list(kind):
-        return pa.list_(_stored_field(kind.value_field), kind.list_size)
-    return kind
+        return [(_to_plain(pair[0]), _to_plain(pair[1])) for pair in scalar.values]
+    return _plain_values(scalar.values)  # of any kind of list
 
 
-def _stored_field(field: Any) -> Any:
-    return field.with_type(_stored_type(field.type))
+def _from_plain(value: Any, kind: Any) -> Any:
+    if value is None or _is_plain(kind):
+        return value
+    if isinstance(kind, pa.BaseExtensionType):
+        storage = pa.array([_from_plain(value, kind.storage_type)], kind.storage_type)
+        return kind.wrap_array(storage).to_pylist()[0]
+    if pa.types.is_temporal(kind):
+        return pa.scalar(value, kind).as_py()
+    if pa.types.is_decimal(kind):
+        return Decimal(value)
+    if pa.types.is_struct(kind):
+        return {field.name: _from_plain(value[field.name], field.type) for field in kind}
+    if pa.types.is_map(kind):
+        return [(_from_plain(k, kind.key_type), _from_plain(v, kind.item_type)) for k, v in value]
+    return [_from_plain(item, kind.value_type) for item in value]
 
 
 @contextlib.contextmanager
