@@ -76,7 +76,10 @@ class Decoder:
         values = msgpack.unpackb(encoded)
         row = {name: values[position] for name, position in self._positions.items()}
         for name, kind in self._other_types.items():
-            row[name] = _from_plain(row[name], kind)
+            try:
+                row[name] = _from_plain(row[name], kind)
+            except (ValueError, OverflowError) as error:  # such as a date after the year 9999
+                raise FormatError(f"pyarrow cannot convert its column {name!r}: {error}") from None
         return row
 
 

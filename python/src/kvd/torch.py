@@ -673,7 +673,10 @@ class ParquetDataset(_IndexedDataset[T]):
 
     def _decode(self, where: EncodedRange, view: memoryview) -> Any:
         assert self._source.decoder
-        return self._source.decoder(view)
+        try:
+            return self._source.decoder(view)
+        except FormatError as error:
+            raise FormatError(f"failed to decode {self._source.describe(where)}: {error}") from None
 
 
 class TokenDataset(_FileDataset[T]):

@@ -124,6 +124,12 @@ def test_rows_equal_those_of_pyarrow(url, index, unpack):
         assert list(map(repr, row.items())) == list(map(repr, want.items()))
 
 
+def test_a_value_that_python_lacks_is_named(url, index, unpack):
+    unpack({"a.parquet": parquet_of({"day": pa.array([10**8], pa.date32())})})
+    with pytest.raises(kvd.FormatError, match=r"'a\.parquet': pyarrow cannot convert.*'day'"):
+        ParquetDataset(url, index=index)[0]
+
+
 def test_columns_of_the_hub(url, index, write):
     features = datasets.Features(
         image=datasets.Image(),
