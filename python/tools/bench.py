@@ -308,6 +308,14 @@ def describe_run():
     }
 
 
+def write_report(report, path):
+    """Print the medians, and store the whole report if there is a path."""
+    for r in report["results"]:
+        print(f"{r['task']:52} {r['system']:20} {statistics.median(r['rounds']):10.2f} {r['unit']}")
+    if path:
+        path.write_text(json.dumps(report, indent=2) + "\n")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--samples", type=int, default=4096)
@@ -326,10 +334,7 @@ def main():
     with tempfile.TemporaryDirectory(prefix="kvd-bench-") as directory:
         start = measure_start(Path(directory, "tokens"))
         report["results"] = measure_loaders(Path(directory), args) + start
-    for r in report["results"]:
-        print(f"{r['task']:52} {r['system']:20} {statistics.median(r['rounds']):10.2f} {r['unit']}")
-    if args.json:
-        args.json.write_text(json.dumps(report, indent=2) + "\n")
+    write_report(report, args.json)
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ SECTIONS = {  # name: heading in docs/performance.md
     "epoch": "An epoch on one host",
     "checkpoint": "Checkpoints",
     "loader": "The Python loader",
+    "parquet": "Parquet",
     "mount": "The mount",
     "s3": "The S3 endpoint",
     "store": "The key-value store",
