@@ -150,7 +150,7 @@ def measure_memory(directory, args):
 
 def measure(directory, args):
     texts = {name: text_table(size) for name, size in TEXT_SIZES.items()}
-    with dev_cluster() as cluster:
+    with dev_cluster("--nodes=1") as cluster:
         for name, table in texts.items():
             yield from measure_epochs(directory, name, table, cluster.pids, args)
         for name, table in texts.items():
@@ -169,6 +169,8 @@ def main():
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     args = parser.parse_args()
     datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False
+    # This pause after each shuffled epoch would outweigh one that is as short as these.
+    datasets.config.SLEEP_TIME_ON_THREADS_SHUTDOWN = 0
 
     report = describe_run()
     settings = {name: str(getattr(args, name)) for name in ("rows", "rounds", "group_row_bytes")}
