@@ -67,6 +67,12 @@ def flatten(batches):
     return [int(sample) for batch in batches for sample in batch]
 
 
+def unpadded(loader):
+    """Yield the batches of a pass as lists, without their padding."""
+    for batch in loader:
+        yield torch.as_tensor(batch)[~loader.padding].tolist()
+
+
 def global_batches(shares):
     """Return the sorted samples of each step, given the batches of each data-parallel rank."""
     return [sorted(flatten(step)) for step in itertools.zip_longest(*shares, fillvalue=())]

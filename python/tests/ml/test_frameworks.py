@@ -155,7 +155,7 @@ def test_lightning(data, tmp_path):
 
     class WithValidation(DataModule):
         def val_dataloader(self):
-            return DataLoader(range(13), group=self.group, pad=False)
+            return DataLoader(range(13), group=self.group)
 
     def train(batch_size, checkpoint=None, workers=0, **options):
         module = Module()

@@ -19,7 +19,7 @@ from torch.utils.data import Subset
 
 import kvd
 from kvd.torch import DataLoader, Dataset, Mixture, TokenDataset
-from ranks import SEED, flatten, gather, global_batches, run_ranks
+from ranks import SEED, flatten, gather, global_batches, run_ranks, unpadded
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
@@ -93,7 +93,7 @@ def check_resumptions(corpus, seed, layouts, alone):
         while left:
             layout, groups = rng.choice(layouts)
             ranks, batch_size, steps = len(layout[0]), rng.randint(1, 9), rng.randint(1, 20)
-            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), "pad": False, **order}
+            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), **order}
             batches = None
             if groups:
                 dataset = draw_dataset(corpus, seed)
@@ -101,7 +101,7 @@ def check_resumptions(corpus, seed, layouts, alone):
                     dataset, batch_size, allow_batch_change=True, **groups, **options
                 )
                 loader.load_state_dict(state)
-                batches = list(itertools.islice(loader, steps))
+                batches = list(itertools.islice(unpadded(loader), steps))
                 state = loader.state_dict()
             shares, states = zip(*gather((batches, state)), strict=True)
 
@@ -144,8 +144,8 @@ def test_the_last_step():
             )
             theirs = torch.utils.data.BatchSampler(sampler, 4, drop_last)
             assert (len(ours), flatten(ours), ours.epoch) == (len(theirs), flatten(theirs), 1)
-            evaluation = DataLoader(range(size), 4, group=dist.group.WORLD, pad=False)
-            assert sorted(flatten(gather(flatten(evaluation)))) == list(range(size))
+            evaluation = DataLoader(range(size), 4, group=dist.group.WORLD)
+            assert sorted(flatten(gather(flatten(unpadded(evaluation))))) == list(range(size))
 
     run_ranks(3, run)
 
@@ -160,7 +160,7 @@ def test_a_difference_is_an_error_on_every_rank(corpus):
         usual = {"dataset": old, "shuffle": True, "group": join([[0], [1]])["group"]}
         with pytest.raises(kvd.RevisionMismatchError, match=new.revision):
             DataLoader(**usual | {"dataset": new if is_odd else old})
-        changes = {"seed": 1, "batch_size": 2, "window": 99, "pad": False, "sampler": [0]}
+        changes = {"seed": 1, "batch_size": 2, "window": 99, "drop_last": True, "sampler": [0]}
         for name, value in [*changes.items(), ("dataset", Subset(old, range(129, -1, -1)))]:
             with pytest.raises(kvd.InvalidError, match=name):
                 DataLoader(**usual | ({name: value} if is_odd else {}))
@@ -184,9 +184,9 @@ def test_ranks_of_a_cluster_move_to_one_revision(corpus):
         for unmovable in Subset(dataset, range(9)), [old, corpus.objects()][dist.get_rank()]:
             with pytest.raises(kvd.RevisionMismatchError):
                 DataLoader(unmovable, group=dist.group.WORLD)
-        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD, pad=False)
+        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD)
         assert dataset.revision == old.revision
-        return flatten(loader)
+        return flatten(unpadded(loader))
 
     assert sorted(flatten(run_ranks(2, run))) == sorted(flatten(DataLoader(old, 4)))
 

@@ -13,7 +13,7 @@ from kvd._loader.cache import list_owners
 from kvd._loader.layout import Layout
 from kvd._locality import Owner
 from kvd.torch import DataLoader, Mixture
-from ranks import SEED, flatten, gather, global_batches, run_ranks
+from ranks import SEED, flatten, gather, global_batches, run_ranks, unpadded
 
 SAMPLES = 203
 
@@ -46,7 +46,7 @@ def test_steps_are_the_same_across_resumes(dataset, monkeypatch):
     def check(rng):
         subset = Subset(dataset, rng.sample(range(SAMPLES), rng.randint(27, SAMPLES)))
         data = rng.choice([dataset, subset, subset + dataset, Mixture([subset, dataset], [3, 1])])
-        options = {name: rng.random() < 0.5 for name in ("shuffle", "drop_last", "pad")}
+        options = {name: rng.random() < 0.5 for name in ("shuffle", "drop_last")}
         options |= {"group": dist.group.WORLD, "collate_fn": list, "allow_batch_change": True}
         state = DataLoader(data, **options).state_dict()
         for _ in range(3):  # each job continues the previous one, on other hosts
@@ -57,12 +57,22 @@ def test_steps_are_the_same_across_resumes(dataset, monkeypatch):
             for local in False, True:
                 loader = DataLoader(data, batch_size, local=local, **options)
                 loader.load_state_dict(state)
-                shares = gather(list(itertools.islice(loader, steps)))
+                shares = gather(list(itertools.islice(unpadded(loader), steps)))
                 results.append((global_batches(shares), loader.state_dict()))
             assert results[0] == results[1]
             state = loader.state_dict()
 
     run_ranks(3, lambda: [check(random.Random(f"{SEED}/{case}")) for case in range(12)])
+
+
+def test_padding_is_known_wherever_samples_go(dataset, monkeypatch):
+    def run():
+        move_to_host(monkeypatch, dist.get_rank())
+        for size in range(1, 26):
+            loader = DataLoader(Subset(dataset, range(size)), 4, group=dist.group.WORLD, local=True)
+            assert sorted(flatten(gather(flatten(unpadded(loader))))) == list(range(size))
+
+    run_ranks(3, run)
 
 
 def test_all_kinds_of_dataset_find_the_same_owners(cache, key, write, monkeypatch):

@@ -21,7 +21,7 @@ from .job import Job
 from .layout import BaseDataset, Layout, advise_revisions
 from .plan import Cursor, Options, Plan
 from .progress import Progress
-from .reader import Reader, Tasks
+from .reader import Reader, Task, Tasks
 
 
 # Frameworks rebuild and shard instances of PyTorch's class, and leave other iterables alone. That
@@ -32,6 +32,9 @@ class DataLoader:
     Each iteration is an epoch, in a new order. The samples of a step, over all ranks, depend only
     on the dataset, `shuffle`, `seed`, `window` and the global batch size. The order takes no memory
     per sample.
+
+    All ranks get equally many batches, of equal sizes, so that no collective waits forever. The
+    last step of an epoch therefore repeats fewer samples than there are ranks; see `padding`.
 
     An unfinished iteration consumes nothing: the next starts at the same place, so it is safe to
     look at a batch. Until then, `state_dict` counts that batch, which may have been trained on. To
@@ -53,8 +56,6 @@ class DataLoader:
         peers: The process group of all ranks that create this loader, by default the world. Pass it
             if some do not, such as the middle stages of a pipeline.
         drop_last: Omit the last step of an epoch unless all its batches are full.
-        pad: Repeat fewer samples than there are ranks, so that the last batches have equal sizes.
-            Turn it off for evaluation. Some ranks may then get one batch fewer than others.
         window: For tar, JSON Lines or token files that are larger than the cache, the number of
             bytes to shuffle at a time. The datasets of a mixture share it. The nodes fetch the next
             window during the current one, so use at most a third of the cache.
@@ -81,7 +82,6 @@ class DataLoader:
         group: dist.ProcessGroup | None = None,
         peers: dist.ProcessGroup | None = None,
         drop_last: bool = False,
-        pad: bool = True,
         window: int | None = None,
         local: bool = False,
         allow_batch_change: bool = False,
@@ -101,7 +101,6 @@ class DataLoader:
             batch_size=operator.index(batch_size),
             ranks=self._job.ranks,
             drop_last=bool(drop_last),
-            pad=bool(pad),
             local=bool(local),
         )
 
@@ -136,6 +135,19 @@ class DataLoader:
         return self._pipeline.progress.start.epoch
 
     @property
+    def padding(self) -> torch.Tensor:
+        """Which samples of the latest batch are repeats, and must be left out of a metric.
+
+        It is a boolean tensor on the CPU, with an element for each sample that `collate_fn` got.
+        Only the last sample of an epoch's last batch can be padding, but that may be its only one.
+        Code that fetches batches ahead of their use must read this along with each.
+        """
+        latest = self._pipeline.latest
+        if latest is None:
+            return torch.zeros(0, dtype=torch.bool)
+        return torch.from_numpy(self._pipeline.plan.padding(latest.start, latest.step))
+
+    @property
     def sampler(self) -> NoReturn:
         """Refuses code that would build another loader from this one's parts."""
         raise AttributeError(
@@ -147,7 +159,7 @@ class DataLoader:
     batch_sampler = sampler
 
     def __len__(self) -> int:
-        """Return the number of batches that this rank gets in a whole epoch."""
+        """Return the number of batches that each rank gets in a whole epoch."""
         plan = self._pipeline.plan
         self._size_at_len = plan.size
         return plan.steps(Cursor(0, 0))
@@ -302,6 +314,7 @@ class _Pipeline:
     ) -> None:
         self.plan = plan
         self.progress = progress
+        self.latest: Task | None = None  # of the batch that the caller has received last
         self.timer = LoopTimer(plan.layout)
         window = plan.options.window
         self.hints = Hints(plan, window) if window and sends_hints and plan.size else None
@@ -363,6 +376,7 @@ class _Pass(Iterator[Any]):
             )
         with pipeline.timer.waiting():
             batch = self._fetch(pipeline)
+        pipeline.latest = Task(self._start, self._steps.start)
         self._steps = self._steps[1:]
         progress.advance(plan.after(self._start, self._steps.start), is_last=not self._steps)
         return batch

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from .._errors import InvalidError
 from .._locality import Indices, OwnerMap
@@ -25,7 +26,6 @@ class Options:
     batch_size: int
     ranks: int
     drop_last: bool
-    pad: bool
     local: bool
 
     @property
@@ -44,7 +44,8 @@ class Plan:
     """Computes a rank's batches. Steps are counted from the cursor at which a pass starts.
 
     The ranks take turns at the samples of a step, unless `owners` is given. Then each takes those
-    that its host caches.
+    that its host caches. *Padding* extends the last step to a multiple of the number of ranks, by
+    repeating the first samples of the epoch.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Plan:
         self.options = options
         self.size = layout.root.size
         self._rank = rank
+        self._turns = np.arange(rank, options.global_batch_size, options.ranks)
         self._order = shuffled(layout.root, str(options.seed), options.window)
         self._owners = owners
         self._owner_tables = [
@@ -68,9 +70,8 @@ class Plan:
             )
 
     def steps(self, start: Cursor) -> int:
-        """Return the number of batches that this rank gets in a pass."""
-        first = start.position + self._rank
-        return len(range(first, self._end(start), self.options.global_batch_size))
+        """Return the number of batches that each rank gets in a pass."""
+        return len(range(start.position, self._end(start), self.options.global_batch_size))
 
     def after(self, start: Cursor, steps: int) -> Cursor:
         """Return the cursor after some steps of a pass."""
@@ -79,17 +80,24 @@ class Plan:
 
     def ids(self, start: Cursor, steps: range) -> Indices:
         """Return this rank's batches, end to end. Only the last of a pass can be short."""
-        ranks, step_size = self.options.ranks, self.options.global_batch_size
+        ranks = self.options.ranks
         if self._owners is None:
-            return self._ids_at(start, steps, np.arange(self._rank, step_size, ranks))
-        ids = self._ids_at(start, steps, np.arange(step_size))
-        even, rest = np.split(ids, [len(ids) - len(ids) % ranks])
+            return self._ids_at(start.epoch, self._positions(start, steps, self._turns))
+        positions = self._positions(start, steps, np.arange(self.options.global_batch_size))
+        ids = self._ids_at(start.epoch, positions)
+        # The ranks still take turns at the last samples, so that padding keeps its places.
+        unpadded = int(np.count_nonzero(positions < self.size))
+        even, rest = np.split(ids, [unpadded - unpadded % ranks])
         sources, indices = self.layout.locate(even)
         owners = np.empty(len(even), np.uint16)
         for source, places in group_by(sources):
             owners[places] = self._owner_tables[source][indices[places]]
         dealt = self._owners.deal(even, owners, self.options.batch_size, self._rank)
         return np.append(dealt, rest[self._rank :: ranks])
+
+    def padding(self, start: Cursor, step: int) -> NDArray[np.bool_]:
+        """Return whether each sample of this rank's batch is padding."""
+        return self._positions(start, range(step, step + 1), self._turns) >= self.size
 
     def windows_at(self, cursor: Cursor) -> dict[int, Spans]:
         """Return the indices in the current and next windows, by the number of their source."""
@@ -103,15 +111,17 @@ class Plan:
         left = self.size - start.position
         if self.options.drop_last:
             return self.size - left % self.options.global_batch_size
-        if self.options.pad:
-            return self.size + -left % self.options.ranks
-        return self.size
+        return self.size + -left % self.options.ranks
 
-    def _ids_at(self, start: Cursor, steps: range, offsets: Indices) -> Indices:
+    def _positions(self, start: Cursor, steps: range, offsets: Indices) -> Indices:
+        """Return the positions in the epoch that are at `offsets` within each step."""
         numbers = np.arange(steps.start, steps.stop, steps.step)
         firsts = start.position + numbers * self.options.global_batch_size
-        positions = np.add.outer(firsts, offsets).ravel()
-        positions = positions[positions < self._end(start)] % self.size  # padding wraps around
+        positions: Indices = np.add.outer(firsts, offsets).ravel()
+        return positions[positions < self._end(start)]
+
+    def _ids_at(self, epoch: int, positions: Indices) -> Indices:
+        positions = positions % self.size  # padding wraps around
         if not self.options.shuffle:
             return self.layout.root.ids(positions)
-        return self._order.ids(start.epoch * self.size + positions)
+        return self._order.ids(epoch * self.size + positions)

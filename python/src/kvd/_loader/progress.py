@@ -70,7 +70,7 @@ class Progress:
         """Note that the caller has asked for a batch after the last."""
         if token is self.current:
             self._finish()
-        if self.cursor.epoch < self.start.epoch:  # without padding, a rank may lack the last step
+        if self.cursor.epoch < self.start.epoch:  # drop_last may have left the pass without a step
             self.cursor = Cursor(self.cursor.epoch, self._size)
 
     def _finish(self) -> None:
