@@ -106,9 +106,10 @@ class Interleaving:
         length = min(self._weight / self._halves[0]._weight, 2.0**60)
 
         def start_of(strata: Indices) -> Indices:
-            return (strata * length + 0.5).astype(np.int64)
+            starts: Indices = np.floor(strata * length + 0.5).astype(np.int64)
+            return starts
 
-        strata = (positions / length).astype(np.int64)
+        strata = np.floor(positions / length).astype(np.int64)
         strata += start_of(strata + 1) <= positions  # a start may have been rounded down
         starts = start_of(strata)
         noise = (_mix(strata.view(np.uint64) + self._key) >> np.uint64(11)) / 2.0**53

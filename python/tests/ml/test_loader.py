@@ -192,6 +192,39 @@ def test_a_mixture_keeps_shares_and_repeats_nothing_early():
                     assert len(set(cycle)) == len(cycle), note
 
 
+def test_a_mixture_changes_only_on_request():
+    a, b, c = range(5), range(10, 17), range(20, 29)
+    inner = Mixture([b, c], [1, 1])
+    state = shuffled(Mixture([a, inner], [1, 1])).state_dict()
+    for allowed in (
+        Mixture([a, inner], [2, 1]),
+        Mixture([a, inner], [1, 1], samples=99),
+        Mixture([a, inner, c], [1, 1, 1]),
+    ):
+        shuffled(allowed, allow_mixture_change=True).load_state_dict(state)
+        with pytest.raises(kvd.InvalidError, match="allow_mixture_change"):
+            shuffled(allowed).load_state_dict(state)
+    for parts in [a], [inner, a], [c, a, inner], [range(6), inner], [a, Mixture([b, c], [2, 1])]:
+        loader = shuffled(Mixture(parts, [1] * len(parts)), allow_mixture_change=True)
+        with pytest.raises(kvd.InvalidError, match="must keep the datasets"):
+            loader.load_state_dict(state)
+    for dataset, shuffle in (a, True), (Mixture([a, b]), True), (inner, False):
+        with pytest.raises(kvd.InvalidError, match="allow_mixture_change needs"):
+            DataLoader(dataset, shuffle=shuffle, allow_mixture_change=True)
+
+
+def test_a_finished_epoch_can_be_extended():
+    def loader(samples):
+        mixture = Mixture([range(50), range(50, 90)], [3, 1], samples=samples)
+        return shuffled(mixture, allow_mixture_change=True)
+
+    short, long = loader(33), loader(70)
+    seen = flatten(short)
+    long.load_state_dict(short.state_dict())
+    assert long.epoch == 0
+    assert seen + flatten(long) == flatten(loader(70))
+
+
 def test_no_rank_gets_only_one_dataset_of_a_huge_mixture():
     loader = shuffled(Mixture([range(10**9), range(10**9, 2 * 10**9)], [3, 1], samples=10**12))
     loader.load_state_dict(loader.state_dict() | {"epoch": 9, "position": 10**12 - 4000})

@@ -133,6 +133,68 @@ def test_any_layouts_continue_the_order_of_one_process(corpus, monkeypatch):
     run_ranks(4, run)
 
 
+def check_mixture_changes(corpus, seed):
+    rng = random.Random(seed)
+    numbers = [range(130), range(200, 223), range(300, 317), range(400, 440)]
+    nested = Mixture([range(400, 420), range(420, 440)], [1, 1])
+    options = {"shuffle": True, "window": rng.choice([None, 400]), "allow_batch_change": True}
+    state, count, seen = None, rng.randint(1, 2), []
+    for _ in range(6):
+        datasets = [corpus.tokens("web"), corpus.tokens("code"), corpus.objects(), nested][:count]
+        weights = [rng.choice([1, 3, 0.1 + rng.random()]) for _ in datasets]
+        mixture = Mixture(datasets, weights, samples=rng.choice([None, rng.randint(1, 99)]))
+        loader = DataLoader(mixture, rng.randint(1, 9), allow_mixture_change=True, **options)
+        if state:
+            loader.load_state_dict(state)
+        batches = itertools.chain.from_iterable(itertools.repeat(loader))
+        samples = flatten(itertools.islice(batches, rng.randint(0, 30)))
+        for part, weight in zip(numbers, weights, strict=False):
+            share = len(samples) * weight / sum(weights)
+            assert abs(sum(sample in part for sample in samples) - share) <= 4, seed
+        seen += samples
+        state = json.loads(json.dumps(loader.state_dict()))
+
+        unchanged = DataLoader(mixture, loader.batch_size, **options)
+        unchanged.load_state_dict(state)
+        assert next(iter(unchanged)).tolist() == next(batches).tolist(), seed
+        count += rng.randint(0, 1)
+
+    for part in numbers:
+        samples = [sample for sample in seen if sample in part]
+        for start in range(0, len(samples), len(part)):
+            cycle = samples[start : start + len(part)]
+            assert len(set(cycle)) == len(cycle), seed
+
+
+def test_each_dataset_continues_through_changes_of_its_mixture(corpus, monkeypatch):
+    monkeypatch.setattr("kvd._samples._MIN_SPAN", 40)
+    for case in range(12):
+        check_mixture_changes(corpus, f"{SEED}/{case}")
+
+
+def test_a_distributed_checkpoint_resumes_with_more_datasets(corpus, tmp_path):
+    options = {"shuffle": True, "allow_mixture_change": True}
+
+    def start():
+        mixture = Mixture([corpus.tokens("web")], [1])
+        loader = DataLoader(mixture, 6, group=dist.group.WORLD, **options)
+        seen = flatten(itertools.islice(loader, 5))
+        dcp.save({"loader": loader}, checkpoint_id=tmp_path)
+        return seen
+
+    def resume():
+        added = Mixture([range(400, 435), range(435, 470)], [1, 1])
+        mixture = Mixture([corpus.tokens("web"), added], [1, 1])
+        loader = DataLoader(mixture, 4, group=dist.group.WORLD, **options)
+        dcp.load({"loader": loader}, checkpoint_id=tmp_path)
+        return flatten(unpadded(loader))
+
+    seen = flatten(run_ranks(2, start))
+    corpus.grow()
+    seen += flatten(run_ranks(3, resume))
+    assert sorted(seen) == [*range(130), *range(400, 470)]
+
+
 def test_the_last_step():
     def run():
         for size, drop_last in itertools.product([1, 12, 13, 17, 23], [False, True]):

@@ -15,7 +15,8 @@ worker reads ahead for the steps that it will get next (reader.py).
 Three invariants make that correct:
 
 - The order does not depend on the ranks, the workers or the batch size. An epoch and a position
-  are therefore all the progress that a checkpoint needs.
+  are therefore all the progress that a checkpoint needs. If a mixture changes when the job resumes,
+  each of its datasets gets a constant offset, with which it continues its own order (order.py).
 - The ranks compare everything that the order depends on whenever it is set, which is when they
   create the loader and when they restore it (job.py). If one host has listed ten more files than
   another, their shares would overlap and miss samples. Instead, all ranks raise an error.

@@ -214,11 +214,11 @@ class Layout:
         ]
 
     def return_to(self, revisions: Sequence[str | None], digests: Sequence[str]) -> None:
-        """Switch the sources to saved revisions, where that is safe. This outdates the layout."""
-        if len(revisions) != len(self.sources):
+        """Switch the first sources to saved revisions where that is safe, outdating the layout."""
+        if len(revisions) > len(self.sources):
             return
         fixed = {id(self.sources[number]) for number in self._fixed}
-        for source, revision, digest in zip(self.sources, revisions, digests, strict=True):
+        for source, revision, digest in zip(self.sources, revisions, digests, strict=False):
             if isinstance(source, BaseDataset) and id(source) not in fixed:
                 source._return_to(revision, digest)
 

@@ -19,6 +19,7 @@ from .._types import require_positive
 from .cache import Hints, LoopTimer, agree_on_owners
 from .job import Job
 from .layout import BaseDataset, Layout, advise_revisions
+from .order import Component, components_of, continued
 from .plan import Cursor, Options, Plan
 from .progress import Progress
 from .reader import Reader, Task, Tasks
@@ -63,13 +64,17 @@ class DataLoader:
             according to the nodes that exist now. `group` must have all of `peers`.
         allow_batch_change: Accept a state that was saved with another global batch size. That is
             exact unless the caller also counts the batches of an epoch, as most frameworks do.
+        allow_mixture_change: Accept the state of a shuffled `Mixture` that had other weights,
+            another length, or only the first of these datasets. Each dataset continues where it
+            was, and so does the epoch, up to its new length. A dataset keeps its share of `window`,
+            so that of a new one is additional. A mixture inside the mixture cannot change.
         num_workers, options: As for PyTorch's loader, such as `collate_fn`, `pin_memory` and
             `persistent_workers`. Those that would change the order are refused.
 
     Raises:
         RevisionMismatchError: The peers have different samples, and cannot move to one revision.
         InvalidError: They differ in anything else that determines the batches, `group` is missing,
-            or `window` or `local` cannot be used with the dataset.
+            or an option cannot be used with the dataset.
     """
 
     def __init__(
@@ -85,12 +90,14 @@ class DataLoader:
         window: int | None = None,
         local: bool = False,
         allow_batch_change: bool = False,
+        allow_mixture_change: bool = False,
         num_workers: int = 0,
         **options: Any,
     ) -> None:
         self._dataset = dataset
         self._job = Job(group, peers)
         self._allow_batch_change = allow_batch_change
+        self._allow_mixture_change = allow_mixture_change
         self._torch_options = {"num_workers": num_workers, **options}
         self._owners: OwnerMap | None = None
         self._size_at_len: int | None = None  # the dataset's, when __len__ was last called
@@ -107,6 +114,10 @@ class DataLoader:
         def describe_sources() -> tuple[list[str | None], list[str]]:
             _check_options(self._options, options)
             layout = Layout(dataset)
+            if allow_mixture_change and not (shuffle and components_of(layout.root, None)):
+                raise InvalidError(
+                    "allow_mixture_change needs shuffle=True, and a Mixture that has weights"
+                )
             return layout.cluster_revisions(), layout.digests
 
         revisions, digests = self._job.gather(describe_sources)[0]
@@ -217,24 +228,42 @@ class DataLoader:
             )
         if state["epoch"] < 0 or not 0 <= state["position"] <= state["size"]:
             raise InvalidError("cannot resume: the state's epoch or position is out of range")
+
+        layout = self._pipeline.plan.layout
+        if self._allow_mixture_change or len(state["digests"]) == len(layout.digests):
+            layout.return_to(state["revisions"], state["digests"])
+        layout = Layout(self._dataset)
+        size = layout.root.size
+        old = [Component(*fields) for fields in state["components"]]
+        new = components_of(layout.root, self._options.window)
+        if layout.root.digest != state["dataset"]:
+            if not (self._options.shuffle and _begins_with(new, old)):
+                raise InvalidError(f"cannot resume: {_describe_change(state, layout)}")
+            if not self._allow_mixture_change:
+                raise InvalidError(
+                    "cannot resume: the mixture has other weights, more datasets or another "
+                    "length; pass allow_mixture_change=True to continue each dataset where it was"
+                )
         # Lightning, for one, ends each epoch after the length that it saw before it resumed.
-        if self._size_at_len is not None and self._size_at_len < state["size"]:
+        if self._size_at_len is not None and self._size_at_len < size:
             advice = advise_revisions(state["revisions"], current["revisions"])
             raise InvalidError(
                 f"cannot resume: the loader has reported the length of {self._size_at_len} "
-                f"samples, but the state has {state['size']}{advice}"
+                f"samples, but the state's revisions have {size}{advice}"
             )
 
-        self._pipeline.plan.layout.return_to(state["revisions"], state["digests"])
-        layout = Layout(self._dataset)
-        if layout.root.digest != state["dataset"]:
-            advice = advise_revisions(state["revisions"], layout.revisions)
-            change = _describe_change(state, layout)
-            raise InvalidError(f"cannot resume: {change}{advice}")
-        return self._build(layout, Cursor(state["epoch"], state["position"]))
+        saved = Cursor(state["epoch"], state["position"])
+        cursor = Cursor(saved.epoch, min(saved.position, size))
+        stop, start = saved.in_order(state["size"]), cursor.in_order(size)
+        return self._build(layout, cursor, continued(old, stop, new, start, self._options.key))
 
-    def _build(self, layout: Layout, restored: Cursor | None = None) -> _Pipeline:
-        plan = Plan(layout, self._options, self._job.rank, self._owners)
+    def _build(
+        self,
+        layout: Layout,
+        restored: Cursor | None = None,
+        components: list[Component] | None = None,
+    ) -> _Pipeline:
+        plan = Plan(layout, self._options, self._job.rank, self._owners, components)
         progress = Progress(plan.size, restored)
         return _Pipeline(plan, progress, self._job.is_leader, self._torch_options)
 
@@ -279,14 +308,30 @@ def _move_to(dataset: Any, revisions: list[str | None], digests: list[str]) -> L
     return after
 
 
+def _begins_with(new: list[Component], old: list[Component]) -> bool:
+    """Report whether both are mixtures, and `new` has the datasets of `old` in the same places.
+
+    Matching them in any other way would take a dataset that has changed for a new one, and so
+    repeat its samples.
+    """
+    digests = [component.digest for component in old]
+    return bool(old) and digests == [component.digest for component in new[: len(old)]]
+
+
 def _describe_change(state: Mapping[str, Any], layout: Layout) -> str:
+    advice = advise_revisions(state["revisions"], layout.revisions[: len(state["revisions"])])
+    if state["components"] and state["shuffle"]:
+        return (
+            "the mixture must keep the datasets that it had, with the same samples and in the "
+            f"same order, before any new ones{advice}"
+        )
     if state["size"] != layout.root.size:
-        return f"the dataset had {state['size']} samples, and has {layout.root.size}"
+        return f"the dataset had {state['size']} samples, and has {layout.root.size}{advice}"
     if state["digests"] != layout.digests:
-        return "the dataset's samples or their order have changed"
+        return f"the dataset's samples or their order have changed{advice}"
     return (
         "the samples are selected or combined differently; give each Mixture and Subset "
-        "exactly the same arguments as before"
+        f"exactly the same arguments as before{advice}"
     )
 
 
@@ -344,6 +389,8 @@ class _Pipeline:
             "dataset": layout.root.digest,
             "digests": list(layout.digests),
             "revisions": list(layout.revisions),
+            # torch.distributed.checkpoint would load only as many dictionaries as there are now.
+            "components": list(map(list, self.plan.components)),
         }
 
 

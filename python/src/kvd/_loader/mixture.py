@@ -29,7 +29,8 @@ class Mixture(torch.utils.data.Dataset[T]):
     `kvd.torch.DataLoader` shuffles a weighted mixture by shuffling each dataset, and continues each
     where the previous epoch left it. The shares thus still hold, and no sample is repeated before
     its dataset is used up. Another loader, or a wrapper such as `Subset` around the mixture, can
-    only reorder the samples that the unshuffled mixture has.
+    only reorder the samples that the unshuffled mixture has. To resume with another mixture, see
+    the loader's `allow_mixture_change`.
 
     Args:
         datasets: Map-style datasets, which may be mixtures themselves.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from typing import Protocol
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -21,21 +22,72 @@ class Order(Protocol):
         """Return the windows that are in use at a position, and those that follow them."""
 
 
-def shuffled(node: Node, key: str, window: int | None) -> Order:
+class Component(NamedTuple):
+    """One of the datasets of a weighted mixture."""
+
+    digest: str
+    weight: float
+    window: int | None
+    """Its share of the loader's window."""
+    offset: int
+    """Its position in its own order, less the number of samples that the weights give it so far.
+
+    It is zero until the mixture changes. The positions before that change, which padding repeats,
+    can then be negative in the dataset's order, so every order extends in both directions.
+    """
+
+
+def components_of(node: Node, window: int | None) -> list[Component]:
+    """Return the components with which a weighted mixture begins. Other datasets have none."""
+    if not isinstance(node, Combination) or not node.weights or (window and not node.sample_size):
+        return []
+    components = []
+    total = math.fsum(node.weights) * node.sample_size
+    for child, weight in zip(node.children, node.weights, strict=True):
+        # Each dataset gets its share of the bytes that are read, so all windows last equally long.
+        share = math.ceil(window * weight * child.sample_size / total) if window else None
+        components.append(Component(child.digest, weight, share, offset=0))
+    return components
+
+
+def continued(
+    old: Sequence[Component], stop: int, new: Sequence[Component], start: int, key: str
+) -> list[Component]:
+    """Adjust `new` so that at the position `start`, each dataset is where `old` had it at `stop`.
+
+    `new` must begin with the datasets of `old`. Those keep their windows, on which their orders
+    depend. Any others begin with their first samples.
+    """
+    old_counts = _interleaving(old, key).counts(stop)
+    new_counts = _interleaving(new, key).counts(start)
+    components = []
+    for number, component in enumerate(new):
+        used, window = 0, component.window
+        if number < len(old):
+            used = old_counts[number] + old[number].offset
+            window = old[number].window
+        components.append(component._replace(window=window, offset=used - new_counts[number]))
+    return components
+
+
+def shuffled(node: Node, key: str, window: int | None, components: Sequence[Component]) -> Order:
     """Return an order that depends only on the arguments.
 
     Raises:
         InvalidError: The samples cannot be divided into windows.
     """
-    if not isinstance(node, Combination) or not node.weights or (window and not node.sample_size):
+    if not isinstance(node, Combination) or not components:
         return _Windowed(node, key, window) if window else _Permuted(node, key)
     orders = []
-    total = math.fsum(node.weights) * node.sample_size
-    for number, (child, weight) in enumerate(zip(node.children, node.weights, strict=True)):
-        # Each dataset gets its share of the bytes that are read, so all windows last equally long.
-        share = math.ceil(window * weight * child.sample_size / total) if window else None
-        orders.append(shuffled(child, f"{key}/dataset/{number}", share))
-    return _Interleaved(orders, Interleaving(node.weights, key))
+    for number, (child, component) in enumerate(zip(node.children, components, strict=True)):
+        inner = components_of(child, component.window)
+        orders.append(shuffled(child, f"{key}/dataset/{number}", component.window, inner))
+    offsets = [component.offset for component in components]
+    return _Interleaved(orders, offsets, _interleaving(components, key))
+
+
+def _interleaving(components: Sequence[Component], key: str) -> Interleaving:
+    return Interleaving([component.weight for component in components], key)
 
 
 class _Permuted:
@@ -90,17 +142,20 @@ class _Windowed:
 class _Interleaved:
     """The order of a weighted mixture, in which each dataset advances through its own order."""
 
-    def __init__(self, orders: list[Order], interleaving: Interleaving) -> None:
+    def __init__(self, orders: list[Order], offsets: list[int], interleaving: Interleaving) -> None:
         self._orders = orders
+        self._offsets = offsets
         self._interleaving = interleaving
 
     def ids(self, positions: Indices) -> Indices:
         parts, counts = self._interleaving(positions)
         ids = np.empty_like(positions)
         for part, places in group_by(parts):
-            ids[places] = self._orders[part].ids(counts[places])
+            ids[places] = self._orders[part].ids(counts[places] + self._offsets[part])
         return ids
 
     def windows_at(self, position: int) -> list[Spans]:
-        counts = self._interleaving.counts(position).items()
-        return [spans for part, count in counts for spans in self._orders[part].windows_at(count)]
+        windows = []
+        for part, count in self._interleaving.counts(position).items():
+            windows += self._orders[part].windows_at(count + self._offsets[part])
+        return windows

@@ -13,7 +13,7 @@ from .._locality import Indices, OwnerMap
 from .._permutation import Spans
 from .layout import Layout
 from .mixture import group_by
-from .order import shuffled
+from .order import Component, components_of, shuffled
 
 
 @dataclass(frozen=True)
@@ -32,12 +32,21 @@ class Options:
     def global_batch_size(self) -> int:
         return self.batch_size * self.ranks
 
+    @property
+    def key(self) -> str:
+        """The key of the order."""
+        return str(self.seed)
+
 
 class Cursor(NamedTuple):
     """An epoch, and the number of its samples that all ranks together have received."""
 
     epoch: int
     position: int
+
+    def in_order(self, size: int) -> int:
+        """Return the position in the order, if each epoch has `size` samples."""
+        return self.epoch * size + self.position
 
 
 class Plan:
@@ -49,14 +58,20 @@ class Plan:
     """
 
     def __init__(
-        self, layout: Layout, options: Options, rank: int, owners: OwnerMap | None = None
+        self,
+        layout: Layout,
+        options: Options,
+        rank: int,
+        owners: OwnerMap | None = None,
+        components: list[Component] | None = None,
     ) -> None:
         self.layout = layout
         self.options = options
         self.size = layout.root.size
         self._rank = rank
         self._turns = np.arange(rank, options.global_batch_size, options.ranks)
-        self._order = shuffled(layout.root, str(options.seed), options.window)
+        self.components = components or components_of(layout.root, options.window)
+        self._order = shuffled(layout.root, options.key, options.window, self.components)
         self._owners = owners
         self._owner_tables = [
             source._outages.run(source._source.owners_of, owners.owners)
@@ -101,7 +116,7 @@ class Plan:
 
     def windows_at(self, cursor: Cursor) -> dict[int, Spans]:
         """Return the indices in the current and next windows, by the number of their source."""
-        spans = Spans.join(self._order.windows_at(cursor.epoch * self.size + cursor.position))
+        spans = Spans.join(self._order.windows_at(cursor.in_order(self.size)))
         sources, firsts = self.layout.locate(spans.firsts)
         spans = spans._replace(firsts=firsts)
         return {source: spans.take(places) for source, places in group_by(sources)}
