@@ -33,6 +33,7 @@ from ._loader.job import placement
 from ._loader.layout import BaseDataset, advise_revisions, indexes_like
 from ._loader.loader import DataLoader
 from ._loader.mixture import Mixture
+from ._loader.reader import unidentified_source
 from ._meter import TRANSFORM, WAIT, Meter
 from ._outage import OutagePolicy
 from ._ranges import EncodedRange
@@ -54,6 +55,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+D = TypeVar("D", bound="Dataset[Any]")
 
 
 @dataclass
@@ -186,6 +188,20 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         client = self._source.dataset_client
         return self._outages.run(lambda: client.save_revision(file, prefix=self._key_prefix))
 
+    def with_transform(self: D, transform: Callable[..., Any] | None) -> D:
+        """Return a copy that has the same samples, as if it had been created with `transform`.
+
+        It lists and reads nothing. Give each split its transform with a `Subset` of such a copy.
+        """
+        other = object.__new__(type(self))  # copy.copy would omit what cannot be pickled
+        vars(other).update(vars(self))
+        other._set_transform(transform)
+        other._use(self._source)
+        return other
+
+    def _set_transform(self, transform: Callable[..., Any] | None) -> None:
+        self._transform = transform
+
     def __getstate__(self) -> dict[str, Any]:
         # A worker that is not forked has no process group, so it cannot look up its rank.
         return {**vars(self), "_parent_placement": self._placement()}
@@ -248,6 +264,13 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         batch = _read_ahead_batch.get()
         if batch and batch.dataset is self and batch.indices == list(indices):
             return self._outages.run(batch.read)
+        wrapper = unidentified_source.get()
+        if wrapper and self._placement()[1] > 1:
+            raise InvalidError(
+                f"cannot tell whether {wrapper} selects the same samples on all ranks; replace it "
+                "with Subset(dataset.with_transform(transform), indices), or give it a string "
+                "`digest` that identifies both its dataset's digest and any indices"
+            )
         # Scripts often look at the first sample before they create their loader.
         if not self._is_agreed and self.revision and any(indices) and self._placement()[1] > 1:
             namespace = self._source.dataset_client.namespace
@@ -471,6 +494,9 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
 
     imgs = samples
 
+    def _set_transform(self, transform: Callable[..., Any] | None) -> None:
+        self.transform = transform
+
     def _target_of(self, key: str) -> int:
         return self.class_to_idx[key[len(self._prefix) :].partition("/")[0]]
 
@@ -514,6 +540,9 @@ class _FileDataset(Dataset[T], abc.ABC):
             batch = _read_ahead_batch.get()
             self._monitor.observe(indices[0], samples, batch.window if batch else None)
         return samples
+
+    def _set_transform(self, transform: Callable[..., Any] | None) -> None:
+        self.transform = transform
 
     def _apply_transform(self, where: EncodedRange, sample: Any) -> T:
         if self.transform is None:

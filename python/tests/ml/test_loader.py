@@ -13,7 +13,7 @@ from torch.utils.data import ConcatDataset, Subset, random_split
 
 import kvd
 from kvd._connection import Connection, Op
-from kvd.torch import DataLoader, Dataset, Mixture
+from kvd.torch import DataLoader, Dataset, ImageFolder, Mixture, TokenDataset
 from ranks import SEED, flatten
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -148,6 +148,8 @@ def test_refusals(monkeypatch):
     for options in {"sampler": [0]}, {"in_order": False}, {"window": 1 << 30}, {"drop_last": True}:
         with pytest.raises(kvd.InvalidError):
             shuffled(range(5), **options)
+    with pytest.raises(kvd.InvalidError, match="seed="):
+        shuffled(generator=torch.Generator())
     for weights in [1], [1, 0], [1, float("nan")]:
         with pytest.raises(kvd.InvalidError, match="weights"):
             Mixture([range(5), range(5)], weights)
@@ -266,6 +268,23 @@ def test_batches_and_read_ahead_reach_the_sources(client, data, requests, combin
     assert sum(requests) == 600
     assert len(requests) <= 12
     assert seen == flatten(shuffled(combine([[*range(50)] * 6, [*range(50, 100)] * 6])))
+
+
+def test_splits_have_their_own_transforms_and_batched_reads(dataset, requests):
+    train, validation = random_split(dataset, [80, 21])
+    negated = Subset(dataset.with_transform(lambda *sample: -number(*sample)), train.indices)
+    assert flatten(DataLoader(negated, 40)) == [-index for index in train.indices]
+    assert flatten(DataLoader(validation, 40)) == validation.indices
+    assert requests == [40, 40, 21]
+
+
+def test_every_kind_of_dataset_takes_another_transform(origin, key, write):
+    write({"images/a/0.png": b"ab", "tokens/0.bin": b"abc"})
+    url = f"file://{origin}/{key}"
+    images = ImageFolder(url, "images", bytes.upper, loader=lambda file: file.read())
+    assert (images.with_transform(len)[0], images[0]) == ((2, 0), (b"AB", 0))
+    tokens = TokenDataset(url, "tokens/", max, length=3, dtype="uint8")
+    assert (tokens.with_transform(len)[0], tokens[0]) == (3, ord("c"))
 
 
 def test_workers_read_ahead_only_for_their_own_batches(dataset, requests):

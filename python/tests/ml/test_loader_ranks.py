@@ -15,7 +15,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
-from torch.utils.data import Subset
+from torch.utils.data import Subset, random_split
 
 import kvd
 from kvd.torch import DataLoader, Dataset, Mixture, TokenDataset
@@ -234,6 +234,35 @@ def test_a_difference_is_an_error_on_every_rank(corpus):
             DataLoader(**usual, local=True)
 
     run_ranks(2, run)
+
+
+class Wrapper:
+    def __init__(self, dataset):
+        self._dataset = dataset
+
+    def __len__(self):
+        return len(self._dataset)
+
+    def __getitem__(self, index):
+        return self._dataset[index]
+
+
+def test_splits_that_differ_among_ranks_are_an_error(corpus):
+    dataset = corpus.tokens("web", revision=corpus.tokens("web").revision)
+
+    def run():
+        group = dist.group.WORLD
+        split, _ = random_split(dataset, [100, 30], torch.Generator().manual_seed(dist.get_rank()))
+        with pytest.raises(kvd.InvalidError, match="disagree about dataset"):
+            DataLoader(Subset(dataset.with_transform(len), split.indices), group=group)
+        for workers in 0, 1:
+            with pytest.raises(kvd.InvalidError, match=r"Wrapper.*with_transform"):
+                next(iter(DataLoader(Wrapper(split), group=group, num_workers=workers)))
+        identified = Wrapper(dataset)
+        identified.digest = dataset.digest
+        return flatten(DataLoader(identified, 50, group=group))
+
+    assert sorted(flatten(run_ranks(2, run))) == list(range(130))
 
 
 def test_ranks_of_a_cluster_move_to_one_revision(corpus):

@@ -49,6 +49,7 @@ class DataLoader:
     Args:
         dataset: Any map-style dataset. The loader finds kvd's datasets inside a `Mixture`, `Subset`
             or `ConcatDataset`. Of others it can check only the length, and a string `digest`.
+            With several ranks, one that reads a dataset of kvd's must have that digest.
         batch_size: The number of samples in a batch of one rank.
         shuffle: Use a different random order in each epoch.
         seed: Determines the orders.
@@ -343,6 +344,8 @@ def _check_options(options: Options, torch_options: Mapping[str, Any]) -> None:
             "the loader determines the order, so it takes no sampler, batch_sampler or "
             "in_order=False; use a Mixture or Subset, or PyTorch's loader"
         )
+    if options.shuffle and torch_options.get("generator") is not None:
+        raise InvalidError("a generator would not affect the order; pass seed= instead")
     if options.window is None:
         return
     if options.window < 1 or not options.shuffle:

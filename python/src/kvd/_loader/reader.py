@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import functools
 from collections import Counter
 from collections.abc import Iterator
@@ -20,6 +21,12 @@ from .plan import Cursor, Plan
 _SEGMENT = 1 << 16
 _MIN_SEGMENT_STEPS = 32
 _BYTES_AHEAD = 64 << 20  # for each worker, over all sources
+
+unidentified_source = contextvars.ContextVar[str | None]("kvd_unidentified_source", default=None)
+"""The class of the source that is being read, if the ranks could compare only its length.
+
+A dataset of kvd's that is read meanwhile is inside a wrapper, which may select any of its samples.
+"""
 
 
 class Task(NamedTuple):
@@ -118,6 +125,11 @@ class _Sources:
     def _load(self, number: int, indices: Indices, part: slice) -> Any:
         source = self._plan.layout.sources[number]
         if number not in self._read_aheads:
-            return get_items(source, indices[part].tolist())
+            has_digest = bool(self._plan.layout.digests[number])
+            token = unidentified_source.set(None if has_digest else type(source).__name__)
+            try:
+                return get_items(source, indices[part].tolist())
+            finally:
+                unidentified_source.reset(token)
         read = functools.partial(self._read_aheads[number].read, part)
         return source._load_from(read, indices[part].tolist(), self._plan.options.window)
