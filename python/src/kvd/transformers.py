@@ -2,20 +2,47 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
+import itertools
 import math
+import operator
 import os
+from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
 import transformers
+from accelerate.utils import gather, pad_across_processes, recursively_apply
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import get_last_checkpoint
 
 from ._errors import InvalidError
+from ._loader.mixture import get_items
 from .torch import DataLoader
 
 __all__ = ["Trainer"]
 
 _STATE_KEY = "kvd.torch.DataLoader"
+
+# The training arguments that need the Trainer's own loader, with a remedy for each. Some exist only
+# in some versions.
+_UNSUPPORTED = {
+    "auto_find_batch_size": "choose a batch size",
+    "batch_eval_metrics": "save memory with preprocess_logits_for_metrics",
+    "data_seed": "give the loader seed=",
+    "dataloader_drop_last": "give the loader drop_last=",
+    "dataloader_in_order": "let the loader determine the order",
+    "dataloader_multiprocessing_context": "give the loader multiprocessing_context=",
+    "dataloader_num_workers": "give the loader num_workers=",
+    "dataloader_persistent_workers": "give the loader persistent_workers=",
+    "dataloader_prefetch_factor": "give the loader prefetch_factor=",
+    "dispatch_batches": "let each rank read its own batches",
+    "group_by_length": "let the loader determine the order",
+    "include_tokens_per_second": "use include_num_input_tokens_seen",
+    "split_batches": "give the loader the batch size of one rank",
+    "train_sampling_strategy": "let the loader determine the order",
+}
 
 
 class Trainer(transformers.Trainer):
@@ -24,56 +51,209 @@ class Trainer(transformers.Trainer):
     A job can resume with other ranks, batch sizes and gradient accumulation, as long as a step of
     the optimizer has the same number of samples. With `ignore_data_skip`, the state is not used.
 
+    `evaluate` and `predict` take map-style datasets, and give the results of one process with the
+    same `per_device_eval_batch_size`. All ranks must be data-parallel for that.
+
     Args:
-        train_loader: Replaces `train_dataset`. Its batches go to the model as they are, so
-            `data_collator` and the `dataloader_` arguments apply only to evaluation.
-        args, kwargs: As for `transformers.Trainer`.
+        train_loader: Replaces `train_dataset`, `data_collator` and the `dataloader_` arguments.
+            Evaluation also uses its `collate_fn` and its options for workers. Batches go to the
+            model as they are, with all their columns.
+        model, args, kwargs: As for `transformers.Trainer`.
+
+    Raises:
+        InvalidError: An argument would have no effect, or the loader has another batch size.
     """
 
-    def __init__(self, *args: Any, train_loader: DataLoader, **kwargs: Any) -> None:
-        kwargs = dict(**kwargs, train_dataset=train_loader.dataset)
-        super().__init__(*args, **kwargs)
-        self.train_loader = train_loader
-        self.add_callback(_RecordState(train_loader))
-
-    def get_train_dataloader(self) -> Any:
+    def __init__(
+        self, model: Any = None, args: Any = None, *, train_loader: DataLoader, **kwargs: Any
+    ) -> None:
+        collate = train_loader._torch_options.get("collate_fn") or torch.utils.data.default_collate
+        if kwargs.pop("data_collator", None) not in (None, collate):
+            raise InvalidError("data_collator has no effect; give it to the loader as collate_fn=")
+        super().__init__(model, args, collate, train_loader.dataset, **kwargs)
+        _check_supported(self.args)
+        _check_supported(self.args.accelerator_config)
         expected = self.get_total_train_batch_size(self.args)
-        actual = _step_size(self.train_loader, self.args)
+        actual = _step_size(train_loader, self.args)
         if actual != expected:
             raise InvalidError(
                 f"the Trainer expects {expected} samples in a step, but the loader gives {actual}; "
                 "create it with batch_size=args.train_batch_size and the data-parallel group"
             )
-        return self.train_loader
-
-    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
-        return dataloader  # it has resumed by itself
+        self.train_loader = train_loader
+        self.add_callback(_RecordState(train_loader))
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         checkpoint = resume_from_checkpoint
         if checkpoint is True:
             checkpoint = get_last_checkpoint(self.args.output_dir)  # type: ignore[no-untyped-call]
-        if checkpoint and not self.args.ignore_data_skip:
+        if checkpoint:
             self._restore_loader(checkpoint)
+        else:
+            self.train_loader.set_epoch(0)
+        self._check_evaluation()
         return super().train(checkpoint or resume_from_checkpoint, *args, **kwargs)
 
-    def _restore_loader(self, checkpoint: str) -> None:
-        path = os.path.join(checkpoint, TRAINER_STATE_NAME)
-        saved = transformers.TrainerState.load_from_json(path).stateful_callbacks.get(_STATE_KEY)
-        if saved is None:
+    def get_train_dataloader(self) -> Any:
+        batches = _TrainingBatches(self.train_loader)
+        return torch.utils.data.DataLoader(batches, collate_fn=operator.itemgetter(0))
+
+    def num_examples(self, dataloader: Any) -> int:
+        if isinstance(getattr(dataloader, "dataset", None), _TrainingBatches):
+            return len(self.train_loader.dataset)
+        return super().num_examples(dataloader)
+
+    def get_eval_dataloader(self, eval_dataset: Any = None) -> Any:
+        own: Any = self.eval_dataset
+        if isinstance(eval_dataset, str):
+            return self._evaluation_loader(own[eval_dataset])
+        return self._evaluation_loader(own if eval_dataset is None else eval_dataset)
+
+    def get_test_dataloader(self, test_dataset: Any) -> Any:
+        return self._evaluation_loader(test_dataset)
+
+    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(dataloader, _EvaluationLoader):
+            return super().evaluation_loop(dataloader, *args, **kwargs)
+        self.gather_function = functools.partial(recursively_apply, dataloader.gather)
+        # The loss of a batch must not depend on the tokens that other ranks have in the same step.
+        averages_tokens = self.args.average_tokens_across_devices
+        self.args.average_tokens_across_devices = False
+        try:
+            return super().evaluation_loop(dataloader, *args, **kwargs)
+        finally:
+            self.args.average_tokens_across_devices = averages_tokens
+
+    def _evaluation_loader(self, dataset: Any) -> _EvaluationLoader:
+        job = self.train_loader._job
+        if job.ranks != self.args.world_size:
             raise InvalidError(
-                f"cannot resume: {path} has no state of a loader; "
+                "cannot evaluate exactly, because some ranks are not data-parallel; evaluate in "
+                "another job, or override get_eval_dataloader"
+            )
+        options = self.train_loader._torch_options
+        batch_size = self.args.eval_batch_size
+        return _EvaluationLoader(dataset, batch_size, self.data_collator, job.group, options)
+
+    def _check_evaluation(self) -> None:
+        """Create each evaluation's loader, which could otherwise fail after hours of training."""
+        if isinstance(self.eval_dataset, dict):
+            for name in self.eval_dataset:
+                self.get_eval_dataloader(name)
+        elif self.eval_dataset is not None:
+            self.get_eval_dataloader()
+
+    def _restore_loader(self, checkpoint: str) -> None:
+        loader = self.train_loader
+        path = os.path.join(checkpoint, TRAINER_STATE_NAME)
+        state = transformers.TrainerState.load_from_json(path)
+        if self.args.ignore_data_skip:
+            loader.set_epoch(state.global_step // _steps(loader, self.args)["steps_per_epoch"])
+            return
+        saved = state.stateful_callbacks.get(_STATE_KEY)
+        # Another Trainer copies the entry from the checkpoint that it resumed into all later ones.
+        if saved is None or saved["global_step"] != state.global_step:
+            raise InvalidError(
+                f"cannot resume: {path} has no state of a loader at its step; "
                 "pass ignore_data_skip=True to begin its epoch again"
             )
-        loader = self.train_loader
         # The Trainer counts steps of the optimizer, so those must stay the same, but not batches.
         loader.load_state_dict(saved["loader"] | {"global_batch_size": loader.global_batch_size})
-        for name, value in _steps(loader, self.args).items():
+        steps = _steps(loader, self.args)
+        if saved["loader"]["size"] != len(loader.dataset):  # the loader has allowed that
+            del steps["steps_per_epoch"]
+        for name, value in steps.items():
             if saved[name] != value:
                 raise InvalidError(
                     f"cannot resume: {name} changed from {saved[name]} to {value}, so the Trainer "
                     "would skip samples; adjust the batch size or gradient_accumulation_steps"
                 )
+
+
+class _TrainingBatches(torch.utils.data.Dataset[Any]):
+    """Answers consecutive indices with the loader's next batches, wherever the indices begin.
+
+    To resume, the Trainer rebuilds a PyTorch loader so that it skips indices, and older versions
+    have no hook to prevent that. Skipping these has no effect on the data. The Trainer thus decides
+    only how many batches it takes. Its epochs need not even be the loader's, and are not once a
+    mixture's length has changed, because it derives them from the number of steps.
+    """
+
+    def __init__(self, loader: DataLoader) -> None:
+        self._loader = loader
+        self._expected: int | None = None
+        self._batches: Iterator[Any] = iter(())
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getitem__(self, index: int) -> Any:
+        if index != self._expected:  # the loader decides what follows an unfinished iteration
+            self._batches = itertools.chain.from_iterable(itertools.repeat(self._loader))
+        self._expected = (index + 1) % len(self)
+        return next(self._batches)
+
+
+class _EvaluationLoader:
+    """Divides the batches that one process would have among the ranks.
+
+    A model returns only the mean loss of a batch, often over its tokens. A repeated sample cannot
+    be taken out of that mean, and other batches would weight the samples differently. So the unit
+    that is divided and padded is a whole batch.
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        batch_size: int,
+        collate: Callable[[Any], Any],
+        group: torch.distributed.ProcessGroup | None,
+        options: dict[str, Any],
+    ) -> None:
+        self.dataset = dataset
+        self.batch_size = batch_size
+        self._samples = 0  # in the latest batch, or none if it is padding
+        # This loader makes the ranks agree on the samples, and shows that they can be read.
+        samples = DataLoader(dataset, batch_size, group=group, collate_fn=collate)
+        next(iter(samples), None)
+        batches = _EvaluationBatches(dataset, batch_size, collate, samples.state_dict()["dataset"])
+        options = options | {"collate_fn": operator.itemgetter(0)}
+        self._loader = DataLoader(batches, group=group, **options)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        for samples, batch in self._loader:
+            self._samples = 0 if self._loader.padding.item() else samples
+            yield batch
+
+    def gather(self, result: torch.Tensor) -> torch.Tensor:
+        """Concatenate the ranks' results for the latest step, without those of padding."""
+        rows = result if result.ndim else result[None]
+        # The Trainer repeats the loss for each sample of a full batch, even if this one is short.
+        count = len(rows) if self._samples == self.batch_size else min(len(rows), self._samples)
+        counts = gather(torch.tensor([count], device=rows.device)).tolist()
+        shares = gather(pad_across_processes(rows.contiguous())).tensor_split(len(counts))
+        return torch.cat([share[:count] for share, count in zip(shares, counts, strict=True)])
+
+
+@dataclasses.dataclass
+class _EvaluationBatches:
+    """A dataset whose items are the size and the contents of each batch of another."""
+
+    dataset: Any
+    batch_size: int
+    collate: Callable[[Any], Any]
+    digest: str
+
+    def __len__(self) -> int:
+        return math.ceil(len(self.dataset) / self.batch_size)
+
+    def __getitem__(self, index: int) -> tuple[int, Any]:
+        start = index * self.batch_size
+        indices = list(range(start, min(start + self.batch_size, len(self.dataset))))
+        return len(indices), self.collate(get_items(self.dataset, indices))
 
 
 class _RecordState(transformers.TrainerCallback):
@@ -83,8 +263,20 @@ class _RecordState(transformers.TrainerCallback):
         self._loader = loader
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        saved = {"loader": self._loader.state_dict(), **_steps(self._loader, args)}
-        state.stateful_callbacks[_STATE_KEY] = saved
+        state.stateful_callbacks[_STATE_KEY] = {
+            "loader": self._loader.state_dict(),
+            "global_step": state.global_step,
+            **_steps(self._loader, args),
+        }
+
+
+def _check_supported(arguments: Any) -> None:
+    for field in dataclasses.fields(arguments):
+        remedy = _UNSUPPORTED.get(field.name)
+        if remedy and getattr(arguments, field.name) != field.default:
+            raise InvalidError(
+                f"{field.name} does not work with train_loader; omit it, and {remedy}"
+            )
 
 
 def _step_size(loader: DataLoader, args: transformers.TrainingArguments) -> int:

@@ -56,7 +56,7 @@ def train_classifier(client, index, directory, kill_step, window=None):
         num_train_epochs=EPOCHS,
         per_device_train_batch_size=STEP_SIZE // int(os.environ["WORLD_SIZE"]),
         learning_rate=0.05,
-        dataloader_num_workers=1,
+        dataloader_num_workers=0 if window else 1,
         save_steps=SAVE_STEPS,
         disable_tqdm=True,
     )

@@ -29,9 +29,8 @@ class Recorder(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0)
 
 
-def fit(module, url, batch_size, checkpoint=None, **options):
-    dataset = Dataset(url, transform=lambda key, _: int(key))
-    trainer = lightning.Trainer(
+def quiet_trainer(**options):
+    return lightning.Trainer(
         accelerator="cpu",
         logger=False,
         enable_checkpointing="callbacks" in options,
@@ -39,8 +38,12 @@ def fit(module, url, batch_size, checkpoint=None, **options):
         enable_model_summary=False,
         **options,
     )
+
+
+def fit(module, url, batch_size, checkpoint=None, **options):
+    dataset = Dataset(url, transform=lambda key, _: int(key))
     data = DataModule(dataset, batch_size=batch_size, shuffle=True)
-    trainer.fit(module, data, ckpt_path=checkpoint)
+    quiet_trainer(**options).fit(module, data, ckpt_path=checkpoint)
 
 
 def main(url, step_size, epochs):

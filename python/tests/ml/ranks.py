@@ -50,6 +50,8 @@ def _run_rank(directory, rank, count, function, args):
         GLOO_SOCKET_IFNAME="lo",
         OMP_NUM_THREADS="1",
     )
+    # The default is "cpu:0", to which Transformers 4 cannot restore an optimizer.
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{directory}/store", rank=rank, world_size=count)
     Path(directory, f"rank{rank:03}").write_bytes(pickle.dumps(function(*args)))

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 import kvd
-from kvd.torch import DataLoader, Dataset
+from kvd.torch import DataLoader, Dataset, Mixture
 from ranks import flatten, global_batches, run_ranks
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
@@ -46,6 +46,24 @@ class Data:
         """Check each rank's list of the batches that it saw after resuming at each of `steps`."""
         for step, shares in zip(steps, zip(*results, strict=True), strict=True):
             assert global_batches(shares) == self.steps[step:], step
+
+
+def mixture(is_changed):
+    """Return a mixture of SAMPLES, or a longer one with other weights and another dataset."""
+    datasets = [[{"ids": i} for i in range(first, first + 300)] for first in (0, 1000, 2000)]
+    if is_changed:
+        return Mixture(datasets, [1, 1, 2], samples=8 * STEP_SIZE)
+    return Mixture(datasets[:2], [3, 1], samples=SAMPLES)
+
+
+def check_continued(before, after):
+    """Check that a job saw the start of each dataset's order, across the change of `mixture`."""
+    loader = DataLoader(mixture(is_changed=True), 100, shuffle=True)
+    order = flatten(batch["ids"] for _ in range(12) for batch in loader)
+    for dataset in range(3):
+        seen = [i for i in flatten(before + after) if i // 1000 == dataset]
+        expected = [i for i in order if i // 1000 == dataset]
+        assert seen and seen == expected[: len(seen)]
 
 
 @pytest.fixture
@@ -102,6 +120,7 @@ def test_trainer(data, tmp_path):
             num_train_epochs=EPOCHS,
             per_device_train_batch_size=batch_size,
             disable_tqdm=True,
+            report_to="none",
             **options,
         )
 
@@ -127,6 +146,55 @@ def test_trainer(data, tmp_path):
     assert global_batches(run_ranks(2, train, 6, 0, 2)) == data.steps
     data.grow()
     data.check_resumed(run_ranks(3, resume), RESUME_STEPS)
+
+
+def test_trainer_changes_its_mixture_and_refuses_what_cannot_work(tmp_path):
+    import transformers
+
+    from kvd.transformers import Trainer
+
+    def arguments(**options):
+        usual = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 3}
+        return transformers.TrainingArguments(
+            tmp_path, use_cpu=True, disable_tqdm=True, report_to="none", **usual, **options
+        )
+
+    def loader(is_changed=False):
+        return DataLoader(mixture(is_changed), 4, shuffle=True, allow_mixture_change=True)
+
+    def train(step, last_step, is_changed, **options):
+        model = Model()
+        args = arguments(max_steps=last_step, save_steps=1, **options)
+        trainer = Trainer(model, args, train_loader=loader(is_changed))
+        next(iter(trainer.get_train_dataloader()))
+        trainer.train(f"{tmp_path}/checkpoint-{step}" if step else None)
+        assert trainer.state.global_step == last_step
+        return model.seen
+
+    def run():
+        for step in 3, 5, 7:
+            before = train(0, step, is_changed=False)
+            check_continued(before, train(step, 11, True) + train(11, 18, True))
+
+        for name in "data_seed", "dataloader_num_workers", "dataloader_drop_last":
+            with pytest.raises(kvd.InvalidError, match=name):
+                Trainer(Model(), arguments(**{name: 1}), train_loader=loader())
+        with pytest.raises(kvd.InvalidError, match="collate_fn"):
+            Trainer(Model(), arguments(), train_loader=loader(), data_collator=list)
+        with pytest.raises(TypeError, match="map-style"):
+            Trainer(
+                Model(), arguments(), train_loader=loader(), eval_dataset={"a": iter(())}
+            ).train()
+
+        args = arguments(max_steps=8, save_steps=1)
+        other = transformers.Trainer(Model(), args, train_dataset=mixture(is_changed=False))
+        other.train(f"{tmp_path}/checkpoint-7")
+        with pytest.raises(kvd.InvalidError, match="no state of a loader"):
+            train(8, 10, is_changed=False)
+        second_epoch = before[len(loader()) :]
+        assert train(8, 10, is_changed=False, ignore_data_skip=True) == second_epoch
+
+    run_ranks(1, run)
 
 
 def test_lightning(data, tmp_path):
@@ -211,6 +279,61 @@ def test_lightning(data, tmp_path):
     data.grow()
     data.check_resumed(run_ranks(3, resume), checkpoints.values())
     assert global_batches(run_ranks(1, resume_after_stop)) == data.steps[7 : 2 * EPOCH_STEPS]
+
+
+def test_lightning_resumes_with_other_data_modules(tmp_path):
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from kvd.lightning import DataModule
+    from lightning_job import Recorder, quiet_trainer
+
+    class Renamed(DataModule):
+        def state_dict(self):
+            return {"other": 1}
+
+    def collate(samples):
+        return torch.tensor([sample["ids"] for sample in samples])
+
+    def train(dataset, checkpoint=None, **options):
+        kind = Renamed if checkpoint else DataModule
+        data = kind(
+            dataset,
+            batch_size=STEP_SIZE,
+            shuffle=True,
+            allow_mixture_change=True,
+            collate_fn=collate,
+        )
+        module, path = Recorder(), checkpoint and tmp_path / f"{checkpoint}.ckpt"
+        quiet_trainer(max_epochs=EPOCHS, **options).fit(module, data, ckpt_path=path)
+        return module.seen
+
+    def saver(name, **when):
+        return ModelCheckpoint(tmp_path, name + "-{step}", save_top_k=-1, **when)
+
+    def run():
+        old, new = mixture(is_changed=False), mixture(is_changed=True)
+        whole = train(old, callbacks=[saver("batch", every_n_train_steps=1), saver("epoch")])
+        for name, step, left in ("batch", 7, 6 + 8), ("batch", 10, 8), ("epoch", 10, 8):
+            assert train(old, f"{name}-step={step}") == whole[step:], (name, step)
+            after = train(new, f"{name}-step={step}")
+            assert len(after) == left, (name, step)
+            check_continued(whole[:step], after)
+        with pytest.raises(kvd.InvalidError, match="more samples"):
+            train(Mixture(old.datasets, old.weights, samples=20), "batch-step=7")
+
+        savers = [saver("limited", every_n_train_steps=1), saver("limited-epoch")]
+        limited = train(old, limit_train_batches=2, callbacks=savers)
+        assert limited == whole[0:2] + whole[5:7] + whole[10:12]
+        for name, step in ("limited", 2), ("limited", 3), ("limited-epoch", 2):
+            after = train(old, f"{name}-step={step}", limit_train_batches=2)
+            assert after == limited[step:], (name, step)
+
+        other = quiet_trainer(max_epochs=1, callbacks=saver("other"))
+        other.fit(Recorder(), torch.utils.data.DataLoader(range(2)))
+        with pytest.raises(kvd.InvalidError, match="no state of a loader"):
+            train(old, "other-step=2")
+
+    run_ranks(1, run)
 
 
 def test_lightning_starts_the_ranks(data, tmp_path):

@@ -1,0 +1,159 @@
+"""Evaluates as the guide says under each framework, and compares with one process's metric."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import Subset
+
+from kvd.torch import DataLoader, Dataset
+from ranks import run_ranks
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
+
+RANKS, BATCH_SIZE = 2, 4
+# The second rank's last batch has only padding, some or none. With one sample, it has no other.
+SIZES = 33, 31, 32, 1
+
+
+def labeled(size):
+    """Return samples of which `classifier` gets every third right, including the repeated first."""
+    return [(torch.tensor([1.0, 0.0]), int(i % 3 > 0)) for i in range(size)]
+
+
+def classifier():
+    model = torch.nn.Linear(2, 2, bias=False)
+    torch.nn.init.eye_(model.weight)
+    return model
+
+
+def check_accuracy(evaluate):
+    def run():
+        group = dist.group.WORLD
+        return [float(evaluate(DataLoader(labeled(n), BATCH_SIZE, group=group))) for n in SIZES]
+
+    expected = [len(range(0, size, 3)) / size for size in SIZES]
+    assert run_ranks(RANKS, run) == [pytest.approx(expected)] * RANKS
+
+
+def test_plain_loop_with_fsdp(monkeypatch):
+    for name in "record_event", "wait_event":  # PyTorch 2.6 has them only for GPUs
+        monkeypatch.setattr(torch.cpu.Stream, name, lambda *_: None, raising=False)
+
+    @torch.no_grad()
+    def evaluate(loader):
+        # Only an inner module gathers its weights in every step.
+        model = torch.nn.Sequential(classifier())
+        mesh = init_device_mesh("cpu", (RANKS,))
+        for module in model[0], model:
+            fully_shard(module, mesh=mesh)
+        correct = 0
+        for images, labels in loader:
+            hits = model(images).argmax(1) == labels
+            correct += hits[~loader.padding].sum()
+        dist.all_reduce(correct)
+        return correct / len(loader.dataset)
+
+    check_accuracy(evaluate)
+
+
+def test_accelerate():
+    from accelerate import Accelerator
+
+    @torch.no_grad()
+    def evaluate(loader):
+        accelerator = Accelerator(cpu=True)
+        model = accelerator.prepare(classifier())
+        results = []
+        for images, labels in loader:
+            hits = model(images).argmax(1) == labels
+            hits, padding = accelerator.gather((hits, loader.padding.to(accelerator.device)))
+            results.append(hits[~padding])
+        return torch.cat(results).float().mean()
+
+    check_accuracy(evaluate)
+
+
+def test_lightning():
+    import torchmetrics
+
+    from kvd.lightning import DataModule
+    from lightning_job import Recorder, quiet_trainer
+
+    class Module(Recorder):
+        def __init__(self):
+            super().__init__()
+            self.model = classifier().requires_grad_(False)
+            self.accuracy = torchmetrics.MeanMetric()
+
+        def validation_step(self, batch):
+            images, labels = batch
+            hits = self.model(images).argmax(1) == labels
+            self.accuracy.update(hits[~self.trainer.val_dataloaders.padding])
+            self.log("accuracy", self.accuracy)
+
+    def evaluate(loader):
+        class Data(DataModule):
+            def val_dataloader(self):
+                return DataLoader(loader.dataset, BATCH_SIZE, group=self.group)
+
+        trainer = quiet_trainer(devices=RANKS, max_epochs=2)
+        trainer.fit(Module(), Data(range(RANKS)))
+        return trainer.callback_metrics["accuracy"]
+
+    check_accuracy(evaluate)
+
+
+def test_trainer(origin, key, write, tmp_path):
+    import transformers
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    from kvd.transformers import Trainer
+
+    # The loss is a mean over tokens, so unequal lengths make it depend on who shares a batch.
+    write({f"{i:02}": bytes(range(i, i + 2 + i * i % 11)) for i in range(max(SIZES))})
+
+    def collate(samples):
+        labels = torch.nn.utils.rnn.pad_sequence(samples, batch_first=True, padding_value=-100)
+        return {"input_ids": labels.clamp(min=0), "labels": labels}
+
+    def measure(results):
+        return {"rows": len(results.label_ids), "logit": results.predictions[:, 0, 0].mean()}
+
+    def run(is_reference):
+        dataset = Dataset(f"file://{origin}/{key}", transform=lambda _, v: torch.tensor(list(v)))
+        torch.manual_seed(0)
+        config = GPT2Config(vocab_size=64, n_embd=8, n_layer=1, n_head=1, initializer_range=1.0)
+        arguments = transformers.TrainingArguments(
+            tmp_path,
+            use_cpu=True,
+            max_steps=1,
+            learning_rate=0,
+            per_device_eval_batch_size=BATCH_SIZE,
+            eval_strategy="epoch",
+            save_strategy="no",
+            disable_tqdm=True,
+            report_to="none",
+        )
+        options = {
+            "model": GPT2LMHeadModel(config),
+            "args": arguments,
+            "eval_dataset": {str(size): Subset(dataset, range(size)) for size in SIZES},
+            "compute_metrics": measure,
+        }
+        training = [torch.arange(3)] * 16
+        if is_reference:
+            trainer = transformers.Trainer(train_dataset=training, data_collator=collate, **options)
+        else:
+            group = dist.group.WORLD
+            loader = DataLoader(training, 8, group=group, collate_fn=collate, num_workers=1)
+            trainer = Trainer(train_loader=loader, **options)
+        trainer.train()
+        logged = {name: value for log in trainer.state.log_history for name, value in log.items()}
+        names = [f"eval_{size}_{name}" for size in SIZES for name in ("loss", "rows", "logit")]
+        return {name: logged[name] for name in names}, trainer.predict(dataset).label_ids.tolist()
+
+    [(metrics, labels)] = run_ranks(1, run, True)
+    for ranks in 1, 3:
+        assert run_ranks(ranks, run, False) == [(pytest.approx(metrics, rel=1e-5), labels)] * ranks
