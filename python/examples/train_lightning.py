@@ -1,7 +1,8 @@
 """Trains an image classifier with Lightning on two ranks. Logs and checkpoints go to kvd.
 
-Usage: python train_lightning.py URL, where the directory at URL holds CLASS/NAME.jpg. Run it
-again after an interruption, and it continues from its last checkpoint.
+Usage: python train_lightning.py URL RUN, where the directory at URL holds CLASS/NAME.jpg, and RUN
+is the URL of a directory for the results. Run it again after an interruption, and it continues from
+its last checkpoint, with the same images.
 """
 
 import sys
@@ -9,15 +10,13 @@ import sys
 import fsspec
 import lightning
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch import nn
 from torchvision import transforms
 
 import kvd.lightning
 import kvd.torch
-
-RUN = "kvd://default/lightning"
 
 
 class Classifier(lightning.LightningModule):
@@ -36,19 +35,31 @@ class Classifier(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 
-def main(url):
+def main(url, run):
+    files = fsspec.filesystem("kvd")
+    revision_file = f"{run}/data.rev"
+    revision = revision_file if files.exists(revision_file) else None
     transform = transforms.Compose([transforms.Resize((28, 28)), transforms.ToTensor()])
-    dataset = kvd.torch.ImageFolder(url, transform=transform)
+    dataset = kvd.torch.ImageFolder(url, transform=transform, revision=revision)
     data = kvd.lightning.DataModule(dataset, batch_size=32, shuffle=True, num_workers=2)
+
+    def save_revision(trainer, _):  # once the ranks have agreed on it
+        if revision is None and trainer.is_global_zero:
+            dataset.save_revision(revision_file)
+
+    checkpoints = f"kvd://{run}/checkpoints"
     trainer = lightning.Trainer(
         devices=2,
         max_epochs=2,
-        logger=CSVLogger(RUN, name="logs"),
-        callbacks=ModelCheckpoint(f"{RUN}/checkpoints", every_n_train_steps=100, save_last=True),
+        logger=CSVLogger(f"kvd://{run}", name="logs"),
+        callbacks=[
+            LambdaCallback(on_train_start=save_revision),
+            ModelCheckpoint(checkpoints, save_last=True),
+        ],
     )
     # ckpt_path="last" finds only local files, and would silently start from the beginning.
-    last = f"{RUN}/checkpoints/last.ckpt"
-    checkpoint = last if fsspec.filesystem("kvd").exists(last) else None
+    last = f"{checkpoints}/last.ckpt"
+    checkpoint = last if files.exists(last) else None
     trainer.fit(Classifier(len(dataset.classes)), data, ckpt_path=checkpoint)
 
 

@@ -1,10 +1,12 @@
 """Trains a small vision transformer with the Hugging Face Trainer.
 
-Usage: torchrun --nproc-per-node 2 train_transformers.py URL, where the directory at URL holds
-CLASS/NAME.jpg.
+Usage: torchrun --nproc-per-node 2 train_transformers.py URL RUN, where the directory at URL holds
+CLASS/NAME.jpg, and RUN is a directory that all ranks share, such as a mount. Run it again after an
+interruption, and it continues from its last checkpoint, with the same images.
 """
 
 import sys
+from pathlib import Path
 
 import torch
 from torchvision import transforms
@@ -19,9 +21,11 @@ def collate(samples):
     return {"pixel_values": images, "labels": labels}
 
 
-def main(url):
+def main(url, run):
+    revision_file = Path(run, "data.rev")
+    revision = revision_file if revision_file.exists() else None
     transform = transforms.Compose([transforms.Resize((28, 28)), transforms.ToTensor()])
-    dataset = kvd.torch.ImageFolder(url, transform=transform)
+    dataset = kvd.torch.ImageFolder(url, transform=transform, revision=revision)
     config = ViTConfig(
         image_size=28,
         patch_size=7,
@@ -31,7 +35,7 @@ def main(url):
         num_labels=len(dataset.classes),
     )
     arguments = TrainingArguments(
-        "vit",
+        run,
         num_train_epochs=2,
         per_device_train_batch_size=32,
         use_cpu=not torch.cuda.is_available(),
@@ -45,7 +49,10 @@ def main(url):
         collate_fn=collate,
     )
     model = ViTForImageClassification(config)
-    kvd.transformers.Trainer(model, arguments, train_loader=loader).train()
+    trainer = kvd.transformers.Trainer(model, arguments, train_loader=loader)
+    if revision is None and trainer.is_world_process_zero():
+        dataset.save_revision(revision_file)
+    trainer.train(resume_from_checkpoint=any(Path(run).glob("checkpoint-*")))
 
 
 if __name__ == "__main__":
