@@ -299,7 +299,7 @@ python-env-%: build | $(VENV)/uv
 	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
 
-.PHONY: demo-train python-smoke training-smoke test-python
+.PHONY: demo-train python-smoke training-smoke test-python test-python-oldest
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
 	$(VENV)/python -u python/tools/demo.py
 
@@ -316,6 +316,18 @@ training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and b
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
 	minio=$$(internal/tools/conda-bin.sh minio minio-server) && cd python && $(VENV)/mypy && \
 		PATH="$$PATH:$${minio%/*}" $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
+
+OLDEST_VENV    = $(CURDIR)/python/.venv/oldest
+OLDEST_INSTALL = $(VENV)/uv pip install --python $(OLDEST_VENV)/bin/python
+
+test-python-oldest: build | $(VENV)/uv ## test the loader and the frameworks with the oldest versions that the package allows
+	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
+	python=$$(internal/tools/conda-bin.sh --always python python=3.10) && \
+		$(VENV)/uv venv --clear --python "$$python" $(OLDEST_VENV)
+	cd python && $(OLDEST_INSTALL) --resolution lowest-direct --requirements pyproject.toml \
+		$(addprefix --extra ,torch fsspec lightning transformers)
+	cd python && $(OLDEST_INSTALL) --reinstall-package kvd-cache . pytest pytest-timeout
+	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{loader,loader_ranks,frameworks,evaluation}.py $(PYTEST_FLAGS)
 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)
