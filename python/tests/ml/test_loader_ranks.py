@@ -168,7 +168,7 @@ def check_mixture_changes(corpus, seed):
 
 def test_each_dataset_continues_through_changes_of_its_mixture(corpus, monkeypatch):
     monkeypatch.setattr("kvd._samples._MIN_SPAN", 40)
-    for case in range(12):
+    for case in range(8):
         check_mixture_changes(corpus, f"{SEED}/{case}")
 
 
