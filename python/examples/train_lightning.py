@@ -36,6 +36,7 @@ class Classifier(lightning.LightningModule):
 
 
 def main(url, run):
+    fsspec.config.conf["kvd"] = {"writable": run}  # Lightning passes no options to fsspec
     files = fsspec.filesystem("kvd")
     revision_file = f"{run}/data.rev"
     revision = revision_file if files.exists(revision_file) else None
