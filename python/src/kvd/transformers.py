@@ -113,14 +113,15 @@ class Trainer(transformers.Trainer):
         return self._evaluation_loader(test_dataset)
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        loop = functools.partial(super().evaluation_loop, dataloader, *args, **kwargs)
         if not isinstance(dataloader, _EvaluationLoader):
-            return super().evaluation_loop(dataloader, *args, **kwargs)
+            return loop()
         self.gather_function = functools.partial(recursively_apply, dataloader.gather)
         # The loss of a batch must not depend on the tokens that other ranks have in the same step.
         averages_tokens = self.args.average_tokens_across_devices
         self.args.average_tokens_across_devices = False
         try:
-            return super().evaluation_loop(dataloader, *args, **kwargs)
+            return loop()
         finally:
             self.args.average_tokens_across_devices = averages_tokens
 
