@@ -20,7 +20,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
     [("lightning", "file://", "checkpoints/last.ckpt"), ("transformers", "", "checkpoint-2")],
 )
 def test_example_resumes_with_its_revision(tmp_path, monkeypatch, framework, scheme, checkpoint):
-    main = runpy.run_path(EXAMPLES / f"train_{framework}.py")["main"]
+    main = runpy.run_path(f"{EXAMPLES}/train_{framework}.py")["main"]
     images, run = tmp_path / "images", tmp_path / "run"
     run.mkdir()
     monkeypatch.delenv("KVD_ENDPOINTS")  # which restores it afterwards
