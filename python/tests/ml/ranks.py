@@ -50,6 +50,8 @@ def _run_rank(directory, rank, count, function, args):
         GLOO_SOCKET_IFNAME="lo",
         OMP_NUM_THREADS="1",
     )
+    # The default is "cpu:0", to which Transformers 4 cannot restore an optimizer.
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{directory}/store", rank=rank, world_size=count)
     Path(directory, f"rank{rank:03}").write_bytes(pickle.dumps(function(*args)))
@@ -65,6 +67,12 @@ def gather(value):
 
 def flatten(batches):
     return [int(sample) for batch in batches for sample in batch]
+
+
+def unpadded(loader):
+    """Yield the batches of a pass as lists, without their padding."""
+    for batch in loader:
+        yield torch.as_tensor(batch)[~loader.padding].tolist()
 
 
 def global_batches(shares):

@@ -13,7 +13,7 @@ from torch.utils.data import ConcatDataset, Subset, random_split
 
 import kvd
 from kvd._connection import Connection, Op
-from kvd.torch import DataLoader, Dataset, Mixture
+from kvd.torch import DataLoader, Dataset, ImageFolder, Mixture, TokenDataset
 from ranks import SEED, flatten
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -148,6 +148,8 @@ def test_refusals(monkeypatch):
     for options in {"sampler": [0]}, {"in_order": False}, {"window": 1 << 30}, {"drop_last": True}:
         with pytest.raises(kvd.InvalidError):
             shuffled(range(5), **options)
+    with pytest.raises(kvd.InvalidError, match="seed="):
+        shuffled(generator=torch.Generator())
     for weights in [1], [1, 0], [1, float("nan")]:
         with pytest.raises(kvd.InvalidError, match="weights"):
             Mixture([range(5), range(5)], weights)
@@ -192,6 +194,39 @@ def test_a_mixture_keeps_shares_and_repeats_nothing_early():
                     assert len(set(cycle)) == len(cycle), note
 
 
+def test_a_mixture_changes_only_on_request():
+    a, b, c = range(5), range(10, 17), range(20, 29)
+    inner = Mixture([b, c], [1, 1])
+    state = shuffled(Mixture([a, inner], [1, 1])).state_dict()
+    for allowed in (
+        Mixture([a, inner], [2, 1]),
+        Mixture([a, inner], [1, 1], samples=99),
+        Mixture([a, inner, c], [1, 1, 1]),
+    ):
+        shuffled(allowed, allow_mixture_change=True).load_state_dict(state)
+        with pytest.raises(kvd.InvalidError, match="allow_mixture_change"):
+            shuffled(allowed).load_state_dict(state)
+    for parts in [a], [inner, a], [c, a, inner], [range(6), inner], [a, Mixture([b, c], [2, 1])]:
+        loader = shuffled(Mixture(parts, [1] * len(parts)), allow_mixture_change=True)
+        with pytest.raises(kvd.InvalidError, match="must keep the datasets"):
+            loader.load_state_dict(state)
+    for dataset, shuffle in (a, True), (Mixture([a, b]), True), (inner, False):
+        with pytest.raises(kvd.InvalidError, match="allow_mixture_change needs"):
+            DataLoader(dataset, shuffle=shuffle, allow_mixture_change=True)
+
+
+def test_a_finished_epoch_can_be_extended():
+    def loader(samples):
+        mixture = Mixture([range(50), range(50, 90)], [3, 1], samples=samples)
+        return shuffled(mixture, allow_mixture_change=True)
+
+    short, long = loader(33), loader(70)
+    seen = flatten(short)
+    long.load_state_dict(short.state_dict())
+    assert long.epoch == 0
+    assert seen + flatten(long) == flatten(loader(70))
+
+
 def test_no_rank_gets_only_one_dataset_of_a_huge_mixture():
     loader = shuffled(Mixture([range(10**9), range(10**9, 2 * 10**9)], [3, 1], samples=10**12))
     loader.load_state_dict(loader.state_dict() | {"epoch": 9, "position": 10**12 - 4000})
@@ -233,6 +268,23 @@ def test_batches_and_read_ahead_reach_the_sources(client, data, requests, combin
     assert sum(requests) == 600
     assert len(requests) <= 12
     assert seen == flatten(shuffled(combine([[*range(50)] * 6, [*range(50, 100)] * 6])))
+
+
+def test_splits_have_their_own_transforms_and_batched_reads(dataset, requests):
+    train, validation = random_split(dataset, [80, 21])
+    negated = Subset(dataset.with_transform(lambda *sample: -number(*sample)), train.indices)
+    assert flatten(DataLoader(negated, 40)) == [-index for index in train.indices]
+    assert flatten(DataLoader(validation, 40)) == validation.indices
+    assert requests == [40, 40, 21]
+
+
+def test_every_kind_of_dataset_takes_another_transform(origin, key, write):
+    write({"images/a/0.png": b"ab", "tokens/0.bin": b"abc"})
+    url = f"file://{origin}/{key}"
+    images = ImageFolder(url, "images", bytes.upper, loader=lambda file: file.read())
+    assert (images.with_transform(len)[0], images[0]) == ((2, 0), (b"AB", 0))
+    tokens = TokenDataset(url, "tokens/", max, length=3, dtype="uint8")
+    assert (tokens.with_transform(len)[0], tokens[0]) == (3, ord("c"))
 
 
 def test_workers_read_ahead_only_for_their_own_batches(dataset, requests):

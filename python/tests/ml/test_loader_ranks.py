@@ -15,11 +15,11 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
-from torch.utils.data import Subset
+from torch.utils.data import Subset, random_split
 
 import kvd
 from kvd.torch import DataLoader, Dataset, Mixture, TokenDataset
-from ranks import SEED, flatten, gather, global_batches, run_ranks
+from ranks import SEED, flatten, gather, global_batches, run_ranks, unpadded
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
@@ -93,7 +93,7 @@ def check_resumptions(corpus, seed, layouts, alone):
         while left:
             layout, groups = rng.choice(layouts)
             ranks, batch_size, steps = len(layout[0]), rng.randint(1, 9), rng.randint(1, 20)
-            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), "pad": False, **order}
+            options = {"num_workers": rng.choice([0, 0, 0, 1, 2]), **order}
             batches = None
             if groups:
                 dataset = draw_dataset(corpus, seed)
@@ -101,7 +101,7 @@ def check_resumptions(corpus, seed, layouts, alone):
                     dataset, batch_size, allow_batch_change=True, **groups, **options
                 )
                 loader.load_state_dict(state)
-                batches = list(itertools.islice(loader, steps))
+                batches = list(itertools.islice(unpadded(loader), steps))
                 state = loader.state_dict()
             shares, states = zip(*gather((batches, state)), strict=True)
 
@@ -133,6 +133,68 @@ def test_any_layouts_continue_the_order_of_one_process(corpus, monkeypatch):
     run_ranks(4, run)
 
 
+def check_mixture_changes(corpus, seed):
+    rng = random.Random(seed)
+    numbers = [range(130), range(200, 223), range(300, 317), range(400, 440)]
+    nested = Mixture([range(400, 420), range(420, 440)], [1, 1])
+    options = {"shuffle": True, "window": rng.choice([None, 400]), "allow_batch_change": True}
+    state, count, seen = None, rng.randint(1, 2), []
+    for _ in range(6):
+        datasets = [corpus.tokens("web"), corpus.tokens("code"), corpus.objects(), nested][:count]
+        weights = [rng.choice([1, 3, 0.1 + rng.random()]) for _ in datasets]
+        mixture = Mixture(datasets, weights, samples=rng.choice([None, rng.randint(1, 99)]))
+        loader = DataLoader(mixture, rng.randint(1, 9), allow_mixture_change=True, **options)
+        if state:
+            loader.load_state_dict(state)
+        batches = itertools.chain.from_iterable(itertools.repeat(loader))
+        samples = flatten(itertools.islice(batches, rng.randint(0, 30)))
+        for part, weight in zip(numbers, weights, strict=False):
+            share = len(samples) * weight / sum(weights)
+            assert abs(sum(sample in part for sample in samples) - share) <= 4, seed
+        seen += samples
+        state = json.loads(json.dumps(loader.state_dict()))
+
+        unchanged = DataLoader(mixture, loader.batch_size, **options)
+        unchanged.load_state_dict(state)
+        assert next(iter(unchanged)).tolist() == next(batches).tolist(), seed
+        count += rng.randint(0, 1)
+
+    for part in numbers:
+        samples = [sample for sample in seen if sample in part]
+        for start in range(0, len(samples), len(part)):
+            cycle = samples[start : start + len(part)]
+            assert len(set(cycle)) == len(cycle), seed
+
+
+def test_each_dataset_continues_through_changes_of_its_mixture(corpus, monkeypatch):
+    monkeypatch.setattr("kvd._samples._MIN_SPAN", 40)
+    for case in range(8):
+        check_mixture_changes(corpus, f"{SEED}/{case}")
+
+
+def test_a_distributed_checkpoint_resumes_with_more_datasets(corpus, tmp_path):
+    options = {"shuffle": True, "allow_mixture_change": True}
+
+    def start():
+        mixture = Mixture([corpus.tokens("web")], [1])
+        loader = DataLoader(mixture, 6, group=dist.group.WORLD, **options)
+        seen = flatten(itertools.islice(loader, 5))
+        dcp.save({"loader": loader}, checkpoint_id=tmp_path)
+        return seen
+
+    def resume():
+        added = Mixture([range(400, 435), range(435, 470)], [1, 1])
+        mixture = Mixture([corpus.tokens("web"), added], [1, 1])
+        loader = DataLoader(mixture, 4, group=dist.group.WORLD, **options)
+        dcp.load({"loader": loader}, checkpoint_id=tmp_path)
+        return flatten(unpadded(loader))
+
+    seen = flatten(run_ranks(2, start))
+    corpus.grow()
+    seen += flatten(run_ranks(3, resume))
+    assert sorted(seen) == [*range(130), *range(400, 470)]
+
+
 def test_the_last_step():
     def run():
         for size, drop_last in itertools.product([1, 12, 13, 17, 23], [False, True]):
@@ -144,8 +206,8 @@ def test_the_last_step():
             )
             theirs = torch.utils.data.BatchSampler(sampler, 4, drop_last)
             assert (len(ours), flatten(ours), ours.epoch) == (len(theirs), flatten(theirs), 1)
-            evaluation = DataLoader(range(size), 4, group=dist.group.WORLD, pad=False)
-            assert sorted(flatten(gather(flatten(evaluation)))) == list(range(size))
+            evaluation = DataLoader(range(size), 4, group=dist.group.WORLD)
+            assert sorted(flatten(gather(flatten(unpadded(evaluation))))) == list(range(size))
 
     run_ranks(3, run)
 
@@ -160,7 +222,7 @@ def test_a_difference_is_an_error_on_every_rank(corpus):
         usual = {"dataset": old, "shuffle": True, "group": join([[0], [1]])["group"]}
         with pytest.raises(kvd.RevisionMismatchError, match=new.revision):
             DataLoader(**usual | {"dataset": new if is_odd else old})
-        changes = {"seed": 1, "batch_size": 2, "window": 99, "pad": False, "sampler": [0]}
+        changes = {"seed": 1, "batch_size": 2, "window": 99, "drop_last": True, "sampler": [0]}
         for name, value in [*changes.items(), ("dataset", Subset(old, range(129, -1, -1)))]:
             with pytest.raises(kvd.InvalidError, match=name):
                 DataLoader(**usual | ({name: value} if is_odd else {}))
@@ -174,6 +236,35 @@ def test_a_difference_is_an_error_on_every_rank(corpus):
     run_ranks(2, run)
 
 
+class Wrapper:
+    def __init__(self, dataset):
+        self._dataset = dataset
+
+    def __len__(self):
+        return len(self._dataset)
+
+    def __getitem__(self, index):
+        return self._dataset[index]
+
+
+def test_splits_that_differ_among_ranks_are_an_error(corpus):
+    dataset = corpus.tokens("web", revision=corpus.tokens("web").revision)
+
+    def run():
+        group = dist.group.WORLD
+        split, _ = random_split(dataset, [100, 30], torch.Generator().manual_seed(dist.get_rank()))
+        with pytest.raises(kvd.InvalidError, match="disagree about dataset"):
+            DataLoader(Subset(dataset.with_transform(len), split.indices), group=group)
+        for workers in 0, 1:
+            with pytest.raises(kvd.InvalidError, match=r"Wrapper.*with_transform"):
+                next(iter(DataLoader(Wrapper(split), group=group, num_workers=workers)))
+        identified = Wrapper(dataset)
+        identified.digest = dataset.digest
+        return flatten(DataLoader(identified, 50, group=group))
+
+    assert sorted(flatten(run_ranks(2, run))) == list(range(130))
+
+
 def test_ranks_of_a_cluster_move_to_one_revision(corpus):
     old = corpus.tokens("web")
     corpus.grow()
@@ -184,9 +275,9 @@ def test_ranks_of_a_cluster_move_to_one_revision(corpus):
         for unmovable in Subset(dataset, range(9)), [old, corpus.objects()][dist.get_rank()]:
             with pytest.raises(kvd.RevisionMismatchError):
                 DataLoader(unmovable, group=dist.group.WORLD)
-        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD, pad=False)
+        loader = DataLoader(Mixture([dataset]), 4, group=dist.group.WORLD)
         assert dataset.revision == old.revision
-        return flatten(loader)
+        return flatten(unpadded(loader))
 
     assert sorted(flatten(run_ranks(2, run))) == sorted(flatten(DataLoader(old, 4)))
 
