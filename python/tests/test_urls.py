@@ -264,7 +264,7 @@ def test_index_does_not_depend_on_the_spelling_of_a_url(no_cluster, s3_origin, k
     ids = set()
     for path, name in ("/d", "a.tar"), ("/d/", "a.tar"), ("", "d/a.tar"):
         with kvd.Client(f"{bucket}/{key}{path}?{parameters}") as client:
-            ids.add(index_id(client, client.stat(name)))
+            ids.add(index_id(client, client.stat(name), columns=None))
     assert len(ids) == 1
 
 
