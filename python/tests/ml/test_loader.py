@@ -224,7 +224,11 @@ def test_a_finished_epoch_can_be_extended():
     seen = flatten(short)
     long.load_state_dict(short.state_dict())
     assert long.epoch == 0
+    with pytest.raises(kvd.InvalidError, match="skip 37 samples"):
+        long.set_epoch(1)
+    long.set_epoch(0)
     assert seen + flatten(long) == flatten(loader(70))
+    long.set_epoch(1)
 
 
 def test_no_rank_gets_only_one_dataset_of_a_huge_mixture():

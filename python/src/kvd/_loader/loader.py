@@ -256,16 +256,19 @@ class DataLoader:
         saved = Cursor(state["epoch"], state["position"])
         cursor = Cursor(saved.epoch, min(saved.position, size))
         stop, start = saved.in_order(state["size"]), cursor.in_order(size)
-        return self._build(layout, cursor, continued(old, stop, new, start, self._options.key))
+        components = continued(old, stop, new, start, self._options.key)
+        is_extended = saved.position == state["size"] and size > state["size"]
+        return self._build(layout, cursor, components, is_extended)
 
     def _build(
         self,
         layout: Layout,
         restored: Cursor | None = None,
         components: list[Component] | None = None,
+        is_extended: bool = False,
     ) -> _Pipeline:
         plan = Plan(layout, self._options, self._job.rank, self._owners, components)
-        progress = Progress(plan.size, restored)
+        progress = Progress(plan.size, restored, is_extended)
         return _Pipeline(plan, progress, self._job.is_leader, self._torch_options)
 
     def _agree_on(self, prepare: Callable[[], _Pipeline]) -> None:

@@ -13,10 +13,12 @@ class Progress:
     """Only a finished pass moves `start`.
 
     A rank can thus look at a batch without losing it, and without getting ahead of the others.
+    `is_extended` says that the restored epoch had ended, and continues because it is now longer.
     """
 
-    def __init__(self, size: int, restored: Cursor | None = None) -> None:
+    def __init__(self, size: int, restored: Cursor | None, is_extended: bool) -> None:
         self._size = size
+        self._is_extended = is_extended  # until the caller has trained on the extension
         self._restored = restored  # until a pass has finished
         self.cursor = restored or Cursor(0, 0)
         """What a checkpoint saves. After an epoch's last batch, it is the end of that epoch."""
@@ -29,6 +31,12 @@ class Progress:
             raise InvalidError(
                 f"cannot select epoch {epoch}: the loader has resumed in epoch {restored.epoch}; "
                 "begin the loop over the epochs at loader.epoch"
+            )
+        if restored and epoch > restored.epoch and self._is_extended:
+            raise InvalidError(
+                f"cannot select epoch {epoch}: the mixture is longer than it was, so that would "
+                f"skip {self._size - restored.position} samples of epoch {restored.epoch}; begin "
+                "the loop over the epochs at loader.epoch"
             )
         self.cursor = restored if restored and epoch == restored.epoch else Cursor(epoch, 0)
         self._move_start(self.cursor)
@@ -63,7 +71,10 @@ class Progress:
         self._batches += 1
         # A caller that knows the length does not ask for more, so the last batch ends the pass.
         may_be_peek = self._batches == 1 and self.start.position > 0
-        if is_last and not may_be_peek:
+        if may_be_peek:
+            return
+        self._is_extended = False
+        if is_last:
             self._finish()
 
     def end(self, token: object) -> None:
