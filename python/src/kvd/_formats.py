@@ -143,7 +143,22 @@ def list_files(
             others.append(file)
     if hidden:
         log.warning("ignoring %d hidden files, such as %r", len(hidden), hidden[0].key)
+    if pattern is None:
+        _check_no_internal_parquet(selected, prefix)
     return selected, others
+
+
+def _check_no_internal_parquet(files: list[Info], prefix: str) -> None:
+    """Refuse the Parquet files that pyarrow and Spark ignore, but that a shell would select.
+
+    Spark leaves the output of failed tasks in _temporary/, which repeats the rows of other files.
+    """
+    for file in files:
+        if format_of(file.key) is PARQUET and "/_" in f"/{file.key}"[len(prefix) :]:
+            raise InvalidError(
+                f"{file.key!r} may not belong to the dataset, since pyarrow ignores names that "
+                "begin with an underscore; delete it, or say which files to read with a pattern"
+            )
 
 
 def check_only_metadata(selected: list[Info], others: list[Info], suffixes: Suffixes) -> None:

@@ -205,6 +205,16 @@ def test_a_differing_schema_is_named(url, index, unpack):
     assert [list(row.values()) for row in rows] == [["a", 0], ["b", 1], ["c", 2]]
 
 
+def test_the_output_of_a_failed_spark_task_is_not_read(url, index, unpack):
+    data = parquet_of({"id": [0]})
+    with pytest.raises(SystemExit, match="_temporary"):
+        unpack({"part-0.parquet": data, "_temporary/0/part-0.parquet": data})
+    unpack({}, "--pattern=part-*")
+    with pytest.raises(kvd.InvalidError, match="_temporary"):
+        ParquetDataset(url, index=index)
+    assert read_all(ParquetDataset(url, index=index, pattern="part-*")) == [{"id": 0}]
+
+
 def test_only_a_complete_copy_of_the_version_and_columns_is_used(url, index, write, origin, key):
     def run_the_advice(columns):
         with pytest.raises(kvd.NotFoundError) as raised:
