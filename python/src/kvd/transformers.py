@@ -38,6 +38,7 @@ _UNSUPPORTED = {
     "dataloader_persistent_workers": "give the loader persistent_workers=",
     "dataloader_prefetch_factor": "give the loader prefetch_factor=",
     "dispatch_batches": "let each rank read its own batches",
+    "eval_use_gather_object": "make the predictions and labels tensors",
     "group_by_length": "let the loader determine the order",
     "include_tokens_per_second": "use include_num_input_tokens_seen",
     "split_batches": "give the loader the batch size of one rank",

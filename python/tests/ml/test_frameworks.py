@@ -179,6 +179,8 @@ def test_trainer_changes_its_mixture_and_refuses_what_cannot_work(tmp_path):
         for name in "data_seed", "dataloader_num_workers", "dataloader_drop_last":
             with pytest.raises(kvd.InvalidError, match=name):
                 Trainer(Model(), arguments(**{name: 1}), train_loader=loader())
+        with pytest.raises(kvd.InvalidError, match="eval_use_gather_object"):
+            Trainer(Model(), arguments(eval_use_gather_object=True), train_loader=loader())
         with pytest.raises(kvd.InvalidError, match="collate_fn"):
             Trainer(Model(), arguments(), train_loader=loader(), data_collator=list)
         with pytest.raises(TypeError, match="map-style"):
