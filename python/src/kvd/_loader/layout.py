@@ -77,8 +77,9 @@ class Node(abc.ABC):
     def spans(self, window: int) -> Spans:
         """Return runs of consecutive IDs that cover the samples, in the order of their indices."""
         raise InvalidError(
-            "window cannot be used with this dataset; use a TarDataset, JsonLinesDataset or "
-            "TokenDataset, a Mixture of those, or a Subset of one whose indices are a range"
+            "window cannot be used with this dataset; use a TarDataset, JsonLinesDataset, "
+            "ParquetDataset or TokenDataset, a Mixture of those, or a Subset of one whose indices "
+            "are a range"
         )
 
 
@@ -209,7 +210,7 @@ class Layout:
     def cluster_revisions(self) -> list[str | None]:
         """Like `revisions`, but with None for those of a local cache, which other hosts lack."""
         return [
-            revision if revision and source._source.client._pool.cluster else None
+            revision if revision and source._source.dataset_client._pool.cluster else None
             for source, revision in zip(self.sources, self.revisions, strict=True)
         ]
 

@@ -58,7 +58,7 @@ class DataLoader:
         peers: The process group of all ranks that create this loader, by default the world. Pass it
             if some do not, such as the middle stages of a pipeline.
         drop_last: Omit the last step of an epoch unless all its batches are full.
-        window: For tar, JSON Lines or token files that are larger than the cache, the number of
+        window: For tar, JSON Lines, Parquet or token files larger than the cache, the number of
             bytes to shuffle at a time. The datasets of a mixture share it. The nodes fetch the next
             window during the current one, so use at most a third of the cache.
         local: Give each sample of a step to a rank on the host that caches it, as far as possible,
