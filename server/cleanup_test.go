@@ -35,6 +35,7 @@ type sharedCluster struct {
 	*cacheFixture
 	bucket  *MemBucket
 	refused atomic.Bool // whether uploads of files named "stuck" fail
+	down    atomic.Bool // whether all requests fail, except those of the state
 }
 
 func withSharedCluster(t *testing.T, nodes int, f func(*testing.T, *sharedCluster)) {
@@ -43,6 +44,9 @@ func withSharedCluster(t *testing.T, nodes int, f func(*testing.T, *sharedCluste
 		s := &sharedCluster{bucket: NewMemBucket(false, func(string, []byte, bool) {})}
 		store := s.bucket.Store("lab", func(_ context.Context, key string, size int, serve func() error) error {
 			time.Sleep(time.Millisecond)
+			if s.down.Load() && !strings.Contains(key, "state") {
+				return origin.Answered(origin.ErrUnavailable)
+			}
 			if size > 0 && strings.HasSuffix(key, "/stuck") && s.refused.Load() {
 				return origin.Answered(origin.ErrDenied)
 			}
@@ -162,6 +166,30 @@ func TestCleanupKeepsWhatCannotBeRecreated(t *testing.T) {
 		s.refused.Store(false)
 		s.awaitCleanup()
 		require.Equal(t, "weights", string(s.bucket.Contents("dirty/stuck")))
+	})
+}
+
+func TestCleanupLeavesARunningJobItsAnswers(t *testing.T) {
+	withSharedCluster(t, 1, func(t *testing.T, s *sharedCluster) {
+		cfg, _ := s.grant("runs/")
+		cfg.Namespace = labURL + "runs/running/"
+		running := s.open(cfg)
+		defer running.Close()
+		s.save(running, "model", "weights")
+		_, err := running.Stat(s.ctx, []byte("next"))
+		require.ErrorIs(t, err, client.ErrNotFound)
+
+		cfg.Namespace = labURL + "runs/finished/"
+		s.runJob(cfg, "model", "weights")
+		s.awaitCleanup()
+		require.NotEmpty(t, s.head("runs/").Invalidations)
+
+		s.down.Store(true)
+		defer s.down.Store(false)
+		ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
+		defer cancel()
+		_, err = running.Stat(ctx, []byte("next"))
+		require.ErrorIs(t, err, client.ErrNotFound)
 	})
 }
 

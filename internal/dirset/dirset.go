@@ -99,6 +99,17 @@ func (s Set) Intersect(other Set) Set {
 // Without returns the entries of s that have a key which other lacks.
 func (s Set) Without(other Set) Set { return slices.DeleteFunc(slices.Clone(s), other.covers) }
 
+// Tree returns the smallest single tree that contains a set, which must not be empty.
+func (s Set) Tree() Set {
+	var tree Set
+	for _, dir := range Ancestors(s[0]) {
+		if candidate := (Set{dir + treeSuffix}); candidate.ContainsAll(s) {
+			tree = candidate
+		}
+	}
+	return tree
+}
+
 func (s Set) with(entry string) Set {
 	if s.covers(entry) {
 		return s

@@ -73,7 +73,7 @@ func (x Job_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Job_Kind.Descriptor instead.
 func (Job_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{4, 0}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{5, 0}
 }
 
 // Catalog is all the mutable state of a cache namespace. It is the value of layout.CatalogKey.
@@ -243,18 +243,16 @@ func (x *Tag) GetRevision() string {
 // Head is the part of a Catalog that live reads need. It is also the value of layout.HeadKey.
 type Head struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Incremented to invalidate what nodes and clients have cached about the versions of keys.
-	Invalidations uint64 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"`
 	// Incremented whenever something changes that readers see: the head, revisions or tags.
 	// It orders the states of a catalog within one cluster, as mirrors require.
 	Edition uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
 	// The directories in which keys may have write-back records, as a dirset.Set.
 	Written []string `protobuf:"bytes,90,rep,name=written,proto3" json:"written,omitempty"`
 	// The directories that other namespaces write to, in the same form. Only the origin knows their objects.
-	External       []string `protobuf:"bytes,91,rep,name=external,proto3" json:"external,omitempty"`
-	TrimmedEdition uint64   `protobuf:"varint,92,opt,name=trimmed_edition,json=trimmedEdition,proto3" json:"trimmed_edition,omitempty"` // The latest edition in which either set lost a directory.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	External      []string        `protobuf:"bytes,91,rep,name=external,proto3" json:"external,omitempty"`
+	Invalidations []*Invalidation `protobuf:"bytes,92,rep,name=invalidations,proto3" json:"invalidations,omitempty"` // Oldest first. The first may stand for all earlier ones too.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Head) Reset() {
@@ -287,13 +285,6 @@ func (*Head) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *Head) GetInvalidations() uint64 {
-	if x != nil {
-		return x.Invalidations
-	}
-	return 0
-}
-
 func (x *Head) GetEdition() uint64 {
 	if x != nil {
 		return x.Edition
@@ -315,11 +306,64 @@ func (x *Head) GetExternal() []string {
 	return nil
 }
 
-func (x *Head) GetTrimmedEdition() uint64 {
+func (x *Head) GetInvalidations() []*Invalidation {
 	if x != nil {
-		return x.TrimmedEdition
+		return x.Invalidations
+	}
+	return nil
+}
+
+// Invalidation tells live clients to stop using what the origin has said about some directories.
+type Invalidation struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Edition       uint64                 `protobuf:"varint,1,opt,name=edition,proto3" json:"edition,omitempty"`        // The first that has it.
+	Directories   []string               `protobuf:"bytes,2,rep,name=directories,proto3" json:"directories,omitempty"` // A dirset.Set.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Invalidation) Reset() {
+	*x = Invalidation{}
+	mi := &file_kvd_v1_catalog_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Invalidation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Invalidation) ProtoMessage() {}
+
+func (x *Invalidation) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_catalog_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Invalidation.ProtoReflect.Descriptor instead.
+func (*Invalidation) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Invalidation) GetEdition() uint64 {
+	if x != nil {
+		return x.Edition
 	}
 	return 0
+}
+
+func (x *Invalidation) GetDirectories() []string {
+	if x != nil {
+		return x.Directories
+	}
+	return nil
 }
 
 // Revision is an immutable listing of one prefix of the origin.
@@ -339,7 +383,7 @@ type Revision struct {
 
 func (x *Revision) Reset() {
 	*x = Revision{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[3]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -351,7 +395,7 @@ func (x *Revision) String() string {
 func (*Revision) ProtoMessage() {}
 
 func (x *Revision) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[3]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -364,7 +408,7 @@ func (x *Revision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revision.ProtoReflect.Descriptor instead.
 func (*Revision) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Revision) GetId() string {
@@ -447,7 +491,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -459,7 +503,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[4]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -472,7 +516,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Job) GetId() uint64 {
@@ -577,7 +621,7 @@ type JobProgress struct {
 
 func (x *JobProgress) Reset() {
 	*x = JobProgress{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -589,7 +633,7 @@ func (x *JobProgress) String() string {
 func (*JobProgress) ProtoMessage() {}
 
 func (x *JobProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[5]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -602,7 +646,7 @@ func (x *JobProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobProgress.ProtoReflect.Descriptor instead.
 func (*JobProgress) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *JobProgress) GetRevision() string {
@@ -688,7 +732,7 @@ type CatalogOp struct {
 
 func (x *CatalogOp) Reset() {
 	*x = CatalogOp{}
-	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +744,7 @@ func (x *CatalogOp) String() string {
 func (*CatalogOp) ProtoMessage() {}
 
 func (x *CatalogOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_catalog_proto_msgTypes[6]
+	mi := &file_kvd_v1_catalog_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +757,7 @@ func (x *CatalogOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CatalogOp.ProtoReflect.Descriptor instead.
 func (*CatalogOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_catalog_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CatalogOp) GetNamespaceId() uint32 {
@@ -762,13 +806,15 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x03Tag\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
-	"\brevision\x18\x03 \x01(\tR\brevision\"\xa5\x01\n" +
-	"\x04Head\x12$\n" +
-	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x18\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\"\x92\x01\n" +
+	"\x04Head\x12\x18\n" +
 	"\aedition\x18\x04 \x01(\x04R\aedition\x12\x18\n" +
 	"\awritten\x18Z \x03(\tR\awritten\x12\x1a\n" +
-	"\bexternal\x18[ \x03(\tR\bexternal\x12'\n" +
-	"\x0ftrimmed_edition\x18\\ \x01(\x04R\x0etrimmedEdition\"\xf2\x01\n" +
+	"\bexternal\x18[ \x03(\tR\bexternal\x12:\n" +
+	"\rinvalidations\x18\\ \x03(\v2\x14.kvd.v1.InvalidationR\rinvalidations\"J\n" +
+	"\fInvalidation\x12\x18\n" +
+	"\aedition\x18\x01 \x01(\x04R\aedition\x12 \n" +
+	"\vdirectories\x18\x02 \x03(\tR\vdirectories\"\xf2\x01\n" +
 	"\bRevision\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aobjects\x18\x03 \x01(\x03R\aobjects\x12\x14\n" +
@@ -835,31 +881,33 @@ func file_kvd_v1_catalog_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_kvd_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_kvd_v1_catalog_proto_goTypes = []any{
-	(Job_Kind)(0),       // 0: kvd.v1.Job.Kind
-	(*Catalog)(nil),     // 1: kvd.v1.Catalog
-	(*Tag)(nil),         // 2: kvd.v1.Tag
-	(*Head)(nil),        // 3: kvd.v1.Head
-	(*Revision)(nil),    // 4: kvd.v1.Revision
-	(*Job)(nil),         // 5: kvd.v1.Job
-	(*JobProgress)(nil), // 6: kvd.v1.JobProgress
-	(*CatalogOp)(nil),   // 7: kvd.v1.CatalogOp
-	(*ItemError)(nil),   // 8: kvd.v1.ItemError
+	(Job_Kind)(0),        // 0: kvd.v1.Job.Kind
+	(*Catalog)(nil),      // 1: kvd.v1.Catalog
+	(*Tag)(nil),          // 2: kvd.v1.Tag
+	(*Head)(nil),         // 3: kvd.v1.Head
+	(*Invalidation)(nil), // 4: kvd.v1.Invalidation
+	(*Revision)(nil),     // 5: kvd.v1.Revision
+	(*Job)(nil),          // 6: kvd.v1.Job
+	(*JobProgress)(nil),  // 7: kvd.v1.JobProgress
+	(*CatalogOp)(nil),    // 8: kvd.v1.CatalogOp
+	(*ItemError)(nil),    // 9: kvd.v1.ItemError
 }
 var file_kvd_v1_catalog_proto_depIdxs = []int32{
 	3, // 0: kvd.v1.Catalog.head:type_name -> kvd.v1.Head
-	4, // 1: kvd.v1.Catalog.revisions:type_name -> kvd.v1.Revision
-	5, // 2: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
+	5, // 1: kvd.v1.Catalog.revisions:type_name -> kvd.v1.Revision
+	6, // 2: kvd.v1.Catalog.jobs:type_name -> kvd.v1.Job
 	2, // 3: kvd.v1.Catalog.tags:type_name -> kvd.v1.Tag
-	0, // 4: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
-	8, // 5: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
-	6, // 6: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
-	7, // [7:7] is the sub-list for method output_type
-	7, // [7:7] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	4, // 4: kvd.v1.Head.invalidations:type_name -> kvd.v1.Invalidation
+	0, // 5: kvd.v1.Job.kind:type_name -> kvd.v1.Job.Kind
+	9, // 6: kvd.v1.Job.error:type_name -> kvd.v1.ItemError
+	7, // 7: kvd.v1.Job.progress:type_name -> kvd.v1.JobProgress
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_catalog_proto_init() }
@@ -874,7 +922,7 @@ func file_kvd_v1_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_catalog_proto_rawDesc), len(file_kvd_v1_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

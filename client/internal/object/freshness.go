@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/dirset"
@@ -26,10 +27,9 @@ import (
 //
 //   - The time at which the client opened.
 //   - The start of the call, minus the age that its purpose allows (freshness.maxAge).
-//   - In a written directory, the time at which the client learned that records had been removed.
-//     An earlier answer may predate their uploads (see space.go in package writeback).
-//   - In a directory that is no longer written or external, the time at which the client learned that.
-//     If it cannot tell which directories those are, this applies to all.
+//   - The time at which the client learned of the directory's latest invalidation. Records have been
+//     removed there, and an earlier answer may predate their uploads (see space.go in package writeback).
+//   - In a written directory, the time at which the client moved to the cluster's successor.
 //
 // An answer also ends when a direct writer on this host changes its key.
 //
@@ -55,30 +55,32 @@ type horizon struct {
 	latest        instant
 	opened        stamp
 	succession    uint32
-	invalidations uint64         // see kvdv1.Head
-	invalidated   instant        // when either of those two changed
-	head          *revision.Head // the newest
-	trims         trims
+	moved         instant             // when succession changed
+	head          *revision.Head      // the newest
+	invalidations []datedInvalidation // those of head; never modified
 }
 
-// trims says when a client learned that directories had left the head.
-type trims struct {
-	dirs    dirset.Set
-	inDirs  instant // the latest time for any of dirs
-	unknown instant // the latest time for directories that the client could not identify
+// A datedInvalidation says when a client learned of an invalidation.
+type datedInvalidation struct {
+	*kvdv1.Invalidation
+	learned instant
 }
 
-func (h *horizon) noteTrimsLocked(head *revision.Head) {
+func (h *horizon) noteHeadLocked(head *revision.Head) {
 	if !head.After(h.head) {
 		return
 	}
-	dirs, known := head.TrimmedSince(h.head)
+	learned := map[uint64]instant{} // by edition
+	if head.SameCluster(h.head) {
+		for _, i := range h.invalidations {
+			learned[i.Edition] = i.learned
+		}
+	}
+	now := h.nowLocked().sent
 	h.head = head
-	if !known {
-		h.trims = trims{unknown: h.nowLocked().sent}
-	} else if own := dirs.Under(h.cluster.Namespace().Prefix); len(own) > 0 {
-		h.trims.dirs = h.trims.dirs.Union(own)
-		h.trims.inDirs = h.nowLocked().sent
+	h.invalidations = nil
+	for _, i := range head.Invalidations {
+		h.invalidations = append(h.invalidations, datedInvalidation{i, cmp.Or(learned[i.Edition], now)})
 	}
 }
 
@@ -122,22 +124,18 @@ func (h *horizon) freshnessAt(head *revision.Head, start instant, ages maxAges) 
 	if succession := h.cluster.Succession(); succession != h.succession { // a successor has no records
 		h.succession = succession
 		h.opened = h.nowLocked()
-		h.invalidated = h.opened.sent
+		h.moved = h.opened.sent
 	}
-	if head.Invalidations != h.invalidations {
-		h.invalidations = head.Invalidations
-		h.invalidated = h.nowLocked().sent
-	}
-	h.noteTrimsLocked(head)
+	h.noteHeadLocked(head)
 	return freshness{
-		horizon:     h,
-		head:        head,
-		ages:        ages,
-		writer:      h.cluster.Namespace().WritesBack,
-		start:       start,
-		opened:      h.opened,
-		invalidated: h.invalidated,
-		trims:       h.trims,
+		horizon:       h,
+		head:          head,
+		ages:          ages,
+		writer:        h.cluster.Namespace().WritesBack,
+		start:         start,
+		opened:        h.opened,
+		moved:         h.moved,
+		invalidations: h.invalidations,
 	}
 }
 
@@ -159,14 +157,14 @@ const (
 
 // A freshness holds the rules for one call.
 type freshness struct {
-	horizon     *horizon
-	head        *revision.Head
-	ages        maxAges
-	writer      bool
-	start       instant
-	opened      stamp
-	invalidated instant
-	trims       trims
+	horizon       *horizon
+	head          *revision.Head
+	ages          maxAges
+	writer        bool
+	start         instant
+	opened        stamp
+	moved         instant
+	invalidations []datedInvalidation
 }
 
 // maxAge returns how long before the call an answer may have been requested.
@@ -208,12 +206,14 @@ func (f freshness) cutoffOf(name string, d layout.Description, p purpose) instan
 
 // validFrom returns the time before which an answer may contradict a record that has been removed.
 func (f freshness) validFrom(name string) instant {
-	from := cmp.Or(f.trims.unknown, math.MinInt64)
-	if len(f.trims.dirs) > 0 && f.trims.dirs.Overlaps(name) {
-		from = f.trims.inDirs
+	from := instant(math.MinInt64)
+	if f.moved != 0 && f.head.Written.Overlaps(name) {
+		from = f.moved
 	}
-	if f.invalidated != 0 && f.head.Written.Overlaps(name) {
-		from = max(from, f.invalidated)
+	for _, i := range f.invalidations {
+		if dirset.Set(i.Directories).Overlaps(name) {
+			from = max(from, i.learned)
+		}
 	}
 	return from
 }

@@ -65,7 +65,7 @@ func NewStore(cluster *session.Cluster, records *read.Reader, cacheBytes int) *S
 
 // Head is the part of a catalog that live reads need.
 type Head struct {
-	Invalidations uint64 // see kvdv1.Head
+	Invalidations []*kvdv1.Invalidation // see kvdv1.Head
 	// Written and External are as in kvdv1.Head.
 	Written, External dirset.Set
 	// Unconfirmed means that the head comes from a node's copy, because there is no quorum.
@@ -73,28 +73,13 @@ type Head struct {
 
 	edition edition
 	version uint64 // of its record, if it comes from one
-	trimmed uint64 // see kvdv1.Head.TrimmedEdition
 }
 
 // After reports whether h is newer than other.
 func (h *Head) After(other *Head) bool { return other.edition.before(h.edition) }
 
-// TrimmedSince returns the directories that have ceased to be written or external since an older head. If known
-// is false, some have, but they may have been added in an edition in between.
-func (h *Head) TrimmedSince(older *Head) (dirs dirset.Set, known bool) {
-	switch {
-	case h.edition.succession != older.edition.succession:
-		return nil, h.trimmed == 0
-	case h.trimmed <= older.edition.number:
-		return nil, true
-	}
-	dirs = older.Written.Without(h.Written).Union(older.External.Without(h.External))
-	isNext := h.trimmed == older.edition.number+1
-	// A trim usually follows an invalidation at once, whose edition changes no directory.
-	editions := h.edition.number - older.edition.number
-	invalidations := h.Invalidations - older.Invalidations
-	return dirs, isNext || editions == invalidations+1
-}
+// SameCluster reports whether the editions of two heads' invalidations can be compared.
+func (h *Head) SameCluster(other *Head) bool { return h.edition.succession == other.edition.succession }
 
 // An edition orders the states of a catalog. Any state in a cluster's successor is the newer one.
 type edition struct {
@@ -167,7 +152,6 @@ func openHead(stored *kvdv1.Head, succession uint32) *Head {
 		Invalidations: stored.GetInvalidations(),
 		Written:       stored.GetWritten(),
 		External:      stored.GetExternal(),
-		trimmed:       stored.GetTrimmedEdition(),
 		edition:       edition{succession, stored.GetEdition()},
 	}
 }

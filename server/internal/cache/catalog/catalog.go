@@ -7,7 +7,10 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
@@ -17,6 +20,9 @@ const (
 	// minLeaseExtension is the least by which a lease is extended, so that all the ranks of a training
 	// job together cause a single write.
 	minLeaseExtension = 30 * time.Minute
+	// maxInvalidationBytes is the size above which the oldest invalidations are merged, because clients fetch
+	// them with each batch of reads.
+	maxInvalidationBytes = 4 << 10
 )
 
 // Catalog is the record of one cache namespace's revisions, tags and jobs. Its methods return
@@ -32,9 +38,22 @@ func (c Catalog) Next() uint64 {
 	return c.Sequence
 }
 
-// Invalidate makes live clients stop using the origin's earlier answers about written directories.
-// The same update must change nothing else in the head, because clients that skip its edition rely on that.
-func (c Catalog) Invalidate() { c.Head.Invalidations++ }
+// Invalidate makes live clients stop using the origin's earlier answers about some directories. Their other
+// answers stay, because a running job needs them during an outage.
+func (c Catalog) Invalidate(dirs dirset.Set) {
+	if len(dirs) == 0 {
+		return
+	}
+	isCovered := func(i *kvdv1.Invalidation) bool { return dirs.ContainsAll(i.Directories) }
+	all := slices.DeleteFunc(slices.Clone(c.Head.Invalidations), isCovered)
+	all = append(all, &kvdv1.Invalidation{Edition: c.Head.Edition + 1, Directories: dirs})
+	for len(all) > 2 && proto.Size(&kvdv1.Head{Invalidations: all}) > maxInvalidationBytes {
+		oldest := dirset.Set(all[0].Directories).Union(all[1].Directories)
+		all[1] = &kvdv1.Invalidation{Edition: all[1].Edition, Directories: oldest.Tree()}
+		all = all[1:]
+	}
+	c.Head.Invalidations = all
+}
 
 // InUse reports whether the catalog has a tag, a running job, a restore in progress or a leased revision.
 func (c Catalog) InUse(now time.Time) bool {

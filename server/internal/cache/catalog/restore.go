@@ -10,12 +10,6 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// restoredInvalidations is added to a namespace's invalidation counter when its catalog is restored
-// from a saved copy. Nodes trust a cached object size and version while the counter has the value
-// under which they cached it. The counter may have risen after the copy was saved, so the restore
-// skips far ahead. Reusing a value would make outdated cache entries valid again.
-const restoredInvalidations = 1 << 20
-
 // Portable returns a clone of the catalog for another cluster to restore. It omits what has a
 // meaning only in this cluster, such as jobs.
 func (c Catalog) Portable() *kvdv1.Catalog {
@@ -80,7 +74,7 @@ func (s *Store) Restore(
 // restore merges a saved catalog into c.
 func (c Catalog) restore(saved Catalog) {
 	c.Sequence = max(c.Sequence, saved.Sequence)
-	c.Head.Invalidations = max(c.Head.Invalidations, saved.Head.Invalidations) + restoredInvalidations
+	c.Invalidate(c.Head.Written)
 	clone := proto.CloneOf(saved.Catalog)
 	for _, r := range clone.Revisions {
 		c.put(r)

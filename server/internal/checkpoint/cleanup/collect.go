@@ -20,7 +20,7 @@ import (
 
 const (
 	maxPollInterval = 30 * time.Second
-	// trimsPerIdleTime is small, because a trim costs clients their answers about written directories.
+	// trimsPerIdleTime is small, because a trim scans the namespace's records.
 	trimsPerIdleTime = 4
 	// stepTimeout limits the work on one namespace in a round. The next attempt has that much less to remove.
 	stepTimeout = time.Minute

@@ -55,7 +55,7 @@ func (s *Service) TrimWritten(ctx context.Context, ns *kvdv1.NamespaceInfo, acti
 		if current, err := s.ledTerm(ctx, ns); err != nil || current != term {
 			return errChanging
 		}
-		c.Head.Written = trim(c.Head, c.Head.Written, needed)
+		c.Head.Written = needed.Intersect(c.Head.Written)
 		return nil
 	})
 	return err
@@ -86,16 +86,6 @@ func (g *gate) restrict(ctx context.Context, dirs dirset.Set) error {
 	return nil
 }
 
-// trim returns the needed part of one of a head's sets. If that is not all, it notes so in the head, because a
-// client may have an answer of the origin from before the directory was written.
-func trim(head *kvdv1.Head, dirs, needed dirset.Set) dirset.Set {
-	if needed.ContainsAll(dirs) {
-		return dirs
-	}
-	head.TrimmedEdition = head.Edition + 1
-	return dirs.Intersect(needed)
-}
-
 // TrimExternal removes the external directories of ns that are no longer written in any namespace.
 func (s *Service) TrimExternal(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	fromMirror := func(_ context.Context, namespace uint32) (catalog.Catalog, error) {
@@ -116,7 +106,9 @@ func (s *Service) TrimExternal(ctx context.Context, ns *kvdv1.NamespaceInfo) err
 		if err != nil {
 			return err
 		}
-		c.Head.External = trim(c.Head, c.Head.External, needed)
+		// A client may have an answer of the origin from before a directory was written.
+		c.Invalidate(dirset.Set(c.Head.External).Without(needed))
+		c.Head.External = needed.Intersect(c.Head.External)
 		return nil
 	})
 	return err

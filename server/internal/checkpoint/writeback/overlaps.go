@@ -200,14 +200,8 @@ func (l *leader) forgetAll(ctx context.Context, prefix []byte) (bool, error) {
 	if err := l.Commit(ctx); err != nil {
 		return false, err
 	}
-	// Another job can hold the watermarks back, so each page has an invalidation of its own.
+	// The scan ignores the watermarks, which another job can hold back.
 	err := l.scanClean(prefix, layout.EncodeWatermarks(nil, math.MaxUint64), func(page []record) error {
-		if len(page) == 0 {
-			return nil
-		}
-		if err := l.invalidateAnswers(ctx); err != nil {
-			return err
-		}
 		return l.forget(ctx, page)
 	})
 	if err != nil {

@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/dirset"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
@@ -34,11 +35,11 @@ import (
 // record, a key reads as the origin has it, so no answer from before the upload may count any
 // longer (invariant 6):
 //
-//  1. The leader notes the watermarks, up to which all records are clean.
-//  2. It raises the count of invalidations in the namespace's head.
-//  3. It removes records up to those watermarks.
-//  4. A client that finds no record reads the head afterwards. If the count is new to it, it
-//     accepts no earlier answer about a written directory, whether its own or a node's.
+//  1. The leader finds clean records.
+//  2. It adds an invalidation of their directories to the namespace's head.
+//  3. It removes the records, unless they have changed.
+//  4. A client that finds no record reads the head afterwards. If an invalidation is new to it, it
+//     accepts no earlier answer about those directories, whether its own or a node's.
 //
 // For example, a reader has looked up the key a, and a job deletes it. Without step 2, removing the
 // tombstone would make a reappear for the rest of the reader's TTL.
@@ -49,7 +50,7 @@ const (
 	// maxSteps limits the number of keys that one log entry evicts or removes.
 	maxSteps = 256
 	// minPruned is how many records must be due before prune removes them, because removing even one
-	// costs all clients their answers.
+	// costs clients their answers about its directory.
 	minPruned = 1000
 	// keptStubs is the number of a namespace's newest stubs that prune keeps. Removing a stub is
 	// visible to clients, because the value then gets the version, ETag and time of the origin's object.
@@ -230,9 +231,6 @@ func (l *leader) prune(ctx context.Context, watermarks layout.Watermarks) error 
 	if err != nil || !enough {
 		return err
 	}
-	if err := l.invalidateAnswers(ctx); err != nil {
-		return err
-	}
 	oldestKept := oldestOfNewest(stubs, keptStubs)
 	isKept := func(r record) bool { return !r.tombstone && (!r.placeholder || r.version >= oldestKept) }
 	return l.scanClean(nil, watermarks, func(page []record) error {
@@ -250,22 +248,30 @@ func oldestOfNewest(versions []uint64, n int) uint64 {
 	return versions[len(versions)-n]
 }
 
-// invalidateAnswers ends the clients' use of what the origin has said about written directories.
-func (l *leader) invalidateAnswers(ctx context.Context) error {
+// invalidateAnswers ends the clients' use of what the origin has said about the directories of some records.
+func (l *leader) invalidateAnswers(ctx context.Context, records []record) error {
 	if chaos.Broken(chaos.OldAnswerOutlivesRecord) {
 		return nil
 	}
+	var dirs dirset.Set
+	for _, r := range records {
+		name := string(layout.WriteBackName(r.key))
+		dirs = dirs.Union(dirset.Set{dirset.Dir(name)})
+	}
 	_, err := l.cfg.Catalogs.Update(ctx, l.ns.GetId(), func(c catalog.Catalog) error {
-		c.Invalidate()
+		c.Invalidate(dirs)
 		return nil
 	})
 	return err
 }
 
-// forget removes records that were already clean before a call of invalidateAnswers.
+// forget removes clean records.
 func (l *leader) forget(ctx context.Context, records []record) error {
 	if len(records) == 0 {
 		return nil
+	}
+	if err := l.invalidateAnswers(ctx, records); err != nil {
+		return err
 	}
 	steps := make([]*kvdv1.WriteBackOp_Step, len(records))
 	for i, r := range records {

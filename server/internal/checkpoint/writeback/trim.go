@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -29,16 +28,12 @@ func (l *leader) forgetIdle(ctx context.Context, active []string, idle time.Dura
 		return rpcerr.FromEngine(err)
 	}
 	isKept := l.recordsInUse(active, idle)
-	invalidate := sync.OnceValue(func() error { return l.invalidateAnswers(ctx) })
 	return l.scanClean(nil, watermarks, func(page []record) error {
 		page = slices.DeleteFunc(page, isKept)
 		if len(page) == 0 {
 			return ctx.Err()
 		}
 		if err := l.checkNoOutage(ctx, string(layout.WriteBackName(page[0].key))); err != nil {
-			return err
-		}
-		if err := invalidate(); err != nil {
 			return err
 		}
 		return l.forget(ctx, page)
