@@ -121,7 +121,8 @@ func openChild(parent int, name string) (int, error) {
 }
 
 var errSharedParent = errors.New("is below a directory in which users can rename each other's directories, " +
-	"so it could be another user's; run chmod +t on each directory above it that a group or everyone can write")
+	"so it could be another user's; run chmod +t on each directory above it that a group or everyone can write, " +
+	"or give the nodes a --store for this directory")
 
 // checkRenames returns errSharedParent if users could gain access to a directory by renaming it.
 func checkRenames(parentFD, childFD int) error {
