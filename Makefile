@@ -325,9 +325,9 @@ test-python-oldest: build | $(VENV)/uv ## test the loader and the frameworks wit
 	python=$$(internal/tools/conda-bin.sh --always python python=3.10) && \
 		$(VENV)/uv venv --clear --python "$$python" $(OLDEST_VENV)
 	cd python && $(OLDEST_INSTALL) --resolution lowest-direct --requirements pyproject.toml \
-		$(addprefix --extra ,torch fsspec lightning transformers)
-	cd python && $(OLDEST_INSTALL) --reinstall-package kvd-cache . pytest pytest-timeout
-	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{loader,loader_ranks,frameworks,evaluation}.py $(PYTEST_FLAGS)
+		$(addprefix --extra ,torch fsspec lightning transformers parquet)
+	cd python && $(OLDEST_INSTALL) --reinstall-package kvd-cache . pytest pytest-timeout 'datasets==4.1.*'
+	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{loader,loader_ranks,frameworks,evaluation,unpack}.py $(PYTEST_FLAGS)
 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)

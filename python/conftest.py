@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 VARIABLES = Path(__file__).parent.parent / "internal/test/testenv/variables.txt"
+FAIL_ON_SKIP = bool(os.environ.get("KVD_FAIL_ON_SKIP"))  # fixtures remove the variable later
 
 
 def isolate_environment():
@@ -44,7 +45,7 @@ def pytest_collection_modifyitems(config, items):
 
 def fail_if_skipped(report):
     is_expected_failure = hasattr(report, "wasxfail")  # pytest reports these as skipped too
-    if os.environ.get("KVD_FAIL_ON_SKIP") and report.skipped and not is_expected_failure:
+    if FAIL_ON_SKIP and report.skipped and not is_expected_failure:
         _, _, reason = report.longrepr
         report.outcome = "failed"
         report.longrepr = f"{reason}\nThe full tier may skip only tests that are marked `hardware`."
