@@ -30,7 +30,6 @@ _STATE_KEY = "kvd.torch.DataLoader"
 _UNSUPPORTED = {
     "auto_find_batch_size": "choose a batch size",
     "batch_eval_metrics": "save memory with preprocess_logits_for_metrics",
-    "data_seed": "give the loader seed=",
     "dataloader_drop_last": "give the loader drop_last=",
     "dataloader_in_order": "let the loader determine the order",
     "dataloader_multiprocessing_context": "give the loader multiprocessing_context=",
@@ -74,6 +73,7 @@ class Trainer(transformers.Trainer):
         super().__init__(model, args, collate, train_loader.dataset, **kwargs)
         _check_supported(self.args)
         _check_supported(self.args.accelerator_config)
+        _check_seed(train_loader, self.args)
         expected = self.get_total_train_batch_size(self.args)
         actual = _step_size(train_loader, self.args)
         if actual != expected:
@@ -279,6 +279,18 @@ def _check_supported(arguments: Any) -> None:
             raise InvalidError(
                 f"{field.name} does not work with train_loader; omit it, and {remedy}"
             )
+
+
+def _check_seed(loader: DataLoader, args: transformers.TrainingArguments) -> None:
+    """Refuse a seed that would determine the order in another Trainer, unless the loader has it."""
+    name = "seed" if args.data_seed is None else "data_seed"
+    seed = getattr(args, name)
+    is_default = seed == getattr(transformers.TrainingArguments, name)
+    if loader._options.shuffle and not is_default and seed != loader._options.seed:
+        raise InvalidError(
+            f"{name}={seed} would not affect the order; give the loader seed={seed}, "
+            f"or keep its order with data_seed={loader._options.seed}"
+        )
 
 
 def _step_size(loader: DataLoader, args: transformers.TrainingArguments) -> int:

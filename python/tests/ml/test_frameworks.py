@@ -176,9 +176,9 @@ def test_trainer_changes_its_mixture_and_refuses_what_cannot_work(tmp_path):
             before = train(0, step, is_changed=False)
             check_continued(before, train(step, 11, True) + train(11, 18, True))
 
-        for name in "data_seed", "dataloader_num_workers", "dataloader_drop_last":
+        for name in "seed", "data_seed", "dataloader_num_workers", "dataloader_drop_last":
             with pytest.raises(kvd.InvalidError, match=name):
-                Trainer(Model(), arguments(**{name: 1}), train_loader=loader())
+                Trainer(Model(), arguments(**{name: 99}), train_loader=loader())
         with pytest.raises(kvd.InvalidError, match="eval_use_gather_object"):
             Trainer(Model(), arguments(eval_use_gather_object=True), train_loader=loader())
         with pytest.raises(kvd.InvalidError, match="collate_fn"):
