@@ -78,13 +78,13 @@ func TestRenameWidensAccess(t *testing.T) {
 		parent, child unix.Stat_t
 		want          bool
 	}{
-		"home":           {unix.Stat_t{Mode: 0o755}, unix.Stat_t{Mode: 0o700}, false},
-		"sticky":         {unix.Stat_t{Mode: 0o1777}, unix.Stat_t{Mode: 0o700}, false},
-		"team's tree":    {unix.Stat_t{Mode: 0o2775}, unix.Stat_t{Mode: 0o2770}, false},
-		"public tree":    {unix.Stat_t{Mode: 0o777}, unix.Stat_t{Mode: 0o777}, false},
-		"public parent":  {unix.Stat_t{Mode: 0o777}, unix.Stat_t{Mode: 0o770}, true},
-		"readable child": {unix.Stat_t{Mode: 0o775}, unix.Stat_t{Mode: 0o755}, true},
-		"another group":  {unix.Stat_t{Mode: 0o770}, unix.Stat_t{Mode: 0o770, Gid: 1}, true},
+		"home":           {parent: unix.Stat_t{Mode: 0o755}, child: unix.Stat_t{Mode: 0o700}, want: false},
+		"sticky":         {parent: unix.Stat_t{Mode: 0o1777}, child: unix.Stat_t{Mode: 0o700}, want: false},
+		"team's tree":    {parent: unix.Stat_t{Mode: 0o2775}, child: unix.Stat_t{Mode: 0o2770}, want: false},
+		"public tree":    {parent: unix.Stat_t{Mode: 0o777}, child: unix.Stat_t{Mode: 0o777}, want: false},
+		"public parent":  {parent: unix.Stat_t{Mode: 0o777}, child: unix.Stat_t{Mode: 0o770}, want: true},
+		"readable child": {parent: unix.Stat_t{Mode: 0o775}, child: unix.Stat_t{Mode: 0o755}, want: true},
+		"another group":  {parent: unix.Stat_t{Mode: 0o770}, child: unix.Stat_t{Mode: 0o770, Gid: 1}, want: true},
 	} {
 		require.Equal(t, test.want, renameWidensAccess(&test.parent, &test.child), name)
 	}
