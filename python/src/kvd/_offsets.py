@@ -58,9 +58,10 @@ class Offsets:
     def mismatch(self, file: int, reason: object) -> FormatError:
         index = self._indexes[file]
         what = "" if index.copy_size is None else "the copy of "
+        command = "python -m kvd.index" + ("" if index.copy_size is None else " --unpack")
         return FormatError(
             f"the index {index.key!r} in {self._client.namespace!r} does not fit "
-            f"{what}{index.file.key!r}: {reason}; delete the index, and run python -m kvd.index"
+            f"{what}{index.file.key!r}: {reason}; delete the index, and run {command}"
         )
 
     def _look_up(self, files: Indices, numbers: Indices) -> Indices:

@@ -202,8 +202,8 @@ class IndexedSamples(FileSamples):
             columns = " with these columns" if selection.columns else ""
             raise NotFoundError(
                 f"{len(missing)} of {len(files)} files, such as {missing[0].key!r}, have no "
-                f"complete {what} of their current version{columns}; run "
-                f"{_index_command(source, selection, client.namespace, has_copies)}"
+                f"complete {what} of their current version{columns}; pass an earlier revision=, "
+                f"or run {_index_command(source, selection, client.namespace, has_copies)}"
             )
         indexes = [found[file.key] for file in files]
         counts = [index.samples for index in indexes]

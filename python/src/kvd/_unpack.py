@@ -80,7 +80,7 @@ def common_schema(client: Client, indexes: Iterable[Index]) -> bytes:
         if schema_id(schema) != index.schema_id:
             raise FormatError(
                 f"the index {index.key!r} of {index.file.key!r} is damaged; delete it, and run "
-                "python -m kvd.index"
+                "python -m kvd.index --unpack"
             )
         schemas[index.file.key] = schema
     _parquet.check_same_columns(schemas)
