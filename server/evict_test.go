@@ -132,8 +132,6 @@ func TestEvictReachesOverlappingNamespaces(t *testing.T) {
 
 		_, err = u.evictAs(u.url("data/train"), u.grant("data/train"), admin.Grant{Namespace: "wide", Read: true})
 		require.ErrorIs(t, err, client.ErrDenied, "the caller could still read the objects")
-		_, err = u.evictAs(u.url("data/train"), u.grant("data/train"))
-		require.ErrorIs(t, err, client.ErrDenied, "others could")
 		_, err = u.evictAs(u.url("data"), u.grant("data2"))
 		require.ErrorIs(t, err, client.ErrDenied)
 	})

@@ -161,8 +161,8 @@ func newEvict(s *settings) *cobra.Command {
 The bucket is neither needed nor changed. Revisions, tags and writes that await upload stay. If a node
 may still have the objects, the command fails and names it.
 
-This empties the whole cache of each namespace that overlaps URL. It requires permission to write
-all of them.`,
+This empties the whole cache of each namespace that overlaps URL. It requires write permission, and
+only an operator's token reaches what is cached for all grants.`,
 		Example: `  kvctl evict s3://bucket/imagenet
   kvctl evict s3://bucket/imagenet/train/0001.jpg --force
   kvctl -n imagenet evict`,
@@ -192,7 +192,7 @@ func (s *settings) evict(cmd *cobra.Command, opts admin.EvictOptions) error {
 	}
 	result := map[string][]string{"evicted": append([]string{}, evicted...)}
 	if len(evicted) == 0 {
-		return s.printResult(cmd, result, "nothing is cached under %s", s.namespace)
+		return s.printResult(cmd, result, "nothing is cached under %s for these credentials", s.namespace)
 	}
 	return s.printResult(cmd, result, "evicted %s", strings.Join(evicted, ", "))
 }

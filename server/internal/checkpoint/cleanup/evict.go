@@ -32,7 +32,7 @@ import (
 // evictTimeout limits each of these steps.
 const evictTimeout = 30 * time.Second
 
-// EvictURL serves the request of that name. The caller must be allowed to write all that it would empty.
+// EvictURL serves the request of that name. It leaves out the namespaces in which the caller has no right.
 func (s *Service) EvictURL(ctx context.Context, req *kvdv1.EvictURLRequest) (*kvdv1.EvictURLResponse, error) {
 	url, err := s.authorize(ctx, req.GetUrl())
 	if err != nil {
@@ -104,12 +104,11 @@ func (s *Service) namespacesToEvict(ctx context.Context, urls []string, force bo
 	var wider []string
 	for _, ns := range all {
 		overlaps := slices.ContainsFunc(urls, func(url string) bool { return objecturl.Overlap(url, ns.GetOrigin()) })
-		if ns.GetOrigin() == "" || !overlaps {
+		if ns.GetOrigin() == "" || !overlaps || !caller.Allows(meta.RightRead|meta.RightWrite, ns) {
 			continue
 		}
-		if !caller.Allows(meta.RightWrite, ns) {
-			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
-				"%v may not evict %s, because it is also cached for other grants; ask an operator", caller, urls[0])
+		if _, err := caller.AuthorizeID(ctx, s.cfg.Meta, meta.RightWrite, ns.GetId()); err != nil {
+			return nil, err
 		}
 		selected = append(selected, ns)
 		if !slices.ContainsFunc(urls, func(url string) bool { return strings.HasPrefix(ns.GetOrigin(), url) }) {
