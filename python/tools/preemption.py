@@ -125,7 +125,7 @@ def check_logs(bucket):
     """Check that each epoch saw every sample once, and that repeated steps had the same result."""
     samples = {step: [] for step in range(1, LAST_STEP + 1)}
     for rank in range(2):
-        log = bucket.request("GET", f"/runs/rank{rank}.jsonl")
+        log = bucket.get(f"runs/rank{rank}.jsonl")
         records = [json.loads(line) for line in log.splitlines()]
         assert [record["step"] for record in records] == [*itertools.chain(*RUNS)]
         by_step = {}
@@ -139,10 +139,10 @@ def check_logs(bucket):
 
 
 def check_last_checkpoint(bucket):
-    directory = f"/runs/checkpoint-{LAST_STEP}"
+    directory = f"runs/checkpoint-{LAST_STEP}"
     for name in "model.safetensors", "optimizer.pt", "rng_state_0.pth", "rng_state_1.pth":
-        assert bucket.request("GET", f"{directory}/{name}")
-    state = json.loads(bucket.request("GET", f"{directory}/trainer_state.json"))
+        assert bucket.get(f"{directory}/{name}")
+    state = json.loads(bucket.get(f"{directory}/trainer_state.json"))
     assert state["global_step"] == LAST_STEP
 
 
@@ -155,12 +155,12 @@ def main():
     programs = sorted({path.resolve() for path in (ROOT, Path(sys.prefix), Path(sys.base_prefix))})
     prepare_site(programs)
     with contextlib.ExitStack() as stack:
-        bucket = Bucket(stack, args.s3, GATEWAY)
+        bucket = Bucket.serve(stack, args.s3, GATEWAY)
         for i in range(5):
-            bucket.request("PUT", f"/data/{i}.tar", tar_of(labeled_images(range(i, SAMPLES, 5))))
+            bucket.put(f"data/{i}.tar", tar_of(labeled_images(range(i, SAMPLES, 5))))
 
         def grow_dataset(number):
-            bucket.request("PUT", f"/data/0{number}.tar", tar_of(labeled_images([number])))
+            bucket.put(f"data/0{number}.tar", tar_of(labeled_images([number])))
 
         site = Site(stack, programs)
         hosts = [site.new_host() for _ in range(3)]
