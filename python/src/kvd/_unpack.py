@@ -58,7 +58,7 @@ def _gzip_lines(reader: BinaryIO) -> Iterator[bytes]:
     except EOFError:
         raise ValueError("the file is truncated") from None
     except (gzip.BadGzipFile, zlib.error) as error:
-        raise ValueError(error) from None
+        raise ValueError(str(error)) from None
 
 
 def common_schema(client: Client, indexes: Iterable[Index]) -> bytes:

@@ -38,7 +38,7 @@ def decompress(frame: memoryview) -> bytes:
     try:
         row: bytes = _contexts.decompressor.decompress(frame, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise ValueError(error) from None
+        raise ValueError(str(error)) from None
     return row
 
 
@@ -73,6 +73,6 @@ def _decompress_frames(file: BinaryIO) -> Iterator[bytes]:
         try:
             yield frame.decompress(data)
         except zstandard.ZstdError as error:
-            raise ValueError(error) from None
+            raise ValueError(str(error)) from None
     if not frame.eof:
         raise ValueError("the file is truncated")
