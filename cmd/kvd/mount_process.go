@@ -107,7 +107,7 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		return err
 	}
 	err = s.run(ctx, p, source, dir)
-	for attempt := 0; p.session.Resumed() && !p.started && mayResume(err); attempt++ {
+	for attempt := 0; p.session.Resumed() && !p.started && mayResume(source, err); attempt++ {
 		if attempt%60 == 0 {
 			p.log.Warn("failed to resume the mount; calls wait while kvd keeps trying", "err", err)
 		}
@@ -138,9 +138,12 @@ func (p *servingProcess) requestRestart() {
 	}
 }
 
-// mayResume reports whether a mount that is in use should try again after a failure to start. A denial ends when
-// the token gets its grant back, or when what was written under the previous grant has been uploaded.
-func mayResume(err error) bool { return errors.Is(err, client.ErrDenied) || !isPermanent(err) }
+// mayResume reports whether a mount that is in use should try again after a failure to start. The denial of a URL
+// can end by itself, when what was written under the token's previous grant has been uploaded.
+func mayResume(source string, err error) bool {
+	awaitsUploads := client.IsURL(source) && errors.Is(err, client.ErrDenied)
+	return awaitsUploads || !isPermanent(err)
+}
 
 // isPermanent reports whether waiting would not cure a failure to start.
 func isPermanent(err error) bool {
