@@ -38,7 +38,7 @@ GOLANGCI_LINT ?= $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lin
 
 # cgo's output names its sources by absolute path, even with -trimpath, and linters open them. A flag
 # that depends on the directory keeps lint from using what another checkout left in the build cache.
-CGO_PER_CHECKOUT = $(foreach p,internal/memory rdma/verbs/ibv,-gcflags=github.com/kvd-io/kvd/$p=-D=$(firstword $(shell pwd | cksum)))
+CGO_PER_CHECKOUT = $(foreach p,internal/base/memory rdma/verbs/ibv,-gcflags=github.com/kvd-io/kvd/$p=-D=$(firstword $(shell pwd | cksum)))
 
 # The full tier sets KVD_FAIL_ON_SKIP, which python/conftest.py also reads.
 FAIL_ON_SKIP = --post-run-command 'sh -c "[ $$TESTS_SKIPPED = 0 ] || ! echo the full tier may skip no test"'
@@ -67,7 +67,7 @@ SLOWEST_PKGS = ./server ./storage/origin/cloud ./storage/engine ./storage/arena
 PKGS        ?= $(SLOWEST_PKGS) work
 # The race detector makes tests five times slower, so race leaves to race-full those that share little
 # between goroutines. It runs RACE_PKGS without RACE_SKIP, and only the RACE_TESTS of RACE_LARGE.
-RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./client/internal/,chunk lock session upload write) \
+RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/,chunk lock session upload write) \
 	$(addprefix ./server/internal/,access/session cache/readthrough cache/revision grpcapi store/kv store/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
 	./storage/origin ./storage/piece ./storage/vlog \
@@ -75,9 +75,9 @@ RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./client/intern
 RACE_SKIP   ?= ^(TestSim|Example)
 RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/diskcache ./storage/engine
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|StagedReads|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring|Rollback)
-NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/diagnostics/doctor
+NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./internal/ops/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
-RDMA_PKGS   ?= ./rdma/verbs/... ./internal/diagnostics/doctor ./internal/test/e2e
+RDMA_PKGS   ?= ./rdma/verbs/... ./internal/ops/doctor ./internal/test/e2e
 FUZZ_TIME   ?= 3s
 # The duration of each run. With setup and checking, the runs take one hour.
 JEPSEN_TIME ?= 108s
@@ -135,7 +135,7 @@ check-full: ## tier 3: every check; installs missing Debian packages
 	@.ci/run full
 
 .PHONY: cover cover-report
-NOT_PRODUCT = ^github.com/kvd-io/kvd/(api|bench|demo|jepsen|internal/(chaos|test|tools)|rdma/simnic|.*test$$)
+NOT_PRODUCT = ^github.com/kvd-io/kvd/(api|bench|demo|jepsen|internal/(base/chaos|test|tools)|rdma/simnic|.*test$$)
 
 cover: ## report coverage by package, and the error paths that the fast tests do not reach
 	rm -rf artifacts/cover
@@ -247,8 +247,8 @@ test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real progr
 		./internal/test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
-	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
-	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
+	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./internal/test/... ./jepsen/... ./server
+	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./internal/test/faults ./jepsen/...
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^Test(Control$$|DiskFault|ChaosBreak)' $(TEST_FLAGS) \
 		./server ./internal/test/sim ./cmd/kvd
 

@@ -1,14 +1,14 @@
 package client
 
 import (
-	"github.com/kvd-io/kvd/client/internal/chunk"
-	"github.com/kvd-io/kvd/client/internal/lock"
-	"github.com/kvd-io/kvd/client/internal/object"
-	"github.com/kvd-io/kvd/client/internal/read"
-	"github.com/kvd-io/kvd/client/internal/revision"
-	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/client/internal/upload"
-	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/revision"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/internal/sdk/upload"
+	"github.com/kvd-io/kvd/internal/sdk/write"
 )
 
 // Client reads and writes one namespace. It is safe for concurrent use. It does not retain keys or

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/lock"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
 )
 
 // Wait blocks until a key's version differs from the given one, and returns the new version. Zero

@@ -7,7 +7,7 @@ import (
 	"os"
 	"strings"
 
-	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
 // TLSFiles names the PEM files for a client's TLS configuration.

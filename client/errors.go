@@ -1,12 +1,12 @@
 package client
 
 import (
-	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/lock"
-	"github.com/kvd-io/kvd/client/internal/object"
-	"github.com/kvd-io/kvd/client/internal/read"
-	"github.com/kvd-io/kvd/client/internal/upload"
-	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/upload"
+	"github.com/kvd-io/kvd/internal/sdk/write"
 )
 
 // Errors returned by this package and by package admin. Match them with [errors.Is].

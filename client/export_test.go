@@ -3,7 +3,7 @@ package client
 import (
 	"testing"
 
-	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 )
 
 // StartForTest returns a client of a fake cluster, for external tests. transport is TransportAuto,

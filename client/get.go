@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/object"
-	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/internal/sdk/read"
 )
 
 // Get reads a key into newly allocated memory. It returns [ErrNotFound] if the key does not exist

@@ -11,8 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/client/internal/clienttest"
-	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/sdk/clienttest"
+	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 )

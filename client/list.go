@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/internal/sdk/object"
 )
 
 const (

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/internal/sdk/object"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

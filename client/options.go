@@ -6,8 +6,8 @@ import (
 	"maps"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/lock"
-	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
+	"github.com/kvd-io/kvd/internal/sdk/object"
 )
 
 // Value is the result of a get.

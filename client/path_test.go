@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/codes"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/internal/clienttest"
-	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/sdk/clienttest"
+	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"

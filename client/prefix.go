@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
 
 // objectCheckTimeout keeps an outage of the origin from delaying Dial for long.

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/internal/sdk/object"
 )
 
 // A Range is the Length bytes at Offset in a key's value.

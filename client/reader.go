@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/internal/sdk/object"
 )
 
 // Reader reads one version of a value in bounded memory. That version remains readable until Close

@@ -1,9 +1,9 @@
 package client
 
 import (
-	"github.com/kvd-io/kvd/client/internal/lock"
-	"github.com/kvd-io/kvd/client/internal/object"
-	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 func init() {

@@ -1,7 +1,7 @@
 package client
 
 import (
-	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
 )
 
 // Stats holds a Client's cumulative counters. READs are counted when they are posted. Queries, the

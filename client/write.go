@@ -4,8 +4,8 @@ import (
 	"context"
 	"slices"
 
-	"github.com/kvd-io/kvd/client/internal/object"
-	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/internal/sdk/write"
 )
 
 // Put stores a value and returns its version. It returns [ErrConflict] if a precondition fails or

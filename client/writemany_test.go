@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/internal/sdk/clienttest"
 )
 
 func numberedEntries(n, keys int) (entries []Entry) {

@@ -5,7 +5,7 @@ import (
 	"io"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/internal/sdk/object"
 )
 
 // Writer streams a value of any size in bounded memory. Nothing is visible until Close, which

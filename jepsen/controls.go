@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/jepsen/check"
 )
 
-// control is a negative control: a deliberately broken variant of kvd (see internal/chaos) and the
+// control is a negative control: a deliberately broken variant of kvd (see internal/base/chaos) and the
 // test that must catch it. Bugs that are too hard to trigger on a real cluster are tested with the
 // simulator or a unit test.
 type control struct {

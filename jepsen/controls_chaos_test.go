@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/jepsen/nemesis"
 	"github.com/kvd-io/kvd/jepsen/workload"
 )

@@ -9,7 +9,7 @@ import (
 	etcdraft "go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/base/chaos"
 )
 
 // process passes the inbox's contents to etcd/raft and handles the resulting Ready structs. The

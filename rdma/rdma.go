@@ -5,7 +5,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/tcpinfo"
+	"github.com/kvd-io/kvd/internal/base/tcpinfo"
 )
 
 // RegionID identifies a region within a Domain. Region 0 is ControlRegion; the others hold the

@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/internal/diagnostics/health"
+	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/origin"
 )

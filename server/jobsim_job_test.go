@@ -14,8 +14,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/diagnostics/health"
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/ops/health"
 )
 
 // callTimeout is how long a job waits for a save, a flush or any other step.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/diagnostics/health"
+	"github.com/kvd-io/kvd/internal/ops/health"
 )
 
 // settleTimeout is how long after the end of all faults the jobs must work again. A request to the

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/machine"
+	"github.com/kvd-io/kvd/internal/base/machine"
 )
 
 func TestHostLimitsThatErrorsNameSuffice(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 

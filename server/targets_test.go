@@ -9,8 +9,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/diagnostics/health"
-	"github.com/kvd-io/kvd/internal/tuning"
+	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/ops/health"
 )
 
 // openCommand returns a client like that of a kvctl that is given the URLs of some targets.

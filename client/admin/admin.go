@@ -11,8 +11,8 @@ import (
 	"sync"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/internal/tuning"
+	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
 // Client administers one cluster. It needs no namespace or session, so it can inspect a cluster

@@ -6,7 +6,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
 // Members returns all nodes, including removed ones, sorted by ID. The Client records their

@@ -8,7 +8,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
 // NodeShards holds a node's replicas or the error that prevented fetching them.

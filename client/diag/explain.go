@@ -10,11 +10,11 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/chunk"
-	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/read"
-	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 // Explanation describes where a key is stored and how a client reads it.

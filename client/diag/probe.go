@@ -4,9 +4,9 @@ import (
 	"context"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 // ConnectAll connects c to the nodes that it has not needed yet, so that its Stats describe them all.

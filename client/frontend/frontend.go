@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/revision"
-	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/internal/sdk/revision"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 // AwaitCredentials makes later calls of the Client and its views treat [client.ErrUnauthenticated] and

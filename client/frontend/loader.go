@@ -6,7 +6,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 // LoaderUsage describes how the data loader workers of one rank of a training job spent an interval.

@@ -7,10 +7,10 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/owner"
-	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/client/internal/stack"
-	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/internal/base/nodehealth"
+	"github.com/kvd-io/kvd/internal/sdk/owner"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

@@ -6,10 +6,10 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/read"
-	"github.com/kvd-io/kvd/client/internal/stack"
-	"github.com/kvd-io/kvd/internal/objecturl"
-	"github.com/kvd-io/kvd/internal/shellword"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 // AmbiguityWarnings returns a warning for each URL above or under c's that has a tag with the name of one

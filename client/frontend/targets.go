@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 // DefaultFlushTimeout is a timeout for [FlushTarget]. It outlasts the minute for which an upload waits after a

@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 // Versioning says whether tagged revisions stay readable after their objects are replaced or deleted.

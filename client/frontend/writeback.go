@@ -6,9 +6,9 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/client/internal/object"
-	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/internal/sdk/stack"
 )
 
 // Timeline returns the Client's timeline, which never changes. It is Config.Timeline if that is set, and

@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
 
 func newApply(s *settings) *cobra.Command {

@@ -22,9 +22,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/backup"
-	"github.com/kvd-io/kvd/internal/objecturl"
-	"github.com/kvd-io/kvd/internal/shellword"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/ops/backup"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

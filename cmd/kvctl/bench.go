@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/internal/diagnostics/bench"
+	"github.com/kvd-io/kvd/internal/ops/bench"
 )
 
 func newBench(s *settings) *cobra.Command {

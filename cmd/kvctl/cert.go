@@ -16,7 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/pki"
+	"github.com/kvd-io/kvd/internal/base/pki"
 )
 
 const caKeyFile = "ca.key"

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/internal/pki"
+	"github.com/kvd-io/kvd/internal/base/pki"
 )
 
 // newCA returns the command that replaces the CA. Meanwhile, ca.crt has several certificates, of which the first

@@ -8,7 +8,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/internal/diagnostics/doctor"
+	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 

@@ -15,7 +15,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/drain"
+	"github.com/kvd-io/kvd/internal/ops/drain"
 )
 
 func newDrain(s *settings) *cobra.Command {

@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/client/frontend"
-	"github.com/kvd-io/kvd/internal/objecturl"
-	"github.com/kvd-io/kvd/internal/shellword"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/shellword"
 )
 
 // answerInterval is the longest time between two reports of a healthy cluster during a flush.

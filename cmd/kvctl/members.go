@@ -14,7 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/diagnostics/health"
+	"github.com/kvd-io/kvd/internal/ops/health"
 )
 
 // memberRow describes a node as seen by the meta group leader.

@@ -9,7 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/drain"
+	"github.com/kvd-io/kvd/internal/ops/drain"
 )
 
 func newRebalance(s *settings) *cobra.Command {

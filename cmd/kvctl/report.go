@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/internal/diagnostics/report"
+	"github.com/kvd-io/kvd/internal/ops/report"
 )
 
 type reportFlags struct {

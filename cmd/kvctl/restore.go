@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/backup"
+	"github.com/kvd-io/kvd/internal/ops/backup"
 )
 
 const (

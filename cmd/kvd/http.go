@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"net"
 
-	"github.com/kvd-io/kvd/internal/diagnostics/web"
-	"github.com/kvd-io/kvd/internal/hostcheck"
+	"github.com/kvd-io/kvd/internal/base/hostcheck"
+	"github.com/kvd-io/kvd/internal/ops/web"
 	"github.com/kvd-io/kvd/server"
 )
 

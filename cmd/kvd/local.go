@@ -14,10 +14,10 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/frontend/local/node"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (

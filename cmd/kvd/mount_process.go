@@ -17,10 +17,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/frontend/revisionfile"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // "kvd mount" is two processes. The one that the user starts holds the mount, and runs the same

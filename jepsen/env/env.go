@@ -17,7 +17,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/test/netns"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
 )
@@ -37,7 +37,7 @@ type Config struct {
 	Namespaces bool     // use network namespaces; requires root
 	Addrs      []string // one local address per node, instead of loopback or Namespaces
 	// Chaos indicates that Binary has the chaos tag and accepts commands on Node.Socket. Broken is
-	// a comma-separated list of deliberate bugs to enable (see internal/chaos).
+	// a comma-separated list of deliberate bugs to enable (see internal/base/chaos).
 	Chaos  bool
 	Broken string
 	// Args applies to every node and NodeArgs to individual nodes.

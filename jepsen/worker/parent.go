@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/diagnostics/health"
+	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 

@@ -3,7 +3,7 @@ package shm
 import (
 	"sync/atomic"
 
-	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/rdma"
 )
 

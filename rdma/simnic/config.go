@@ -5,7 +5,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/base/clock"
 )
 
 // Range is a uniform distribution over [Min, Max]. A Max below Min is treated as Min.

@@ -6,7 +6,7 @@ import (
 	"runtime"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/base/clock"
 )
 
 // event is a reusable timer owned by a connection or an endpoint.

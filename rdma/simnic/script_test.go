@@ -12,7 +12,7 @@ import (
 	"unsafe"
 
 	"github.com/cockroachdb/datadriven"
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"

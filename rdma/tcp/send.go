@@ -7,7 +7,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/tcpinfo"
+	"github.com/kvd-io/kvd/internal/base/tcpinfo"
 	"github.com/kvd-io/kvd/rdma"
 )
 

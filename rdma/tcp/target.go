@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/connlimit"
+	"github.com/kvd-io/kvd/internal/base/connlimit"
 	"github.com/kvd-io/kvd/rdma"
 )
 

@@ -3,7 +3,7 @@ package tcp
 import (
 	"time"
 
-	"github.com/kvd-io/kvd/internal/tcpinfo"
+	"github.com/kvd-io/kvd/internal/base/tcpinfo"
 	"github.com/kvd-io/kvd/rdma"
 )
 

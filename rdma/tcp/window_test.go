@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/tcpinfo"
+	"github.com/kvd-io/kvd/internal/base/tcpinfo"
 	"github.com/kvd-io/kvd/rdma"
 )
 

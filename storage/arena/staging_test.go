@@ -6,7 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

@@ -3,7 +3,7 @@ package arena
 import (
 	"github.com/kvd-io/kvd/storage/layout"
 
-	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/base/chaos"
 )
 
 // successor is the new, not yet live object that takes over an index slot when the old object is

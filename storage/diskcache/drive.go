@@ -15,7 +15,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 )
 
 // A generation separates new chunks from those that have been copied forward. The latter tend to

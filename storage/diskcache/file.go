@@ -7,7 +7,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"golang.org/x/sync/semaphore"
 
-	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
 )
 
 // A dataFile is the data file of a segment. It may be closed during reads, which vfs.File does not

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

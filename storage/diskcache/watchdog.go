@@ -14,7 +14,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
 )
 
 const (

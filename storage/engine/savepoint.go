@@ -10,7 +10,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/storage/vlog"
 )
 

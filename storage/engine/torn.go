@@ -11,7 +11,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/record"
 
-	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
 )
 
 const (

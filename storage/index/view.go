@@ -6,7 +6,7 @@ import (
 	"iter"
 	"strings"
 
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // View is the sorted set of entries that an index has in a range of keys. The zero View is empty. It is

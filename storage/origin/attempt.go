@@ -9,8 +9,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/backoff"
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 const (

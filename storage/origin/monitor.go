@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 const (

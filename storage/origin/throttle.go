@@ -6,7 +6,7 @@ import (
 	"math/bits"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/machine"
+	"github.com/kvd-io/kvd/internal/base/machine"
 )
 
 const (

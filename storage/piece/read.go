@@ -9,8 +9,8 @@ import (
 	"io/fs"
 	"sync/atomic"
 
-	"github.com/kvd-io/kvd/internal/fsutil"
-	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

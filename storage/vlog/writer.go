@@ -9,7 +9,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 
-	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
 )
 
 // Writer appends payloads to its own segments. It is safe for concurrent use. Errors are permanent,

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/base/ports"
+	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 )
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // ProcField returns the number in the line "name: number" of a file in /proc. See proc(5).

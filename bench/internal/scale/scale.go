@@ -17,8 +17,8 @@ import (
 
 	"github.com/kvd-io/kvd/bench/internal/dataset"
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/ops/devcluster"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/base/ports"
 )
 
 // startEtcd starts as many members as kvd has nodes. It returns only the leader's address, which spares

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvd-io/kvd/internal/shellword"
+	"github.com/kvd-io/kvd/internal/base/shellword"
 )
 
 // A Program is what kvd and kvctl know about each other, so that either can name the right one.

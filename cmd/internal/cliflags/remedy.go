@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/shellword"
+	"github.com/kvd-io/kvd/internal/base/shellword"
 )
 
 // Kvctl returns the start of a kvctl command for a namespace or URL, ready for a shell.

@@ -15,9 +15,9 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/frontend/local"
-	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // settings configures an SDK client, including its credentials. The agent reads no credentials for a

@@ -5,7 +5,7 @@ package agent
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/internal/tuning"
+	"github.com/kvd-io/kvd/internal/base/tuning"
 )
 
 // closeFile aborts the connection's writer, if it has one.

@@ -6,7 +6,7 @@ import (
 	"io/fs"
 	"path/filepath"
 
-	"github.com/kvd-io/kvd/internal/invalidation"
+	"github.com/kvd-io/kvd/internal/base/invalidation"
 )
 
 // invalidationsName is the file in a cache's directory that holds its clients' [invalidation.Table].

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/storage/origin"
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )

@@ -11,9 +11,9 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // idleTime is how long a mount must go unused before Stop considers its programs finished. A

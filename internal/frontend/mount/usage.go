@@ -6,8 +6,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/frontend"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // reportInterval is the time between two reports of a mount's usage to the cluster.

@@ -27,8 +27,8 @@ import (
 	"github.com/versity/versitygw/s3err"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/hostcheck"
-	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/base/hostcheck"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 )
 
 const (

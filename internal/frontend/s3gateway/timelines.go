@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // timelineRetryInterval is how often a new gateway asks for its timeline while the cluster does not answer.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/diagnostics/bench"
+	"github.com/kvd-io/kvd/internal/ops/bench"
 )
 
 // runBench runs kvctl bench and returns its output and report. It checks that no key remains.

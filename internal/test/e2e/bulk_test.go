@@ -22,7 +22,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/devcluster"
+	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

@@ -17,7 +17,7 @@ import (
 func TestProductionBuildHasNoChaos(t *testing.T) {
 	traces := []string{"kvd/internal/test/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation"}
 	if testing.CoverMode() == "" { // Coverage counters keep the package's empty functions in the binary.
-		traces = append(traces, "kvd/internal/chaos")
+		traces = append(traces, "kvd/internal/base/chaos")
 	}
 	for _, bin := range []string{kvdBin, kvctlBin} {
 		b, err := os.ReadFile(bin)

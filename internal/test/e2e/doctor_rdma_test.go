@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/diagnostics/doctor"
+	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

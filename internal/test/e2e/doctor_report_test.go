@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/diagnostics/doctor"
+	"github.com/kvd-io/kvd/internal/ops/doctor"
 )
 
 const doctorFoundProblems = 9

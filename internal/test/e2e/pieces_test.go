@@ -20,8 +20,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/diag"
-	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/diagnostics/health"
+	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )

@@ -14,9 +14,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/diagnostics/doctor"
-	"github.com/kvd-io/kvd/internal/tuning"
+	"github.com/kvd-io/kvd/internal/base/tuning"
+	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

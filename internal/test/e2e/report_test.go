@@ -12,9 +12,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/devcluster"
-	"github.com/kvd-io/kvd/internal/diagnostics/report"
-	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/base/ports"
+	"github.com/kvd-io/kvd/internal/ops/devcluster"
+	"github.com/kvd-io/kvd/internal/ops/report"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

@@ -36,18 +36,12 @@ var layers = map[string][]string{
 	"server/internal/grpcapi":    {"activity"},
 
 	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
-	"client": {"conn", "leader", "loccache", "session", "owner", "poll", "lock", "read", "write", "chunk",
+	"internal/sdk": {"conn", "leader", "loccache", "session", "owner", "poll", "lock", "read", "write", "chunk",
 		"listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }
 
-// utilities may be imported by any package, so they import only each other, unless allowed lists them.
-var utilities = []string{
-	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/protoalias",
-	"internal/backoff", "internal/connlimit", "internal/hostcheck", "internal/pki", "internal/syncutil", "internal/tuning",
-	"internal/failover", "internal/nodehealth", "internal/tcpinfo", "internal/objecturl",
-	"internal/machine", "internal/shellword",
-	"internal/invalidation", "internal/dirset", "internal/gencache",
-}
+// base may be imported by any package, so its packages import only each other.
+const base = "internal/base/..."
 
 // allowed maps a directory to the packages of this module that non-test code in it may import. The
 // entry of the closest parent directory applies. A pattern "x/..." matches x and its subpackages.
@@ -69,23 +63,24 @@ var allowed = map[string][]string{
 	"storage/origin":    {"storage/layout", "storage/origin"},
 
 	"raft":   {"api/..."},
-	"server": {"api/...", "raft", "rdma/...", "storage/...", "server/internal/...", "internal/memory"},
+	"server": {"api/...", "raft", "rdma/...", "storage/...", "server/internal/..."},
 	"client": {"api/...", "rdma/...", "storage/index", "storage/layout", "storage/origin",
-		"client/internal/..."},
-	"client/admin":      {"api/...", "client/...", "storage/layout"},
+		"internal/sdk/..."},
+	"internal/sdk":      {"api/...", "rdma/...", "storage/index", "storage/layout", "storage/origin", "internal/sdk/..."},
+	"client/admin":      {"api/...", "client/...", "internal/sdk/...", "storage/layout"},
 	"client/clientprom": {"client"},
-	"client/frontend":   {"api/...", "client", "client/internal/...", "storage/layout"},
-	"client/diag":       {"api/...", "client", "client/internal/..."},
+	"client/frontend":   {"api/...", "client", "internal/sdk/...", "storage/layout"},
+	"client/diag":       {"api/...", "client", "internal/sdk/..."},
 
 	"server/internal/clustertest": {"api/...", "server/internal/...", "internal/test/...", "raft", "storage/..."},
-	"client/internal/sessiontest": {"client/internal/...", "internal/test/...", "rdma"},
-	"client/internal/clienttest":  {"api/...", "client/internal/...", "internal/test/...", "rdma", "storage/..."},
+	"internal/sdk/sessiontest":    {"internal/sdk/...", "internal/test/...", "rdma"},
+	"internal/sdk/clienttest":     {"api/...", "internal/sdk/...", "internal/test/...", "rdma", "storage/..."},
 
 	// Front ends and diagnostics do not import each other.
 	"internal/frontend/agent": {"client", "client/frontend", "internal/frontend/local",
 		"internal/frontend/revisionfile"},
 	"internal/frontend/local": {"client", "storage/layout", "storage/origin/..."},
-	"internal/frontend/local/node": {"internal/frontend/local", "client/...", "internal/memory", "raft", "rdma/...",
+	"internal/frontend/local/node": {"internal/frontend/local", "client/...", "raft", "rdma/...",
 		"server", "storage/..."},
 	"internal/frontend/mount":            {"client", "client/frontend", "internal/frontend/mount/..."},
 	"internal/frontend/mount/filesystem": {"client", "client/frontend", "internal/frontend/mount/fuseconn"},
@@ -93,28 +88,26 @@ var allowed = map[string][]string{
 	"internal/frontend/revisionfile":     {"client", "client/frontend", "internal/frontend/local"},
 	"internal/frontend/s3gateway":        {"client", "client/admin", "client/clientprom", "client/frontend"},
 
-	"internal/diagnostics/bench":  {"client/...", "rdma/...", "internal/diagnostics/doctor"},
-	"internal/diagnostics/doctor": {"client/...", "rdma/..."},
-	"internal/diagnostics/health": {"api/...", "client/..."},
-	"internal/diagnostics/report": {"client/...", "rdma/...", "internal/diagnostics/doctor",
-		"internal/diagnostics/bench"},
-	"internal/diagnostics/web": {"api/...", "client/...", "internal/diagnostics/health"},
+	"internal/ops/bench":  {"client/...", "rdma/...", "internal/ops/doctor"},
+	"internal/ops/doctor": {"client/...", "rdma/..."},
+	"internal/ops/health": {"api/...", "client/..."},
+	"internal/ops/report": {"client/...", "rdma/...", "internal/ops/doctor",
+		"internal/ops/bench"},
+	"internal/ops/web": {"api/...", "client/...", "internal/ops/health"},
 
-	"internal/backup":       {"api/...", "client", "storage/layout"},
-	"internal/devcluster":   {"internal/memory", "internal/ports"},
-	"internal/drain":        {"api/...", "client/...", "internal/diagnostics/health"},
-	"internal/memory":       nil,
-	"internal/ports":        nil,
-	"internal/test":         {"..."},
-	"internal/tools":        nil,
-	"internal/tools/s3test": {"internal/test/s3test"},
-	"internal/tuning":       {"storage/origin"},
+	"internal/ops/backup":     {"api/...", "client", "storage/layout"},
+	"internal/ops/devcluster": nil,
+	"internal/ops/drain":      {"api/...", "client/...", "internal/ops/health"},
+	"internal/test":           {"..."},
+	"internal/tools":          nil,
+	"internal/tools/s3test":   {"internal/test/s3test"},
+	"internal/base/tuning":    {"storage/origin"},
 
 	"cmd": {"..."},
-	"bench": {"bench/...", "client/...", "internal/devcluster", "internal/ports",
+	"bench": {"bench/...", "client/...", "internal/ops/devcluster",
 		"internal/test/netns", "internal/test/s3test"},
-	"demo": {"client/...", "internal/devcluster", "internal/test/s3test"},
-	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/diagnostics/health", "internal/ports",
+	"demo": {"client/...", "internal/ops/devcluster", "internal/test/s3test"},
+	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ops/health",
 		"internal/test/corrupt", "internal/test/faults", "internal/test/netns", "internal/test/s3test",
 		"internal/test/testcreds", "storage/layout"},
 }
@@ -135,7 +128,7 @@ func layerOf(dir, pkg string) string {
 	if !ok {
 		return ""
 	}
-	if !strings.Contains(dir, "/internal/") {
+	if !strings.Contains(dir, "internal/") {
 		rest, ok = strings.CutPrefix(rest, "internal/")
 		if !ok {
 			return ""
@@ -168,7 +161,7 @@ func checkImport(file, to string) error {
 	from := path.Dir(file)
 	parent, _, isComponent := strings.Cut(from, "/internal/")
 	if strings.HasSuffix(file, "_test.go") {
-		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...")
+		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...", "internal/sdk/...")
 		if (isComponent && to == parent) || (lowLevel && matches(to, "server/...", "client/...", "jepsen/...")) {
 			return fmt.Errorf("%s: a test that needs %s belongs in a higher layer", file, to)
 		}
@@ -177,7 +170,7 @@ func checkImport(file, to string) error {
 	if to == "storage/origin/cloud" && !matches(from, "cmd/kvd", "internal/frontend/local/...") {
 		return fmt.Errorf("%s: only kvd and the programs that work without a cluster may link the cloud SDKs", file)
 	}
-	if matches(to, utilities...) {
+	if matches(to, base) {
 		return nil
 	}
 	if to == "storage/piece" && !matches(from, pieceImporters...) {
@@ -212,7 +205,7 @@ func TestImports(t *testing.T) {
 		for _, spec := range f.Imports {
 			imported := strings.Trim(spec.Path.Value, `"`)
 			if imported == "C" {
-				assert.Contains(t, []string{"rdma/verbs/ibv", "internal/memory"}, path.Dir(file), "unexpected use of cgo")
+				assert.Contains(t, []string{"rdma/verbs/ibv", "internal/base/memory"}, path.Dir(file), "unexpected use of cgo")
 			}
 			if to, ok := strings.CutPrefix(imported, modulePrefix); ok {
 				checked++
@@ -232,11 +225,11 @@ func TestCheckImportRejects(t *testing.T) {
 		{"client/a.go", "server"},
 		{"client/a.go", "client/admin"},
 		{"client/a.go", "client/diag"},
-		{"client/internal/read/a.go", "client"},
-		{"client/internal/read/a_test.go", "client"},
-		{"client/internal/session/a.go", "client/internal/read"},
-		{"client/internal/chunk/a.go", "client/internal/object"},
-		{"internal/frontend/agent/a.go", "client/internal/object"},
+		{"internal/sdk/read/a.go", "client"},
+		{"internal/sdk/read/a_test.go", "client"},
+		{"internal/sdk/session/a.go", "internal/sdk/read"},
+		{"internal/sdk/chunk/a.go", "internal/sdk/object"},
+		{"internal/frontend/agent/a.go", "internal/sdk/object"},
 		{"server/a.go", "internal/test/testutil"},
 		{"server/internal/store/fsm/a.go", "server"},
 		{"server/internal/store/fsm/a_test.go", "server"},
@@ -247,7 +240,7 @@ func TestCheckImportRejects(t *testing.T) {
 		{"server/internal/store/kv/a.go", "server/internal/unlisted"},
 		{"server/internal/store/unlisted/a.go", "server/internal/store/fsm"},
 		{"server/internal/cache/readthrough/a.go", "storage/piece"},
-		{"internal/clock/a.go", "rdma"},
+		{"internal/base/clock/a.go", "rdma"},
 		{"unlisted/a.go", "raft"},
 	} {
 		assert.Error(t, checkImport(c.file, c.to), "%s imports %s", c.file, c.to)

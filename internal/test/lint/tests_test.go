@@ -38,7 +38,7 @@ func parseTests(t *testing.T, positions *token.FileSet) map[string][]*ast.File {
 
 // environmentReaders are the packages whose behavior depends on the environment.
 var environmentReaders = []string{
-	"client", "cmd/...", "internal/diagnostics/doctor", "internal/frontend/local/...", "internal/hostcheck",
+	"client", "cmd/...", "internal/ops/doctor", "internal/frontend/local/...", "internal/base/hostcheck",
 	"internal/test/release", "rdma/shm", "rdma/verbs", "server", "storage/origin/cloud",
 }
 

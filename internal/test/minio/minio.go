@@ -18,8 +18,8 @@ import (
 	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 	"github.com/aws/smithy-go/encoding/httpbinding"
 
-	"github.com/kvd-io/kvd/internal/ports"
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/ports"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // The server has one bucket. Anyone may read it, and these credentials may do anything.

@@ -16,8 +16,8 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/ports"
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/ports"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // The server has one bucket. It verifies signed requests against these credentials, and accepts

@@ -12,7 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/base/chaos"
 	"github.com/kvd-io/kvd/jepsen/check"
 )
 
@@ -25,7 +25,7 @@ var (
 // checkTimeout bounds the linearizability check of one key.
 const checkTimeout = 5 * time.Second
 
-// rareVariants lists the deliberate bugs (see internal/chaos) that the simulator does not reliably
+// rareVariants lists the deliberate bugs (see internal/base/chaos) that the simulator does not reliably
 // trigger within a few hundred seeds. They run only when -variant names them;
 // "make jepsen-controls" checks them.
 var rareVariants = []string{

@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
-	"github.com/kvd-io/kvd/internal/pki"
+	"github.com/kvd-io/kvd/internal/base/pki"
 )
 
 // lifetime is long enough that no node warns of a certificate that is about to expire.

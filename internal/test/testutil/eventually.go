@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/base/backoff"
 )
 
 // WaitTimeout bounds a wait for something that must happen. It only detects hangs, so it is long

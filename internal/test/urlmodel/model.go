@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
 
 // A version identifies a value by its size, which is unique, so that a listing also shows which value it has.

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	grpcpeer "google.golang.org/grpc/peer"
 
-	"github.com/kvd-io/kvd/internal/connlimit"
+	"github.com/kvd-io/kvd/internal/base/connlimit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 

@@ -3,7 +3,7 @@ package grpcapi
 import (
 	"io"
 
-	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
 )
 
 const (

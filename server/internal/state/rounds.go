@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // rounds runs a task periodically and on demand. Each run is a round. Callers that wait at the same

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/store/kv"
 	"github.com/kvd-io/kvd/storage/engine"

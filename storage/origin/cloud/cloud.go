@@ -23,7 +23,7 @@ import (
 
 	"golang.org/x/net/http/httpproxy"
 
-	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 

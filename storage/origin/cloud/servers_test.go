@@ -13,7 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/test/ceph"
 	"github.com/kvd-io/kvd/internal/test/minio"
 	"github.com/kvd-io/kvd/internal/test/seaweed"

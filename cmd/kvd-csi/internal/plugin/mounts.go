@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (

@@ -16,8 +16,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
-	"github.com/kvd-io/kvd/internal/objecturl"
 )
 
 // The kubelet adds these to a volume's attributes, and overwrites any that a pod has set itself.

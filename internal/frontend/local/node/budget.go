@@ -17,9 +17,9 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
-	"github.com/kvd-io/kvd/internal/fsutil"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (

@@ -8,10 +8,10 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/internal/base/memory"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/local"
-	"github.com/kvd-io/kvd/internal/machine"
-	"github.com/kvd-io/kvd/internal/memory"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // minShare is what a node needs to work at all. It exceeds the budget if there are too many.

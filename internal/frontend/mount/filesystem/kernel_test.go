@@ -18,9 +18,9 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/tuning"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // The flags with which Python opens a file in the modes "r", "w", "x", "a" and "r+".

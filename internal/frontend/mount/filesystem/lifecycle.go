@@ -10,8 +10,8 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // commitTimeout bounds the wait for committing the logs when the mount stops or restarts.

@@ -6,7 +6,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/kvd-io/kvd/internal/machine"
+	"github.com/kvd-io/kvd/internal/base/machine"
 )
 
 // Subtype is the name under which the mount table lists the file system, as in fuse.kvd.

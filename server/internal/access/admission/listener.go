@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/base/logutil"
 )
 
 // ReserveDescriptors returns a listener that closes new connections once three quarters of the

@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/pki"
+	"github.com/kvd-io/kvd/internal/base/pki"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 

@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/pki"
+	"github.com/kvd-io/kvd/internal/base/pki"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 

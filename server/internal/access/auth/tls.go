@@ -14,7 +14,7 @@ import (
 
 	"google.golang.org/grpc/credentials"
 
-	"github.com/kvd-io/kvd/internal/pki"
+	"github.com/kvd-io/kvd/internal/base/pki"
 )
 
 // TLSConfig names a node's TLS files. TLS is disabled if CertFile is empty. The files are checked

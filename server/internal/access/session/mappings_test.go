@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/rdma"
 )
 

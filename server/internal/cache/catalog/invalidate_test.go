@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/internal/base/dirset"
 )
 
 func TestInvalidationsStaySmallAndComplete(t *testing.T) {

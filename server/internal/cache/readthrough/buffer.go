@@ -4,7 +4,7 @@ import (
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
 )

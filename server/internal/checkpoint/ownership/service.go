@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"

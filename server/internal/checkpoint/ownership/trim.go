@@ -4,7 +4,7 @@ import (
 	"context"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/dirset"
+	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 )
 

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 

@@ -9,7 +9,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/base/clock"
 )
 
 var (

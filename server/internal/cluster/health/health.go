@@ -22,7 +22,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/internal/base/nodehealth"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/internal/base/nodehealth"
 )
 
 func TestHolderStates(t *testing.T) {

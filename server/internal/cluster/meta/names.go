@@ -6,7 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
 
 // A namespace that is created for a URL is unnamed: that URL takes the place of its name, so messages,

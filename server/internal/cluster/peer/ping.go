@@ -6,7 +6,7 @@ import (
 	"google.golang.org/grpc"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
-	"github.com/kvd-io/kvd/internal/tcpinfo"
+	"github.com/kvd-io/kvd/internal/base/tcpinfo"
 	"github.com/kvd-io/kvd/raft"
 )
 

@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/chaos"
-	"github.com/kvd-io/kvd/internal/objecturl"
+	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
 )
 
 // Which changes wait for which

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 

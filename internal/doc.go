@@ -1,0 +1,9 @@
+// Package internal has no code. From the lowest layer to the highest, its directories are:
+//
+//	base      utilities on which the SDK and the server are built
+//	sdk       the implementation of the SDK, which package client wraps
+//	frontend  what jobs use through the SDK: the Python agent, the mount and the S3 endpoint
+//	ops       what operators use through the SDK: backups, draining and diagnostics
+//
+// Neither test nor tools is part of the product.
+package internal

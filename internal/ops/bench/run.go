@@ -1,0 +1,242 @@
+package bench
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
+	"github.com/kvd-io/kvd/internal/ops/doctor"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/verbs"
+)
+
+// Config configures Run.
+type Config struct {
+	Version string // of the running binary
+	Client  client.Config
+	// Nodes holds the IDs of the nodes to measure. If it is empty, all are measured.
+	Nodes []uint64
+	// Duration is the length of each bandwidth measurement.
+	Duration time.Duration
+	// Progress is called before each measurement.
+	Progress func(done, total int)
+}
+
+const (
+	// keyPrefix starts the keys of the values that a run writes.
+	keyPrefix = ".kvctl-bench/"
+	// valueBytes is large enough to make a node allocate a region of several MiB.
+	valueBytes = 256 << 10
+	// valueTTL removes the values of a run that was killed before it could delete them.
+	valueTTL = time.Hour
+	// registrationWait bounds the wait for a node to register memory with its devices, which it
+	// does in the background.
+	registrationWait = 3 * time.Second
+	// counterDelay outlasts the time for which the kernel caches a device's counters.
+	counterDelay = 20 * time.Millisecond
+)
+
+// Run measures the default path to each node, and then each local RDMA port separately. It returns
+// an error only if it cannot start or ctx ends; other failures are part of the report.
+func Run(ctx context.Context, cfg Config) (*Report, error) {
+	devices, err := verbs.FromEnv()
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", client.ErrInvalid, err)
+	}
+	c, err := client.Dial(ctx, cfg.Client)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = c.Close() }()
+	nodes, err := selectNodes(c.Stats().Peers, cfg.Nodes)
+	if err != nil {
+		return nil, err
+	}
+
+	host := doctor.Inspect(cfg.Version, devices, doctor.Requirements{})
+	report := &Report{Version: cfg.Version, Time: time.Now().UTC(), Host: host.Host, RDMA: host.RDMA}
+	r := &run{cfg: cfg, nodes: nodes, report: report, sys: system{os.DirFS("/")}}
+	if slices.Contains([]string{"", client.TransportAuto, devices.Name()}, cfg.Client.Transport) {
+		report.Ports = r.sys.ports(host.RDMA)
+	}
+
+	var written [][]byte
+	if slices.ContainsFunc(nodes, func(n client.PeerStats) bool { return lacksData(ctx, c, n.NodeID) }) {
+		written = r.write(ctx, c)
+	}
+	r.measureNodes(ctx, c, "")
+	for _, port := range report.Ports {
+		r.measurePort(ctx, devices, port)
+	}
+	r.cleanUp(context.WithoutCancel(ctx), c, written)
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	slices.SortStableFunc(report.Results, func(a, b Result) int { return cmp.Compare(a.NodeID, b.NodeID) })
+	report.Findings = diagnose(report)
+	return report, nil
+}
+
+func selectNodes(all []client.PeerStats, ids []uint64) ([]client.PeerStats, error) {
+	if len(ids) == 0 {
+		return all, nil
+	}
+	var nodes []client.PeerStats
+	for _, id := range ids {
+		i := slices.IndexFunc(all, func(n client.PeerStats) bool { return n.NodeID == id })
+		if i < 0 {
+			return nil, fmt.Errorf("%w: node %d is not a member of the cluster; see kvctl members", client.ErrNotFound, id)
+		}
+		nodes = append(nodes, all[i])
+	}
+	return nodes, nil
+}
+
+// run holds the state of one call to Run.
+type run struct {
+	cfg    Config
+	nodes  []client.PeerStats
+	sys    system
+	report *Report
+}
+
+// lacksData reports whether a node is reachable but has no memory to measure bandwidth with.
+func lacksData(ctx context.Context, c *client.Client, nodeID uint64) bool {
+	conn, err := openWithData(ctx, c, nodeID)
+	if err != nil {
+		return false
+	}
+	defer func() { _ = conn.Close() }()
+	return conn.DataBytes() == 0
+}
+
+// write stores enough values to reach every node that has a replica. It returns the keys that may
+// exist afterwards.
+func (r *run) write(ctx context.Context, c *client.Client) (keys [][]byte) {
+	if c.Origin() != "" {
+		r.report.WriteError = "cache namespaces are read-only"
+		return nil
+	}
+	prefix := keyPrefix + rand.Text()
+	value := make([]byte, valueBytes)
+	entries := make([]client.Entry, max(32, 4*len(c.Stats().Peers)))
+	for i := range entries {
+		entries[i] = client.Entry{Key: fmt.Appendf(nil, "%s/%d", prefix, i), Value: value}
+	}
+	for i, result := range c.PutMany(ctx, entries, client.TTL(valueTTL)) {
+		if result.Err == nil {
+			r.report.Written += valueBytes
+		} else {
+			r.report.WriteError = result.Err.Error()
+		}
+		if !errors.Is(result.Err, client.ErrDenied) {
+			keys = append(keys, entries[i].Key)
+		}
+	}
+	return keys
+}
+
+func (r *run) cleanUp(ctx context.Context, c *client.Client, keys [][]byte) {
+	for _, result := range c.DeleteMany(ctx, keys) {
+		if result.Err != nil && !errors.Is(result.Err, client.ErrNotFound) {
+			r.report.CleanupError = result.Err.Error()
+		}
+	}
+}
+
+// measurePort measures all nodes with a client that may use only the given port.
+func (r *run) measurePort(ctx context.Context, devices verbs.Provider, port Port) {
+	devices.Devices = []string{port.Device}
+	devices.Port = port.Number
+	cfg := r.cfg.Client
+	cfg.Providers = []rdma.Provider{devices}
+	cfg.Transport = devices.Name()
+	cfg.RequireRDMA = false // report each node's error instead of failing the Dial
+	c, err := client.Dial(ctx, cfg)
+	if err != nil {
+		for _, n := range r.nodes {
+			r.report.Results = append(r.report.Results,
+				Result{NodeID: n.NodeID, Address: n.Address, Port: port.String(), Error: err.Error()})
+		}
+		return
+	}
+	defer func() { _ = c.Close() }()
+	r.measureNodes(ctx, c, port.String())
+}
+
+// measureNodes measures one node at a time, so that the measurements do not disturb each other.
+func (r *run) measureNodes(ctx context.Context, c *client.Client, port string) {
+	for _, n := range r.nodes {
+		if ctx.Err() != nil {
+			return
+		}
+		r.cfg.Progress(len(r.report.Results), len(r.nodes)*(1+len(r.report.Ports)))
+		result := Result{NodeID: n.NodeID, Address: n.Address, Port: port}
+		if err := r.measure(ctx, c, &result); err != nil {
+			result.Error = err.Error()
+		}
+		r.report.Results = append(r.report.Results, result)
+	}
+}
+
+func (r *run) measure(ctx context.Context, c *client.Client, result *Result) error {
+	conn, err := openWithData(ctx, c, result.NodeID)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	result.Transport, result.Reason = conn.Transport()
+	result.DataBytes = conn.DataBytes()
+
+	times, err := conn.Latency(ctx, r.cfg.Duration/5)
+	if err != nil {
+		return err
+	}
+	result.P50 = times[len(times)/2]
+	result.P99 = times[len(times)*99/100]
+	if result.DataBytes == 0 {
+		return nil
+	}
+
+	// The warm-up faults in the memory and gives further rails time to connect.
+	if _, _, err := conn.Bandwidth(ctx, r.cfg.Duration/2); err != nil {
+		return err
+	}
+	result.Rails = conn.Rails()
+	result.LinkBitsPerSecond = r.sys.linkSpeed(result)
+	if conn.Unregistered != nil {
+		result.BufferError = conn.Unregistered.Error()
+	}
+	time.Sleep(counterDelay)
+	before := r.sys.counters(result)
+	bytes, took, err := conn.Bandwidth(ctx, r.cfg.Duration)
+	time.Sleep(counterDelay)
+	result.Counters = r.sys.counters(result).since(before)
+	if err != nil {
+		return err
+	}
+	result.ReceivedBytes = bytes
+	result.BitsPerSecond = uint64(8 * float64(bytes) / took.Seconds())
+	return nil
+}
+
+// openWithData opens a connection to a node. On an RDMA transport it waits briefly for memory to
+// read.
+func openWithData(ctx context.Context, c *client.Client, nodeID uint64) (*diag.Conn, error) {
+	deadline := time.Now().Add(registrationWait)
+	for {
+		conn, err := diag.OpenConn(ctx, c, nodeID)
+		if err != nil || conn.DataBytes() > 0 || conn.Rails() == nil || time.Now().After(deadline) {
+			return conn, err
+		}
+		_ = conn.Close()
+		time.Sleep(registrationWait / 20)
+	}
+}

@@ -1,0 +1,315 @@
+package web
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/ops/health"
+)
+
+// A finding is one message at the top of the status page. It says whether clients are getting their
+// data and, if not, why.
+type finding struct {
+	Level   health.Verdict `json:"level"`
+	Code    string         `json:"code"`
+	Title   string         `json:"title"`
+	Details []string       `json:"details"`
+}
+
+func newFinding(level health.Verdict, code, title string, details ...string) finding {
+	return finding{level, code, title, details}
+}
+
+// The ages, in seconds, from which a job's read and a node's origin request count as blocked.
+const (
+	blockedRead   = 3
+	blockedOrigin = 3
+)
+
+// A job's wait is attributed to a slow source of data, such as the origin or the disk tier, if that
+// serves more than this share of a namespace's read bytes. An origin is so much slower than memory
+// that even a small share dominates.
+const (
+	originShare = 0.05
+	slowShare   = 0.5
+)
+
+// lookupShare is the time per second in lookups from which a client is advised to read a revision.
+const lookupShare = 0.5
+
+// maxReasons limits the health problems shown, so that a large outage does not push the other
+// findings off the screen.
+const maxReasons = 4
+
+var displayOrder = []health.Verdict{health.Unavailable, health.Degraded, health.Healthy, health.Info}
+
+// diagnose returns at least one finding, the most urgent first. Among equally urgent ones, the cluster's
+// comes before those about jobs. An idle namespace has none.
+func diagnose(v *view) []finding {
+	var writes, jobs, traffic, fallbacks []finding
+	clients := 0
+	for _, ns := range v.Namespaces {
+		clients += ns.Clients
+		writes = append(writes, diagnoseWrites(ns)...)
+		jobs = append(jobs, suggestRevision(ns, v.Clients)...)
+		if found := diagnoseReads(ns); len(found) > 0 {
+			jobs = append(jobs, found...)
+		} else {
+			traffic = append(traffic, describeTraffic(ns)...)
+		}
+		if ns.Fallbacks > 0 && ns.isActive() {
+			fallbacks = append(fallbacks, diagnoseFallbacks(ns, v.Clients))
+		}
+	}
+	if len(jobs)+len(traffic) == 0 {
+		traffic = []finding{describeIdle(clients)}
+	}
+	all := slices.Concat(diagnoseCluster(v.Health), jobs, traffic, fallbacks)
+	// While the cluster is unavailable, keep only the problems. The other findings are based on
+	// recent read rates, and the training job may have stalled since those were measured.
+	if v.Health.Verdict == health.Unavailable {
+		all = slices.DeleteFunc(all, func(f finding) bool { return f.Level == health.Healthy || f.Level == health.Info })
+	}
+	slices.SortStableFunc(all, func(a, b finding) int {
+		return cmp.Compare(slices.Index(displayOrder, a.Level), slices.Index(displayOrder, b.Level))
+	})
+	// Checkpoints that are at risk yield only to an outage of the cluster itself.
+	if v.Health.Verdict == health.Unavailable {
+		return slices.Insert(all, 1, writes...)
+	}
+	return append(writes, all...)
+}
+
+// subject names the namespace at the start of a sentence.
+func (ns *namespaceView) subject() string {
+	if objecturl.Is(ns.Name) {
+		return ns.Name
+	}
+	return "Namespace " + ns.Name
+}
+
+// describeOrigin names the origin in a sentence that has already named the namespace.
+func (ns *namespaceView) describeOrigin() string {
+	if ns.Name == ns.Origin {
+		return "its origin"
+	}
+	return "origin " + ns.Origin
+}
+
+// diagnoseWrites says what keeps a namespace's writes from its origin, with the reasons of its health.
+func diagnoseWrites(ns *namespaceView) []finding {
+	reasons := health.CheckBacklog(ns.backlog)
+	if len(reasons) == 0 || reasons[0].Level != health.Degraded {
+		return nil
+	}
+	f := newFinding(health.Degraded, string(reasons[0].Code), "")
+	switch reasons[0].Code {
+	case health.WritersWaiting:
+		f.Title = "Writers of " + objecturl.Describe(ns.Name) + " are waiting, because " + health.WaitCause(ns.backlog)
+	case health.PossibleLoss:
+		f.Title = ns.subject() + " may have lost writes"
+	case health.ValueLost:
+		f.Title = ns.subject() + " has lost writes"
+	case health.LackingCopies:
+		f.Title = "Writes to " + objecturl.Describe(ns.Name) + " have too few copies"
+	case health.UploadOverdue:
+		f.Title = "Uploads to " + ns.Origin + " are far behind"
+	default:
+		f.Title = "Uploads to " + ns.Origin + " are blocked"
+	}
+	for _, r := range reasons {
+		f.Details = append(f.Details, r.Text)
+	}
+	return []finding{f}
+}
+
+func diagnoseCluster(r health.Report) []finding {
+	f := newFinding(r.Verdict, "cluster", "Some keys cannot be read or written")
+	switch r.Verdict {
+	case health.Healthy:
+		if len(r.Reasons) == 0 {
+			return nil
+		}
+		f.Level, f.Title = health.Info, "The cluster is healthy"
+	case health.Degraded:
+		f.Title = "All keys are available, but the cluster needs attention"
+	}
+	for _, reason := range r.Reasons[:min(len(r.Reasons), maxReasons)] {
+		f.Details = append(f.Details, reason.Text)
+	}
+	if more := len(r.Reasons) - maxReasons; more > 0 {
+		f.Details = append(f.Details, fmt.Sprintf("Run kvctl cluster health to see %d more.", more))
+	}
+	if len(f.Details) == 0 {
+		f.Details = []string{"Sign in with an operator token to see the reasons."}
+	}
+	return []finding{f}
+}
+
+// diagnoseReads returns the problem of a namespace's origin or, if it has none, a finding for each job.
+func diagnoseReads(ns *namespaceView) (found []finding) {
+	name := ns.subject()
+	switch {
+	case ns.OriginErrors > 0:
+		return []finding{newFinding(health.Unavailable, "origin_failing",
+			name+" is getting errors from "+ns.describeOrigin(),
+			"Objects that are not cached may be unreadable. Run kvctl get on one to see the origin's error.")}
+	case ns.originBlocked >= blockedOrigin:
+		return []finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on "+ns.describeOrigin(),
+			fmt.Sprintf("A request has had no answer for %.0f s. Check the origin and the nodes' route to it.",
+				ns.originBlocked))}
+	}
+	for _, job := range ns.jobs {
+		found = append(found, diagnoseJob(ns, job))
+	}
+	return found
+}
+
+// suggestRevision has a finding if a live reader of the namespace mostly waits for lookups. A revision
+// helps neither a writer nor a first epoch, whose lookups also fetch the data.
+func suggestRevision(ns *namespaceView, clients []*clientView) []finding {
+	total := ns.readRate()
+	if ns.Rates[flowWritten] > total || ns.Rates[flowOrigin] > originShare*total {
+		return nil
+	}
+	i := slices.IndexFunc(clients, func(c *clientView) bool { return c.Namespace == ns.Name && c.lookups >= lookupShare })
+	if i < 0 {
+		return nil
+	}
+	title := clients[i].Name + " spends its time asking " + ns.Origin + " whether files have changed"
+	wait := fmt.Sprintf("Together, its requests wait for %.1f s in each second.", clients[i].lookups)
+	return []finding{newFinding(health.Info, "lookup_bound", title, wait,
+		"At a revision, a cached read asks the origin nothing. Mount with --snapshot, or use Client.at or revision=.")}
+}
+
+// diagnoseJob says whether a job waits for data. Only its training loop can show that. The times of the
+// loader's workers and the sources of the bytes merely explain why.
+func diagnoseJob(ns *namespaceView, job *jobView) finding {
+	slowest := job.ranks[0]
+	if strings.HasPrefix(slowest.Job, "mount ") {
+		return diagnoseMount(ns, slowest)
+	}
+	name := "Job " + slowest.Job
+	loop := fmt.Sprintf("The training loop of rank %d waits for batches %.0f%% of the time.",
+		slowest.Rank, 100*slowest.LoopWait)
+	workers := fmt.Sprintf("The loader of rank %d spends %.0f%% of its time waiting for kvd and %.0f%% in the transform.",
+		slowest.Rank, 100*slowest.Wait, 100*slowest.Transform)
+	rate := humanize.Comma(int64(math.Ceil(job.samples))) + " samples/s"
+	cause := findBottleneck(ns)
+	switch slowest.state() {
+	case rankFed:
+		return newFinding(health.Healthy, "fed", name+" is being fed at "+rate, loop, workers)
+	case rankUnmeasured:
+		return newFinding(health.Info, "unmeasured", name+" is reading "+rate, workers, loopUnknown,
+			"It sees a loop that iterates, in the main thread, over a kvd.torch.DataLoader.")
+	case rankBlocked:
+		blocked := fmt.Sprintf("Rank %d has been waiting for one batch of %s for at least %.0f s.",
+			slowest.Rank, objecturl.Describe(ns.Name), slowest.Blocked)
+		return newFinding(health.Degraded, "blocked", name+" is blocked on "+cause.name, blocked, cause.advice)
+	}
+	switch {
+	case slowest.Wait+slowest.Transform < slowest.LoopWait/2:
+		return newFinding(health.Degraded, "loader_bound", name+" is waiting for its data loader", loop, workers,
+			"That does not explain the wait. Look at the collate function, at wrappers around the dataset, at how "+
+				"long workers take to start, and for single batches that are slow.")
+	case slowest.Transform > slowest.Wait:
+		return newFinding(health.Degraded, "transform_bound", name+" is limited by its own transform", loop, workers,
+			"Add loader workers or CPUs, or make the transform cheaper.")
+	}
+	return newFinding(health.Degraded, cause.code, name+" is waiting for "+cause.name, loop, workers, cause.advice)
+}
+
+const loopUnknown = "kvd cannot see the training loop, so it does not know whether the job waits for data."
+
+// diagnoseMount gives the mount's share of its readers' time. A mount cannot see what they do otherwise.
+func diagnoseMount(ns *namespaceView, r *rankView) finding {
+	cause := findBottleneck(ns)
+	if r.state() == rankBlocked {
+		return newFinding(health.Degraded, "blocked", "The job on "+r.Job+" is blocked on "+cause.name,
+			fmt.Sprintf("A call has been waiting for at least %.0f s.", r.Blocked), cause.advice)
+	}
+	title := fmt.Sprintf("The readers of %s spend about %.0f%% of their time waiting for it", r.Job, 100*r.Wait)
+	f := newFinding(health.Info, "unmeasured", title, loopUnknown)
+	if r.Wait >= waitingShare {
+		f.Details = append(f.Details, cause.advice)
+	}
+	return f
+}
+
+// describeTraffic describes a namespace whose clients do not report how long they wait, unless it is idle.
+func describeTraffic(ns *namespaceView) []finding {
+	name := ns.subject()
+	total := ns.readRate()
+	switch {
+	case ns.Rates[flowWritten] > total:
+		return []finding{newFinding(health.Info, "writing", name+" is being written at "+formatRate(ns.Rates[flowWritten]))}
+	case total > 0:
+		return []finding{newFinding(health.Info, "reading", name+" is being read at "+formatRate(total),
+			findBottleneck(ns).advice, "Its clients do not report how long they wait. Mounts and the datasets of kvd.torch do.")}
+	case ns.Clients > 0 && ns.WarmDone < ns.WarmTotal:
+		return []finding{newFinding(health.Info, "warming", name+" is warming up")}
+	}
+	return nil
+}
+
+func describeIdle(clients int) finding {
+	detail := "No clients are connected. If a job is running, check its endpoints."
+	if clients > 0 {
+		detail = english.Plural(clients, "client is", "clients are") + " connected, but no reads have completed recently."
+	}
+	return newFinding(health.Info, "idle", "No job is reading", detail)
+}
+
+// A bottleneck is what a job that waits for its reads is waiting for.
+type bottleneck struct {
+	code, name, advice string
+}
+
+// findBottleneck returns the slowest source that serves a significant share of a namespace's reads.
+func findBottleneck(ns *namespaceView) bottleneck {
+	total := ns.readRate()
+	share := func(f flow) string { return fmt.Sprintf("%.0f%% of the bytes", 100*ns.Rates[f]/total) }
+	switch {
+	case total == 0 && ns.originBlocked > 0:
+		return bottleneck{"origin_bound", ns.describeOrigin(), "No reads have completed recently. Check the origin."}
+	case total == 0:
+		return bottleneck{"kvd_bound", "kvd", "No reads have completed recently. Run kvctl doctor on the job's host."}
+	case ns.Rates[flowOrigin] > originShare*total:
+		return bottleneck{"origin_bound", ns.describeOrigin(),
+			share(flowOrigin) + " come from origin " + ns.Origin + ". This is normal in the first epoch, and warming " +
+				"the cache avoids it. If it persists, the dataset does not fit in the cache: add disk space or nodes."}
+	case ns.Rates[flowDisk] > slowShare*total:
+		return bottleneck{"disk_bound", "the disk tier",
+			share(flowDisk) + " come from the disk tier. To read faster, raise --memory or add nodes."}
+	case ns.Rates[flowRPC] > slowShare*total:
+		return bottleneck{"rpc_bound", "reads over gRPC",
+			share(flowRPC) + " pass through the nodes' CPUs. Either the clients have no one-sided transport or " +
+				"the values are not in memory; kvctl explain KEY shows which."}
+	}
+	return bottleneck{"kvd_bound", "kvd",
+		share(flowOneSided) + " are one-sided reads from memory. To read faster, use more workers or larger batches."}
+}
+
+// formatRate rounds up, so that a namespace with any traffic is never shown at 0 B/s.
+func formatRate(bytesPerSecond float64) string {
+	return humanize.IBytes(uint64(math.Ceil(bytesPerSecond))) + "/s"
+}
+
+func diagnoseFallbacks(ns *namespaceView, clients []*clientView) finding {
+	f := newFinding(health.Degraded, "fallback", fmt.Sprintf("%d of %s in %s fell back to a slower transport",
+		ns.Fallbacks, english.Plural(ns.Clients, "client", ""), objecturl.Describe(ns.Name)))
+	for _, c := range clients {
+		if c.Namespace == ns.Name && c.Fallback != "" {
+			f.Details = []string{fmt.Sprintf("%s reports %q. Run kvctl doctor on its host.", c.Name, c.Fallback)}
+			break
+		}
+	}
+	return f
+}

@@ -1,0 +1,332 @@
+package conn
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/credentials"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/pki"
+)
+
+// fileStamp is used to detect changes to a file.
+type fileStamp struct {
+	modified time.Time
+	size     int64
+}
+
+func stampOf(file string) (fileStamp, error) {
+	info, err := os.Stat(file)
+	if err != nil {
+		return fileStamp{}, err
+	}
+	return fileStamp{info.ModTime(), info.Size()}, nil
+}
+
+// KeyPair reloads a certificate when its files change. If the files are invalid, as they may be
+// during renewal, it keeps the last valid certificate.
+type KeyPair struct {
+	CertFile, KeyFile string
+
+	mu struct {
+		sync.Mutex
+		stamps [2]fileStamp
+		good   *tls.Certificate
+	}
+}
+
+// Load returns the current certificate.
+func (p *KeyPair) Load() (*tls.Certificate, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	c, cerr := stampOf(p.CertFile)
+	k, kerr := stampOf(p.KeyFile)
+	now := [2]fileStamp{c, k}
+	if p.mu.good != nil && now == p.mu.stamps {
+		return p.mu.good, nil
+	}
+	err := errors.Join(cerr, kerr)
+	if err == nil {
+		var pair tls.Certificate
+		if pair, err = tls.LoadX509KeyPair(p.CertFile, p.KeyFile); err == nil {
+			p.mu.stamps, p.mu.good = now, &pair
+		}
+	}
+	if p.mu.good == nil {
+		return nil, fmt.Errorf("%w: load certificate %s with key %s: %w", ErrInvalid, p.CertFile, p.KeyFile, err)
+	}
+	return p.mu.good, nil
+}
+
+// ReadCAs returns the certificates in a PEM file.
+func ReadCAs(file string) (*x509.CertPool, error) {
+	pem, err := os.ReadFile(file)
+	if err != nil {
+		return nil, fmt.Errorf("%w: read CA file: %w; set KVD_CA to the cluster's ca.crt", ErrInvalid, err)
+	}
+	pool := x509.NewCertPool()
+	if !pool.AppendCertsFromPEM(pem) {
+		return nil, fmt.Errorf("%w: CA file %s contains no PEM certificate; set KVD_CA to the cluster's ca.crt",
+			ErrInvalid, file)
+	}
+	return pool, nil
+}
+
+// ReloadCAs returns a function that returns the certificates in a file as it changes, or nil without a file or
+// cfg. While the file is invalid, as it may be during a copy, the result is the last valid one, and at first the CAs of
+// cfg. It is never nil, which would stand for the system's CAs.
+func ReloadCAs(file string, cfg *tls.Config) func() *x509.CertPool {
+	if file == "" || cfg == nil {
+		return nil
+	}
+	var mu sync.Mutex
+	var loaded fileStamp
+	current := cmp.Or(cfg.RootCAs, x509.NewCertPool())
+	return func() *x509.CertPool {
+		mu.Lock()
+		defer mu.Unlock()
+		stamp, err := stampOf(file)
+		if err != nil || stamp == loaded {
+			return current
+		}
+		if pool, err := ReadCAs(file); err == nil {
+			current = pool
+			loaded = stamp
+		}
+		return current
+	}
+}
+
+// clientTLS verifies each connection with the current CAs, and adds a remedy to the error of a handshake. Only
+// here does that error still have its type: gRPC passes on nothing but its text.
+type clientTLS struct {
+	credentials.TransportCredentials
+	cfg     *tls.Config
+	rootCAs func() *x509.CertPool // may be nil
+}
+
+// ClientHandshake implements credentials.TransportCredentials.
+func (c clientTLS) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	cfg := c.cfg.Clone()
+	if c.rootCAs != nil {
+		cfg.RootCAs = c.rootCAs()
+	}
+	secured, info, err := credentials.NewTLS(cfg).ClientHandshake(ctx, authority, raw)
+	if _, untrusted := errors.AsType[x509.UnknownAuthorityError](err); untrusted {
+		err = fmt.Errorf("%w; the client's CA is missing or wrong: set KVD_CA to the cluster's ca.crt", err)
+	}
+	return secured, info, err
+}
+
+// TokenCheckInterval is how often the token file is checked for changes.
+const TokenCheckInterval = time.Second
+
+// bearer sends the token with each call. It implements credentials.PerRPCCredentials.
+type bearer struct {
+	file   string // empty if the token is static
+	secret string // see kvdv1.ClientSecretHeader
+	log    *slog.Logger
+	mu     struct {
+		sync.Mutex
+		token     string // sent with calls
+		latest    string // read from the file
+		held      bool   // see Pool.HoldToken
+		stamp     fileStamp
+		checkedAt time.Time
+		failed    bool // the last reload failed and was logged
+	}
+}
+
+// newBearer returns the configured token credentials, or nil if there are none.
+func newBearer(cfg *Config) (*bearer, error) {
+	if cfg.Token == "" && cfg.TokenFile == "" {
+		return nil, nil
+	}
+	b := &bearer{file: cfg.TokenFile, secret: rand.Text(), log: cfg.Logger}
+	b.mu.token = cfg.Token
+	if b.file != "" {
+		if err := b.readLocked(); err != nil {
+			return nil, err
+		}
+		if why := SecretFileWarning(b.file); why != "" {
+			b.log.Warn(why)
+		}
+		return b, nil
+	}
+	return b, checkToken("the configuration", cfg.Token)
+}
+
+// jwtPrefix starts every JSON Web Token. It encodes the start of a JSON object.
+const jwtPrefix = "eyJ"
+
+// SecretFileWarning returns a warning if a token or private key file is accessible to other users.
+// It returns "" if the file is private or cannot be inspected.
+func SecretFileWarning(file string) string {
+	info, err := os.Stat(file)
+	if err != nil || !info.Mode().IsRegular() || !pki.Exposed(info) {
+		return ""
+	}
+	// Kubernetes shows a service account's token to all users of its pod, and nobody can change that.
+	if content, _ := os.ReadFile(file); strings.HasPrefix(string(content), jwtPrefix) {
+		return ""
+	}
+	return fmt.Sprintf("%s has mode %04o and is accessible to other users; run chmod 600 %s and replace the secret",
+		file, info.Mode().Perm(), file)
+}
+
+// checkToken rejects tokens that are not valid in an HTTP header.
+func checkToken(from, token string) error {
+	if i := strings.IndexFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }); i >= 0 {
+		return fmt.Errorf("%w: token from %s has an invalid character at byte %d; a token is printable ASCII without spaces",
+			ErrInvalid, from, i)
+	}
+	return nil
+}
+
+// readLocked loads the token file. Its errors never include the file's contents.
+func (b *bearer) readLocked() error {
+	of, err := stampOf(b.file)
+	var content []byte
+	if err == nil {
+		content, err = os.ReadFile(b.file)
+	}
+	if err != nil {
+		return fmt.Errorf("%w: read token file: %w", ErrInvalid, err)
+	}
+	token := strings.TrimSpace(string(content))
+	if token == "" {
+		return fmt.Errorf("%w: token file %s is empty", ErrInvalid, b.file)
+	}
+	if err := checkToken("file "+b.file, token); err != nil {
+		return err
+	}
+	b.mu.latest, b.mu.stamp = token, of
+	if !b.mu.held {
+		b.mu.token = token
+	}
+	return nil
+}
+
+// token returns the token, or "" if b is nil. It reloads the file if that has changed, unless it has
+// checked within maxAge. If reloading fails, it returns the previous token.
+func (b *bearer) token(maxAge time.Duration) string {
+	if b == nil {
+		return ""
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if now := time.Now(); b.file != "" && now.Sub(b.mu.checkedAt) >= maxAge {
+		b.mu.checkedAt = now
+		of, err := stampOf(b.file)
+		if err == nil && of != b.mu.stamp {
+			err = b.readLocked()
+		}
+		if err != nil && !b.mu.failed {
+			b.log.Warn("failed to reload token file; using the previous token", slog.Any("err", err))
+		}
+		b.mu.failed = err != nil
+	}
+	return b.mu.token
+}
+
+// replace is called when a node has rejected a call that began with the given token. It switches to the file's
+// token, and reports whether that is another one.
+func (b *bearer) replace(rejected string) bool {
+	if b == nil || b.file == "" {
+		return false
+	}
+	b.token(0)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.mu.token == rejected {
+		b.mu.token = b.mu.latest
+	}
+	return b.mu.token != rejected
+}
+
+// HoldToken makes a Pool with a token file keep each token until UseToken replaces it, or a node rejects it.
+func (p *Pool) HoldToken() {
+	p.bearer.mu.Lock()
+	defer p.bearer.mu.Unlock()
+	p.bearer.mu.held = true
+}
+
+// NextToken returns the token in the Pool's token file, or "" if that is in use or there is none.
+func (p *Pool) NextToken() string {
+	b := p.bearer
+	if b == nil {
+		return ""
+	}
+	b.token(0)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.mu.latest == b.mu.token {
+		return ""
+	}
+	return b.mu.latest
+}
+
+// UseToken makes later calls send a result of NextToken.
+func (p *Pool) UseToken(token string) {
+	p.bearer.mu.Lock()
+	defer p.bearer.mu.Unlock()
+	p.bearer.mu.token = token
+}
+
+type tokenKey struct{}
+
+// WithToken returns a context whose calls send the given token in place of their Pool's.
+func WithToken(ctx context.Context, token string) context.Context {
+	return context.WithValue(ctx, tokenKey{}, token)
+}
+
+// GetRequestMetadata implements credentials.PerRPCCredentials.
+func (b *bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
+	token, ok := ctx.Value(tokenKey{}).(string)
+	if !ok {
+		token = b.token(TokenCheckInterval)
+	}
+	return map[string]string{"authorization": "Bearer " + token, kvdv1.ClientSecretHeader: b.secret}, nil
+}
+
+// RequireTransportSecurity returns false because CheckPlaintext decides for each address whether
+// TLS is required.
+func (b *bearer) RequireTransportSecurity() bool { return false }
+
+// CheckPlaintext returns an error if connecting to addr would expose the token on the network.
+func (c Config) CheckPlaintext(addr string) error {
+	if (c.Token == "" && c.TokenFile == "") || c.TLS != nil || c.AllowPlaintextToken || isLoopback(addr) {
+		return nil
+	}
+	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; "+
+		"set KVD_CA to the cluster's ca.crt or, on a trusted network, "+
+		"set AllowPlaintextToken (kvctl: --allow-plaintext-token)", ErrInvalid, addr)
+}
+
+// isLoopback reports whether addr is a loopback address, without consulting DNS.
+func isLoopback(addr string) bool {
+	host, _, err := net.SplitHostPort(addr)
+	if err != nil {
+		return false
+	}
+	if strings.EqualFold(host, "localhost") {
+		return true
+	}
+	ip, err := netip.ParseAddr(host)
+	return err == nil && ip.Unmap().IsLoopback()
+}

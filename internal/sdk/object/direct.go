@@ -1,0 +1,310 @@
+package object
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/owner"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// A direct namespace is a writable URL without a cluster. Hosts then share only the origin, so the
+// client sends its changes, lookups and listings there itself. It reads the bytes of the version that
+// a lookup has found through the local cache, which it does not need for anything else.
+
+const (
+	// maxDirectRequests limits the keys of a batch that are looked up or changed at a time.
+	maxDirectRequests = 64
+	// maxOwnWrites is the number of its latest writes that a client remembers.
+	maxOwnWrites = 100_000
+)
+
+// directFinder finds and changes the objects of a direct namespace.
+type directFinder struct {
+	info   *session.Namespace
+	origin *origin.Direct
+	own    *lru.Cache[string, ownWrite] // by key
+	writes atomic.Uint64
+	closed atomic.Bool
+}
+
+// An ownWrite holds what an origin does not store about a version that the client has written. A
+// zero field is as the origin says.
+type ownWrite struct {
+	version uint64
+	etag    string // of the source of a copy
+	modTime int64  // Unix milliseconds
+	digest  [16]byte
+	suffix  *suffixDigest // replaces digest after an append for which the bucket has copied the old bytes
+}
+
+// A suffixDigest is the layout.Digest of a value from an offset to its end. It is immutable.
+type suffixDigest struct {
+	offset int64
+	digest [16]byte
+}
+
+// ErrNoCache means that the local cache cannot start, so a direct namespace must read without it.
+var ErrNoCache = errors.New("the local cache cannot start")
+
+// NewDirect returns a direct namespace. cache returns the same URL's namespace in the local cache.
+func NewDirect(o *origin.Direct, cache func(context.Context) (*Namespace, error), readAhead *chunk.Budget) *Namespace {
+	own, _ := lru.New[string, ownWrite](maxOwnWrites) // the size is valid
+	f := &directFinder{info: session.DirectNamespace(o.URL(), o.MaxNameSize()), origin: o, own: own}
+	chunks := &cacheReader{origin: o, connect: cache}
+	return &Namespace{layers: Layers{ReadAhead: readAhead}, finder: f, direct: f, chunks: chunks}
+}
+
+// DirectWrites returns the number of changes that a direct namespace has made.
+func (ns *Namespace) DirectWrites() uint64 { return ns.direct.writes.Load() }
+
+// CloseDirect makes the lookups of a direct namespace fail, which ends its waits. A bucket's driver would
+// go on answering after it is closed.
+func (ns *Namespace) CloseDirect() { ns.direct.closed.Store(true) }
+
+func versionOf(obj origin.Object) uint64 {
+	if obj.Version == "" {
+		return 0
+	}
+	return layout.ObjectVersion(obj.Version, obj.Size)
+}
+
+// annotate returns the version of an object, with its other properties as the client reports them.
+func (f *directFinder) annotate(obj origin.Object) ownWrite {
+	version := layout.ObjectVersion(obj.Version, obj.Size)
+	w, _ := f.own.Peek(obj.Key)
+	if w.version != version {
+		w = ownWrite{version: version}
+	}
+	w.etag = cmp.Or(w.etag, layout.OriginETag(obj.Version, obj.Size))
+	w.modTime = cmp.Or(w.modTime, unixMillis(obj.ModTime))
+	return w
+}
+
+func (f *directFinder) describe(ctx context.Context, key []byte, _ read.Options) (read.Record, error) {
+	if f.closed.Load() {
+		return read.Record{}, conn.ErrClosed
+	}
+	if err := f.info.CheckKey(key); err != nil {
+		return read.Record{}, err
+	}
+	obj, err := f.origin.Stat(ctx, string(key))
+	if err != nil {
+		return read.Record{}, fromOrigin(err)
+	}
+	known := f.annotate(obj)
+	attributes, _ := layout.DecodeAttributes([]byte(obj.Attributes)) // drivers return only valid ones
+	attributes.ETag = known.etag
+	m := layout.CacheScope{}.Manifest(key, obj.Version, obj.Size) // cacheReader supplies the scope
+	m.Digest = known.digest
+	return read.Record{
+		Manifest:   &m,
+		Version:    known.version,
+		ModTime:    known.modTime,
+		Attributes: string(attributes.Encode()),
+	}, nil
+}
+
+func (f *directFinder) lookup(ctx context.Context, key, _ []byte, opts read.Options) (read.Record, error) {
+	return f.describe(ctx, key, opts)
+}
+
+func (f *directFinder) lookupMany(
+	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
+) {
+	var lookups errgroup.Group
+	lookups.SetLimit(maxDirectRequests)
+	for i, key := range keys {
+		lookups.Go(func() error {
+			record, err := f.describe(ctx, key, opts)
+			results[i] = read.Result{Record: record, Err: err}
+			return nil
+		})
+	}
+	_ = lookups.Wait() // errors are reported per key
+	for i := range results {
+		pack.Store(&results[i])
+	}
+}
+
+// invalidate has nothing to do, because every lookup asks the origin.
+func (*directFinder) invalidate(context.Context, *Object) {}
+
+func (f *directFinder) lost(o *Object) error { return notServed(o, f.info.Origin) }
+
+func (f *directFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	prefix := string(q.Prefix)
+	delimiter := string(q.Delimiter)
+	last := string(q.StartAfter)
+	var page []Item
+	for obj, err := range f.origin.List(ctx, origin.Query{Prefix: prefix, After: last, Shallow: delimiter == "/"}) {
+		if err != nil {
+			return fromOrigin(err)
+		}
+		switch common, isPrefix := index.CommonPrefix(obj.Key, prefix, delimiter); {
+		case obj.Err != nil:
+			q.Skipped.add(Skipped{1, obj.ExplainSkipped()})
+		case !isPrefix:
+			page = append(page, f.item(obj))
+		case common > last:
+			page = append(page, Item{Key: []byte(common), IsPrefix: true})
+			last = common
+		}
+		if len(page) < q.pageSize() {
+			continue
+		}
+		if !yield(page) {
+			return nil
+		}
+		page = nil
+	}
+	yield(page)
+	return nil
+}
+
+func (f *directFinder) item(obj origin.Object) Item {
+	known := f.annotate(obj)
+	return Item{
+		Key:        []byte(obj.Key),
+		Version:    known.version,
+		Size:       obj.Size,
+		ModTime:    known.modTime,
+		ETag:       known.etag,
+		originTime: unixMillis(obj.ModTime),
+	}
+}
+
+// writeTime returns when a direct namespace wrote a key, by its host's clock, or the zero time if none
+// has written the key's current version.
+func (f *directFinder) writeTime(ctx context.Context, key []byte) (time.Time, error) {
+	t, err := f.origin.WriteTime(ctx, string(key))
+	if errors.Is(err, origin.ErrNotFound) {
+		return time.Time{}, nil
+	}
+	return t, fromOrigin(err)
+}
+
+// retain has the local cache load a small object of a direct namespace, so that its Reader outlives
+// the version, and a log can be compared with what another host has made of it. The client's own
+// writes are compared by their digests instead. retain returns the object that it has loaded, which is
+// a later one if o has been replaced meanwhile.
+func (ns *Namespace) retain(ctx context.Context, o *Object) (*Object, error) {
+	for o.Size() > 0 && o.Size() <= layout.ChunkSize && o.Manifest.Digest == [16]byte{} {
+		ranges := []chunk.Range{{Key: o.Key, Manifest: o.Manifest, Dst: make([]byte, 1)}}
+		ns.chunks.Read(ctx, ranges)
+		if !errors.Is(ranges[0].Err, conn.ErrChanged) {
+			break // the caller may only be about to replace the object, so other errors are left to a read
+		}
+		var err error
+		if o, err = ns.successor(ctx, o, nil); err != nil {
+			return nil, err
+		}
+	}
+	return o, nil
+}
+
+// A cacheReader reads the objects of a direct namespace through the local cache.
+type cacheReader struct {
+	origin  *origin.Direct
+	connect func(context.Context) (*Namespace, error)
+	cache   atomic.Pointer[Namespace] // nil before the first read
+}
+
+func (r *cacheReader) Parallelism() int {
+	if cache := r.cache.Load(); cache != nil {
+		return cache.chunks.Parallelism()
+	}
+	return 1
+}
+
+// Read asks the origin itself if the cache cannot start, and for the ranges that the cache fails to get
+// from there. The cache takes an origin whose last object has been deleted for one that is misspelled
+// or not mounted.
+func (r *cacheReader) Read(ctx context.Context, ranges []chunk.Range) {
+	r.readCached(owner.FailFast(ctx), ranges)
+	var reads errgroup.Group
+	reads.SetLimit(maxDirectRequests)
+	for i := range ranges {
+		rg := &ranges[i]
+		if !errors.Is(rg.Err, conn.ErrOrigin) && !errors.Is(rg.Err, ErrNoCache) {
+			continue
+		}
+		reads.Go(func() error {
+			contents := r.origin.Open(originObject(rg.Key, rg.Manifest))
+			rg.Err = fromOrigin(contents.ReadAt(ctx, rg.Dst, rg.Offset))
+			return nil
+		})
+	}
+	_ = reads.Wait() // errors are reported per range
+}
+
+func (r *cacheReader) readCached(ctx context.Context, ranges []chunk.Range) {
+	cache, err := r.connect(ctx)
+	if err != nil {
+		for i := range ranges {
+			ranges[i].Err = err
+		}
+		return
+	}
+	r.cache.Store(cache)
+	scoped := slices.Clone(ranges)
+	for i := range scoped {
+		rg := &scoped[i]
+		rg.Key = append([]byte(cache.Info().Prefix), rg.Key...)
+		rg.Manifest = new(cache.layers.Chunks.Scope().Manifest(rg.Key, rg.Manifest.OriginVersion, rg.Manifest.Size))
+	}
+	cache.chunks.Read(ctx, scoped)
+	for i, rg := range scoped {
+		rg.Key = ranges[i].Key
+		rg.Manifest = ranges[i].Manifest
+		ranges[i] = rg
+	}
+}
+
+// originClasses pairs the errors of package origin with those of the SDK.
+var originClasses = []struct{ cause, class error }{
+	{origin.ErrUncertain, conn.ErrOutcomeUnknown},
+	{origin.ErrChanged, conn.ErrChanged},
+	{origin.ErrInvalidKey, conn.ErrInvalid},
+	{origin.ErrSent, conn.ErrInvalid},
+	{origin.ErrTooLarge, conn.ErrValueTooLarge},
+	{origin.ErrArchived, conn.ErrOriginArchived},
+	{origin.ErrDenied, conn.ErrOriginDenied},
+	{origin.ErrCredentials, conn.ErrOriginCredentials},
+	{origin.ErrFull, conn.ErrOriginFull},
+	{origin.ErrMisconfigured, conn.ErrOrigin},
+	{origin.ErrNotAtomic, conn.ErrOrigin},
+	{origin.ErrNoUpload, conn.ErrOriginUnavailable},
+	{origin.ErrUnavailable, conn.ErrOriginUnavailable},
+	{context.DeadlineExceeded, conn.ErrOriginUnavailable},
+}
+
+// fromOrigin converts an error of package origin, which may be nil.
+func fromOrigin(err error) error {
+	if errors.Is(err, origin.ErrNotFound) {
+		return conn.ErrNotFound
+	}
+	classes := []error{err}
+	for _, c := range originClasses {
+		if errors.Is(err, c.cause) {
+			classes = append(classes, c.class)
+		}
+	}
+	if len(classes) == 1 {
+		return err
+	}
+	return &conn.Error{Class: errors.Join(classes...), Message: err.Error()}
+}

@@ -1,0 +1,111 @@
+package object
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Info describes one version of a value. Package client documents the fields.
+type Info struct {
+	Size    int64
+	Version uint64
+	Expires time.Time
+	ModTime time.Time
+	ETag    string
+	Digest  [16]byte
+
+	ContentType       string
+	Metadata          map[string]string
+	Headers           map[string]string
+	AttributesUnknown bool
+
+	Dirty bool
+}
+
+func (info *Info) setAttributes(encoded string) {
+	attributes, _ := layout.DecodeAttributes([]byte(encoded)) // validated before they were stored
+	info.ETag = cmp.Or(attributes.ETag, info.ETag)
+	info.ContentType = attributes.ContentType
+	info.Metadata = attributes.Metadata
+	info.Headers = attributes.Headers
+}
+
+func (info *Info) attributes() layout.Attributes {
+	return layout.Attributes{ContentType: info.ContentType, Metadata: info.Metadata, Headers: info.Headers}
+}
+
+// Stat describes a key's value without reading it. With askOrigin, that includes the attributes that
+// only an origin has.
+func (ns *Namespace) Stat(ctx context.Context, key []byte, consistency read.Consistency, askOrigin bool) (Info, error) {
+	o, err := ns.Lookup(ctx, key, read.Options{Consistency: consistency, Attributes: true, OmitValue: true})
+	if err != nil {
+		return Info{}, err
+	}
+	info, err := ns.describe(ctx, &o, consistency)
+	if err != nil || !askOrigin {
+		return info, err
+	}
+	return ns.withOriginAttributes(ctx, &o, info)
+}
+
+// withOriginAttributes completes the description of o. Cached data stays readable while the origin fails,
+// so that is no error.
+func (ns *Namespace) withOriginAttributes(ctx context.Context, o *Object, info Info) (Info, error) {
+	if !o.LacksAttributes() {
+		return info, nil
+	}
+	encoded, _, err := ns.originAttributes(ctx, o, false)
+	if err != nil && !errors.Is(err, conn.ErrOrigin) {
+		return Info{}, err
+	}
+	info.AttributesUnknown = err != nil
+	info.setAttributes(encoded)
+	return info, nil
+}
+
+// originAttributes is like chunk.Reader.Attributes for an object that is InOrigin.
+func (ns *Namespace) originAttributes(ctx context.Context, o *Object, verify bool) (string, bool, error) {
+	q := chunk.AttributesQuery{Key: o.Key, Manifest: o.Manifest, ModTime: o.ModTime, Verify: verify}
+	return ns.layers.Chunks.Attributes(ctx, q)
+}
+
+func (ns *Namespace) describe(ctx context.Context, o *Object, consistency read.Consistency) (info Info, err error) {
+	info = Info{Size: o.Size(), Version: o.Version, Expires: Time(o.Expiry), ModTime: Time(o.ModTime)}
+	switch {
+	case o.Manifest != nil:
+		info.Digest = o.Manifest.Digest
+		info.ETag = o.Manifest.ETag()
+	case o.Omitted != nil:
+		info.Digest = o.Omitted.Digest
+		info.ETag = layout.ETag(info.Digest)
+	default:
+		info.Digest = layout.Digest(o.Data)
+		info.ETag = layout.ETag(info.Digest)
+	}
+	info.setAttributes(o.Attributes)
+	info.Dirty, err = ns.dirty(ctx, o, consistency)
+	return info, err
+}
+
+// Time converts Unix milliseconds to a time, mapping zero to the zero time.
+func Time(unixMS int64) time.Time {
+	if unixMS == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(unixMS)
+}
+
+// unixMillis converts a time to Unix milliseconds, mapping the zero time to zero.
+func unixMillis(t time.Time) int64 {
+	if t.IsZero() {
+		return 0
+	}
+	return t.UnixMilli()
+}

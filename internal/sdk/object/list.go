@@ -1,0 +1,147 @@
+package object
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"iter"
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/sdk/listing"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+)
+
+// listPageSize is the number of items that one request asks a node for.
+const listPageSize = 1000
+
+// A Query selects the keys of a listing.
+type Query struct {
+	Prefix, StartAfter, Delimiter []byte
+	// Limit is the number of items that the caller wants, or zero for all. It only sizes the
+	// requests; the caller must stop the iteration.
+	Limit int
+	// Consistency is read.Linearizable if it is zero.
+	Consistency read.Consistency
+	// Skipped, if not nil, collects the names of an origin that the listing passes over.
+	Skipped *Skipped
+
+	markers bool // include an origin's directory markers
+}
+
+// Skipped describes the names of an origin that a listing omits.
+type Skipped struct {
+	Count   int64
+	Example string // names one of them, and says why it is omitted
+}
+
+// add adds other names. It does nothing if s is nil.
+func (s *Skipped) add(other Skipped) {
+	if s != nil {
+		s.Count += other.Count
+		s.Example = cmp.Or(s.Example, other.Example)
+	}
+}
+
+func (q Query) pageSize() int { return min(cmp.Or(q.Limit, listPageSize), listPageSize) }
+
+func (q Query) consistency() read.Consistency { return cmp.Or(q.Consistency, read.Linearizable) }
+
+// request returns the request for the first page of a namespace's records.
+func (q Query) request(namespace uint32) *kvdv1.ListRequest {
+	req := &kvdv1.ListRequest{
+		NamespaceId: namespace,
+		Prefix:      q.Prefix,
+		StartAfter:  q.StartAfter,
+		Delimiter:   q.Delimiter,
+		Limit:       uint32(q.pageSize()),
+		Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE,
+	}
+	if q.Consistency == read.Stale {
+		req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
+	}
+	return req
+}
+
+// An Item describes a listed key or common prefix.
+type Item struct {
+	Key             []byte
+	IsPrefix        bool
+	Version         uint64
+	Size            int64
+	Expiry, ModTime int64 // Unix milliseconds, or zero
+	ETag            string
+	Handle          []byte // set in a revision; see Batch.Add
+	WriteOrder      uint64 // zero unless written through a namespace that writes back
+	Dirty           bool   // the key has a change that the origin lacks
+
+	originVersion string // set by a listing of the origin itself, and for a clean record
+	originTime    int64  // in a direct namespace, the origin's time, from which ModTime may differ
+	listed        stamp  // set by a listing of the origin itself
+}
+
+// isMarker reports whether the item is a directory marker.
+func (it Item) isMarker() bool { return !it.IsPrefix && bytes.HasSuffix(it.Key, []byte("/")) }
+
+// Pages is a listing: a sequence of pages of items in key order, which ends after the first error.
+type Pages = iter.Seq2[[]Item, error]
+
+// List lists the objects that q selects.
+func (ns *Namespace) List(ctx context.Context, q Query) Pages {
+	return func(yield func([]Item, error) bool) {
+		if err := ns.finder.list(ctx, q, func(page []Item) bool { return yield(page, nil) }); err != nil {
+			yield(nil, err)
+		}
+	}
+}
+
+func (f *replicatedFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	req := q.request(f.cluster.Namespace().ID)
+	for {
+		page, err := readShards(ctx, f.cluster, req)
+		if err != nil {
+			return err
+		}
+		items := make([]Item, 0, len(page.GetItems()))
+		for _, it := range page.GetItems() {
+			// A common prefix can stand for keys on both sides of the start.
+			if bytes.Compare(it.GetKey(), req.GetStartAfter()) > 0 {
+				items = append(items, listedItem(it))
+			}
+		}
+		if !yield(items) || !page.GetMore() {
+			return nil
+		}
+		req.StartAfter = page.GetLastKey()
+	}
+}
+
+func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
+	ctx, cancel := cluster.WithDeadline(ctx)
+	defer cancel()
+	return listing.ReadPage(ctx, cluster, req)
+}
+
+// filter removes from a page the markers that q does not ask for.
+func (q Query) filter(page []Item) []Item {
+	if q.markers {
+		return page
+	}
+	return slices.DeleteFunc(page, Item.isMarker)
+}
+
+func listedItem(it *kvdv1.ListResponse_Item) Item {
+	return Item{
+		Key:      it.GetKey(),
+		IsPrefix: it.GetIsPrefix(),
+		Version:  it.GetVersion(),
+		Size:     int64(it.GetSize()),
+		Expiry:   it.GetExpiresUnixMs(),
+		ModTime:  it.GetModifiedUnixMs(),
+		ETag:     it.GetEtag(),
+		Dirty:    it.GetDirty(),
+
+		originVersion: string(it.GetOriginVersion()),
+	}
+}

@@ -1,0 +1,235 @@
+package object
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/revision"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// liveFinder finds the current objects of a cache namespace. A key is its record if it has one
+// (confirm.go), and otherwise what the origin says (origin.go).
+//
+// Only keys in the head's written directories can have records, so a lookup of any other needs neither an
+// additional request nor a quorum. Taking a directory for written is always safe.
+//
+// A record is removed only after the head has ended the use of earlier answers. A key without a
+// record is therefore looked up under a head that is read afterwards.
+type liveFinder struct {
+	cluster   *session.Cluster
+	records   *read.Reader
+	revisions *revision.Store
+	origin    *liveOrigin
+	immutable *immutableOrigin // nil if the origin can change
+	ages      maxAges
+}
+
+func (f *liveFinder) freshness(head *revision.Head, start instant) freshness {
+	return f.origin.horizon.freshnessAt(head, start, f.ages)
+}
+
+// forRecords returns the level at which to read written directories, of which no node has a mirror.
+func forRecords(c read.Consistency) read.Consistency {
+	if c == read.Newest {
+		return read.Linearizable
+	}
+	return c
+}
+
+// unwrittenHead returns the current head if isWritten is false for its written directories, and otherwise nil.
+func (f *liveFinder) unwrittenHead(
+	ctx context.Context, consistency read.Consistency, isWritten func(dirset.Set) bool,
+) (*revision.Head, error) {
+	if known := f.revisions.Known(); known != nil && isWritten(known.Written) {
+		return nil, nil
+	}
+	head, err := f.revisions.Head(ctx, consistency)
+	if err != nil || isWritten(head.Written) {
+		return nil, err
+	}
+	return head, nil
+}
+
+func (f *liveFinder) describe(ctx context.Context, key []byte, opts read.Options) (read.Record, error) {
+	return f.lookup(ctx, key, nil, opts)
+}
+
+func (f *liveFinder) lookup(ctx context.Context, key, dst []byte, opts read.Options) (read.Record, error) {
+	if listed := f.immutable.listed(ctx); listed != nil {
+		return listed.lookup(ctx, key, dst, opts)
+	}
+	var result read.Result
+	f.find(ctx, []lookup{{string(key), &result}}, opts, func(_ []lookup, opts read.Options) {
+		result.Record, result.Err = f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), dst, opts)
+	})
+	if result.Err != nil {
+		return read.Record{}, result.Err
+	}
+	return result.Record, nil
+}
+
+func (f *liveFinder) lookupMany(
+	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
+) {
+	if listed := f.immutable.listed(ctx); listed != nil {
+		listed.lookupMany(ctx, keys, results, pack, opts)
+		return
+	}
+	clear(results)
+	all := make([]lookup, len(keys))
+	for i, key := range keys {
+		all[i] = lookup{string(key), &results[i]}
+	}
+	f.find(ctx, all, opts, func(lookups []lookup, opts read.Options) {
+		stored := make([][]byte, len(lookups))
+		for i, l := range lookups {
+			stored[i] = f.cluster.Namespace().StoredKey([]byte(l.name))
+		}
+		records := make([]read.Result, len(lookups))
+		f.records.GetMany(ctx, stored, records, nil, opts)
+		for i, l := range lookups {
+			*l.result = records[i]
+		}
+	})
+	// Only confirmed values may take space, or be reported as too large for it.
+	for i := range results {
+		pack.Store(&results[i])
+	}
+}
+
+// A recordReader sets the results of lookups to their keys' records.
+type recordReader func([]lookup, read.Options)
+
+// find sets the results of lookups. It overwrites the slice.
+func (f *liveFinder) find(ctx context.Context, lookups []lookup, opts read.Options, readRecords recordReader) {
+	lookups = slices.DeleteFunc(lookups, func(l lookup) bool {
+		l.result.Err = f.cluster.Namespace().CheckKey([]byte(l.name))
+		return l.result.Err != nil
+	})
+	if len(lookups) == 0 {
+		return
+	}
+	if err := f.findValid(ctx, lookups, opts, readRecords); err != nil {
+		for _, l := range lookups {
+			*l.result = read.Result{Err: err}
+		}
+	}
+}
+
+func (f *liveFinder) findValid(ctx context.Context, all []lookup, opts read.Options, readRecords recordReader) error {
+	start := f.origin.horizon.now().sent
+	p := forRead
+	if opts.OmitValue {
+		p = forStat
+	}
+	head, err := f.unwrittenHead(ctx, opts.Consistency, func(written dirset.Set) bool {
+		return slices.ContainsFunc(all, func(l lookup) bool { return written.Contains(l.name) })
+	})
+	if err != nil {
+		return err
+	}
+	if head != nil {
+		f.origin.find(ctx, f.freshness(head, start), all, p)
+		return nil
+	}
+
+	opts.Consistency = forRecords(opts.Consistency)
+	readRecords(all, opts)
+	found := slices.DeleteFunc(slices.Clone(all), func(l lookup) bool { return l.result.Err != nil })
+	outdated, err := f.origin.confirm(ctx, f.freshness(f.revisions.Known(), start), found, p, opts.Consistency)
+	if err != nil {
+		return err
+	}
+	if len(outdated) > 0 {
+		readRecords(outdated, opts)
+	}
+	var unwritten []lookup
+	for _, l := range all {
+		switch r := l.result; {
+		case errors.Is(r.Err, conn.ErrNotFound):
+			unwritten = append(unwritten, l)
+		case r.Err == nil && r.Manifest != nil && r.Manifest.IsTombstone():
+			*r = read.Result{Err: conn.ErrNotFound}
+		}
+	}
+	if len(unwritten) == 0 {
+		return nil
+	}
+
+	head, err = f.revisions.Head(ctx, opts.Consistency)
+	if err != nil {
+		return err
+	}
+	f.origin.find(ctx, f.freshness(head, start), unwritten, p)
+	return nil
+}
+
+// invalidate gets a new answer about the key. If that fails, the next read tries again.
+func (f *liveFinder) invalidate(ctx context.Context, o *Object) {
+	if !o.Manifest.Cached() {
+		return
+	}
+	uncached := *f
+	uncached.ages = maxAges{}
+	_, _ = uncached.describe(ctx, o.Key, read.Options{Consistency: read.Newest, OmitValue: true})
+}
+
+func notServed(o *Object, url string) error {
+	return fmt.Errorf("get %q: %w: %s does not serve the version that it reports; try again", o.Key, conn.ErrChanged, url)
+}
+
+func (f *liveFinder) lost(o *Object) error {
+	if source := o.Manifest.OriginKey; source != "" {
+		return fmt.Errorf("get %q: %w: it is a copy of %q, which was changed outside kvd before the bucket had copied it; "+
+			"kvctl flush URL shows what to do", o.Key, conn.ErrChanged, source)
+	}
+	if o.Manifest.Cached() {
+		return notServed(o, f.cluster.Namespace().Origin)
+	}
+	return missingChunk(o)
+}
+
+// watermarks returns the versions up to which write-back keys are clean.
+func (f *liveFinder) watermarks(ctx context.Context, consistency read.Consistency) (layout.Watermarks, error) {
+	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil,
+		read.Options{Consistency: forRecords(consistency)})
+	if err != nil && !errors.Is(err, conn.ErrNotFound) {
+		return nil, fmt.Errorf("check whether the bucket has the value: %w", err)
+	}
+	return record.Data, nil
+}
+
+// IsWritten reports whether a prefix is known to overlap a written or external directory.
+func (ns *Namespace) IsWritten(prefix string) bool {
+	if !ns.hasQueue() {
+		return false
+	}
+	head := ns.revisions.Known()
+	return head != nil && (head.Written.Overlaps(prefix) || head.External.Overlaps(prefix))
+}
+
+// CheckWritten is like IsWritten, but reads the head first.
+func (ns *Namespace) CheckWritten(ctx context.Context, prefix string) (bool, error) {
+	if !ns.hasQueue() {
+		return false, nil
+	}
+	_, err := ns.revisions.Head(ctx, read.Newest)
+	return ns.IsWritten(prefix), err
+}
+
+// dirty reports whether an object was written to the namespace and has not reached its origin yet.
+func (ns *Namespace) dirty(ctx context.Context, o *Object, consistency read.Consistency) (bool, error) {
+	f, ok := ns.finder.(*liveFinder)
+	if !ok || (o.InOrigin() && o.Manifest.OriginKey == "") {
+		return false, nil
+	}
+	watermarks, err := f.watermarks(ctx, consistency)
+	return o.Version > watermarks.Under(o.Key), err
+}

@@ -1,0 +1,254 @@
+package object
+
+import (
+	"bytes"
+	"context"
+	"errors"
+
+	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// An overlay is one page of write-back keys.
+type overlay struct {
+	items []overlayItem
+	// last is the end of the range that the page covers, or nil if it covers all remaining keys.
+	last []byte
+}
+
+func (o overlay) covers(key []byte) bool { return o.last == nil || bytes.Compare(key, o.last) <= 0 }
+
+func (o overlay) endsBy(key []byte) bool { return o.last != nil && bytes.Compare(o.last, key) <= 0 }
+
+type overlayItem struct {
+	Item
+	// deleted is set for a tombstone, and for a common prefix under which there are only tombstones.
+	deleted bool
+}
+
+func (f *liveFinder) readOverlay(ctx context.Context, q Query) (overlay, error) {
+	req := q.request(f.cluster.Namespace().ID)
+	req.Prefix = f.cluster.Namespace().StoredKey(q.Prefix)
+	req.StartAfter = f.cluster.Namespace().StoredKey(q.StartAfter)
+	req.Limit = listPageSize // each page restarts the origin's listing, so avoid pages of only tombstones
+	_, shard := f.cluster.Namespace().HashKey(req.Prefix)
+	req.Shards = []uint32{shard.ID}
+	page, err := readShards(ctx, f.cluster, req)
+	if err != nil {
+		return overlay{}, err
+	}
+	var o overlay
+	for _, it := range page.GetItems() {
+		item := overlayItem{Item: listedItem(it), deleted: it.GetDeleted()}
+		item.Key = layout.WriteBackName(item.Key)
+		if !it.GetForeign() {
+			item.WriteOrder = item.Version // write-back keys share a shard, and so a log
+		}
+		o.items = append(o.items, item)
+	}
+	if page.GetMore() && len(o.items) > 0 {
+		o.last = bytes.Clone(o.items[len(o.items)-1].Key)
+	}
+	return o, nil
+}
+
+// list lays each page of write-back keys over a listing of the origin.
+func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
+	if listed := f.immutable.listed(ctx); listed != nil {
+		return listed.list(ctx, q, yield)
+	}
+	start := f.origin.horizon.now().sent
+	// Markers are for those who browse directories, or move or remove them. They are not part of a dataset.
+	q.markers = len(q.Delimiter) > 0 || f.cluster.Namespace().WritesBack
+	isWritten := func(written dirset.Set) bool { return written.Overlaps(string(q.Prefix)) }
+	head, err := f.unwrittenHead(ctx, q.consistency(), isWritten)
+	if err != nil {
+		return err
+	}
+	if head != nil {
+		return f.origin.list(ctx, f.freshness(head, start), q, yield)
+	}
+	q.Consistency = forRecords(q.Consistency)
+	m := merger{finder: f, query: q, batchSize: q.pageSize(), yield: yield}
+	for !m.done {
+		m.pending, err = f.readOverlay(ctx, m.query)
+		if err != nil {
+			return err
+		}
+		head, err := f.revisions.Head(ctx, q.consistency())
+		if err != nil {
+			return err
+		}
+		if err := m.merge(ctx, f.freshness(head, start)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// A merger combines the origin's listing with the records of written keys.
+//
+// The listing confirms the clean records that agree with it, but cannot contradict the others,
+// because it may predate their uploads. Those are confirmed one by one. If that corrects any, the
+// merger reads the records again, from the last key that it has yielded.
+type merger struct {
+	finder  *liveFinder
+	query   Query   // selects the keys that are left
+	pending overlay // has the records that are left of one page
+	yield   func([]Item) bool
+	done    bool
+	// batchSize is the number of pairs to confirm next. It starts at the caller's limit, so that testing
+	// whether a directory exists does not confirm all of its files.
+	batchSize int
+}
+
+// A pair holds what the two sides have under one name. One of them may be nil.
+type pair struct {
+	record *overlayItem
+	listed *Item
+}
+
+// merge yields the items that m.pending covers, or stops early at an outdated record.
+func (m *merger) merge(ctx context.Context, f freshness) (err error) {
+	below := m.query
+	below.markers = true // their records need them
+	if below.Limit > 0 {
+		below.Limit += len(m.pending.items) // each may hide an item
+	}
+	more := true
+	listErr := m.finder.origin.list(ctx, f, below, func(page []Item) bool {
+		reachesEnd := len(page) > 0 && m.pending.endsBy(page[len(page)-1].Key)
+		more, err = m.emit(ctx, f, m.pairUp(page))
+		return more && !reachesEnd
+	})
+	if err := errors.Join(err, listErr); err != nil || !more {
+		return err
+	}
+	var rest []pair
+	for len(m.pending.items) > 0 {
+		rest = append(rest, pair{record: m.takeRecord()})
+	}
+	more, err = m.emit(ctx, f, rest)
+	if more && m.pending.last == nil {
+		m.done = true
+	}
+	return err
+}
+
+func (m *merger) takeRecord() *overlayItem {
+	record := &m.pending.items[0]
+	m.pending.items = m.pending.items[1:]
+	return record
+}
+
+// pairUp returns the items of a page that m.pending covers, together with the records up to there.
+func (m *merger) pairUp(page []Item) (pairs []pair) {
+	for i := range page {
+		p := pair{listed: &page[i]}
+		key := p.listed.Key
+		if !m.pending.covers(key) {
+			break
+		}
+		for len(m.pending.items) > 0 && bytes.Compare(m.pending.items[0].Key, key) < 0 {
+			pairs = append(pairs, pair{record: m.takeRecord()})
+		}
+		if len(m.pending.items) > 0 && bytes.Equal(m.pending.items[0].Key, key) {
+			p.record = m.takeRecord()
+		}
+		if hidesMarker(m.pending.items, *p.listed) {
+			p.listed = nil
+		}
+		if p != (pair{}) {
+			pairs = append(pairs, p)
+		}
+	}
+	return pairs
+}
+
+// hidesMarker reports whether an item of the origin is an implicit marker with a write-back key under it.
+// following holds the write-back keys that sort after the item.
+//
+// A file system cannot create or remove a directory and its only file in one step, so an upload leaves the
+// directory empty for a moment. Listing its marker would bring back a directory that a job has deleted.
+func hidesMarker(following []overlayItem, it Item) bool {
+	implicit := it.originVersion == origin.ImplicitMarkerVersion
+	return implicit && len(following) > 0 && bytes.HasPrefix(following[0].Key, it.Key)
+}
+
+// emit yields the items of some pairs, unless one has an outdated record. It reports whether to go on.
+func (m *merger) emit(ctx context.Context, f freshness, pairs []pair) (more bool, err error) {
+	for {
+		batch := pairs[:min(len(pairs), m.batchSize)]
+		pairs = pairs[len(batch):]
+		m.batchSize = min(2*m.batchSize, listPageSize)
+		more, err = m.emitBatch(ctx, f, batch)
+		if !more || len(pairs) == 0 {
+			return more, err
+		}
+	}
+}
+
+func (m *merger) emitBatch(ctx context.Context, f freshness, pairs []pair) (more bool, err error) {
+	outdated, err := m.finder.origin.confirm(ctx, f, m.compare(pairs), forList, m.query.Consistency)
+	if err != nil || len(outdated) > 0 {
+		return false, err
+	}
+	var page []Item
+	for _, p := range pairs {
+		item, exists, err := m.resolve(ctx, p)
+		if err != nil {
+			return false, err
+		}
+		m.query.StartAfter = item.Key
+		if exists {
+			page = append(page, item)
+		}
+	}
+	m.query.StartAfter = bytes.Clone(m.query.StartAfter)
+	m.done = !m.yield(m.query.filter(page))
+	return !m.done, nil
+}
+
+// compare notes which clean records the listing confirms, and returns the others.
+func (m *merger) compare(pairs []pair) (differing []lookup) {
+	for _, p := range pairs {
+		if p.record == nil || p.record.IsPrefix || p.record.Dirty || (p.record.deleted && p.listed == nil) {
+			continue
+		}
+		name := string(p.record.Key)
+		if p.listed != nil && origin.SameObject(name, p.listed.originVersion, p.record.originVersion) {
+			m.finder.origin.addConfirmation(name, confirmation{p.record.Version, p.listed.listed.sent})
+			continue
+		}
+		differing = append(differing, lookup{name, &read.Result{Record: read.Record{Version: p.record.Version}}})
+	}
+	return differing
+}
+
+// resolve returns the item of a pair whose record is confirmed. If the two sides disagree about a
+// common prefix, its contents decide.
+func (m *merger) resolve(ctx context.Context, p pair) (item Item, exists bool, err error) {
+	if p.record == nil {
+		return *p.listed, true, nil
+	}
+	exists = !p.record.deleted
+	if !p.record.IsPrefix {
+		return p.record.Item, exists, nil
+	}
+	if isListed := p.listed != nil; exists != isListed && !p.record.Dirty {
+		exists, err = m.hasKeys(ctx, p.record.Key)
+	}
+	return Item{Key: p.record.Key, IsPrefix: true}, exists, err
+}
+
+// hasKeys reports whether any key has the prefix.
+func (m *merger) hasKeys(ctx context.Context, prefix []byte) (found bool, err error) {
+	first := Query{Prefix: prefix, Delimiter: m.query.Delimiter, Limit: 1, Consistency: m.query.Consistency}
+	err = m.finder.list(ctx, first, func(page []Item) bool {
+		found = len(page) > 0
+		return !found
+	})
+	return found, err
+}

@@ -1,0 +1,330 @@
+package object
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/base/gencache"
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/owner"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A liveOrigin gets the origin's answers through the nodes, and remembers them for all views of a
+// client. It is safe for concurrent use.
+type liveOrigin struct {
+	cluster *session.Cluster
+	chunks  *chunk.Reader
+	horizon *horizon
+	answers answerCache
+	silence silenceTimer
+
+	confirmed   *gencache.Cache[string, confirmation]
+	assumed     *gencache.Cache[string, uint64] // see assume
+	fromRecords atomic.Bool                     // see Namespace.ResumeFromRecords
+}
+
+func newLiveOrigin(l Layers) *liveOrigin {
+	return &liveOrigin{
+		cluster:   l.Cluster,
+		chunks:    l.Chunks,
+		horizon:   newHorizon(l.Cluster, l.Invalidations),
+		answers:   newAnswerCache(),
+		confirmed: gencache.New[string, confirmation](maxRememberedKeys, nil),
+		assumed:   gencache.New[string, uint64](maxRememberedKeys, nil),
+	}
+}
+
+// A lookup is one key of a call, and the place of its result.
+type lookup struct {
+	name   string
+	result *read.Result
+}
+
+func namesOf(lookups []lookup) []string {
+	names := make([]string, len(lookups))
+	for i, l := range lookups {
+		names[i] = l.name
+	}
+	return names
+}
+
+// find sets the results to what the origin has.
+func (o *liveOrigin) find(ctx context.Context, f freshness, lookups []lookup, p purpose) {
+	var unknown, expired []lookup
+	for _, l := range lookups {
+		a, ok := o.answers.key(l.name)
+		if !ok || !f.isValid(l.name, a.stamp) {
+			unknown = append(unknown, l)
+			continue
+		}
+		*l.result = o.resultOf(l.name, a.Description)
+		if a.sent < f.cutoffOf(l.name, a.Description, p) {
+			expired = append(expired, l)
+			continue
+		}
+		o.checkAssumption(l.name, l.result.Version, p)
+	}
+	if len(unknown) > 0 {
+		for i, r := range o.describe(ctx, f, namesOf(unknown), p) {
+			o.deliver(unknown[i], r, p)
+		}
+	}
+	// A batch must end well before it would count as silence.
+	for batch := range slices.Chunk(expired, layout.MaxCacheBatch) {
+		o.renew(ctx, f, batch, p)
+	}
+}
+
+// renew replaces results that come from expired answers, unless the origin is down.
+func (o *liveOrigin) renew(ctx context.Context, f freshness, expired []lookup, p purpose) {
+	names := namesOf(expired)
+	ask := func(ctx context.Context) []read.Result { return o.describe(ctx, f, names, p) }
+	for i, r := range o.askEachUnlessDown(ctx, f.patience(p), len(names), ask) {
+		l := expired[i]
+		if errors.Is(r.Err, conn.ErrOriginUnavailable) {
+			o.assume(l.name, l.result.Version, r.Err)
+			continue
+		}
+		o.deliver(l, r, p)
+	}
+}
+
+// deliver sets the result of a lookup to a new answer, or to the failure to get one.
+func (o *liveOrigin) deliver(l lookup, r read.Result, p purpose) {
+	*l.result = r
+	if r.Err == nil || errors.Is(r.Err, conn.ErrNotFound) {
+		o.checkAssumption(l.name, r.Version, p)
+	}
+}
+
+// describe asks the keys' owners, and remembers the answers.
+func (o *liveOrigin) describe(ctx context.Context, f freshness, names []string, p purpose) []read.Result {
+	asked := o.horizon.now()
+	queries := make([]chunk.Lookup, len(names))
+	for i, name := range names {
+		queries[i] = chunk.Lookup{
+			Key:           []byte(name),
+			MaxAge:        f.nodeAge(name, f.cutoff(name, p)),
+			MaxAbsenceAge: f.nodeAge(name, f.absenceCutoff(name)),
+		}
+	}
+	o.chunks.Describe(ctx, queries, p == forRead && slices.ContainsFunc(names, o.mayBeSmall))
+	results := make([]read.Result, len(names))
+	for i, q := range queries {
+		if q.Err != nil {
+			results[i].Err = q.Err
+			continue
+		}
+		name := names[i]
+		cutoff := f.cutoffOf(name, q.Description, p)
+		o.answers.addKey(name, keyAnswer{asked.backdate(q.Age, cutoff), q.Description})
+		o.silence.observe(q.Age)
+		results[i] = o.resultOf(name, q.Description)
+	}
+	return results
+}
+
+// mayBeSmall reports whether a key's first chunk may be all of it, and so is worth fetching with its
+// description. A large file is often opened only to be replaced, touched or read in part.
+func (o *liveOrigin) mayBeSmall(name string) bool {
+	last, _ := o.answers.key(name)
+	return last.Size <= layout.ChunkSize
+}
+
+func (o *liveOrigin) resultOf(name string, d layout.Description) read.Result {
+	if !d.Exists() {
+		return read.Result{Err: conn.ErrNotFound}
+	}
+	return read.Result{Record: originRecord(o.chunks.Scope(), []byte(name), d)}
+}
+
+// originRecord returns the record of an origin's object.
+func originRecord(scope layout.CacheScope, key []byte, d layout.Description) read.Record {
+	m := scope.Manifest(key, d.Version, d.Size)
+	return read.Record{Manifest: &m, Version: m.ObjectVersion(), ModTime: d.ModTime}
+}
+
+// list is like browse, but remembers the first page of a directory.
+func (o *liveOrigin) list(ctx context.Context, f freshness, q Query, yield func([]Item) bool) error {
+	dir := directory{prefix: string(q.Prefix), recursive: len(q.Delimiter) == 0}
+	isDirectory := dir.prefix == "" || strings.HasSuffix(dir.prefix, "/")
+	otherDelimiter := len(q.Delimiter) > 0 && string(q.Delimiter) != "/"
+	if !isDirectory || otherDelimiter {
+		return o.browse(ctx, f, q, yield)
+	}
+	last := o.answers.page(dir)
+	if last != nil && !f.isValid(dir.prefix, last.stamp) {
+		last = nil
+	}
+	if _, reachesStart := last.find(string(q.StartAfter) + "\x00"); len(q.StartAfter) > 0 && !reachesStart {
+		return o.browse(ctx, f, q, yield)
+	}
+	first, err := o.firstPage(ctx, f, dir, last)
+	if err != nil {
+		return err
+	}
+	if len(q.StartAfter) == 0 {
+		q.Skipped.add(first.skipped)
+	}
+	var page []Item
+	for _, it := range first.items {
+		if bytes.Compare(it.Key, q.StartAfter) <= 0 {
+			continue
+		}
+		q.StartAfter = it.Key
+		it.Key = bytes.Clone(it.Key)
+		page = append(page, it)
+	}
+	if !yield(q.filter(page)) || first.complete {
+		return nil
+	}
+	return o.browse(ctx, f, q, yield)
+}
+
+// firstPage returns the start of a listing. last is the remembered one, or nil.
+func (o *liveOrigin) firstPage(ctx context.Context, f freshness, dir directory, last *firstPage) (*firstPage, error) {
+	if last == nil {
+		return o.fetchFirstPage(ctx, f, dir)
+	}
+	if last.sent >= f.cutoff(dir.prefix, forList) {
+		return last, nil
+	}
+	ask := func(ctx context.Context) (*firstPage, error) { return o.renewFirstPage(ctx, f, dir) }
+	first, err := askUnlessDown(ctx, o, f.patience(forList), ask)
+	if !errors.Is(err, conn.ErrOriginUnavailable) {
+		return first, err
+	}
+	o.cluster.WarnStale(dir.prefix, err)
+	assumed := *last
+	assumed.assumed = true
+	o.answers.addPage(dir, &assumed)
+	return last, nil
+}
+
+// renewFirstPage is like fetchFirstPage for a listing whose answer has expired. If the listing of the
+// parent directory lacked the name, it renews that one instead. A program that looks for one missing name
+// tends to look for more beside it, as it does before each file that it creates.
+func (o *liveOrigin) renewFirstPage(ctx context.Context, f freshness, dir directory) (*firstPage, error) {
+	parent := directory{prefix: parentOf(dir.prefix)}
+	if dir.prefix == "" || f.ages.listing == 0 || !o.answers.page(parent).lacks(dir.prefix) {
+		return o.fetchFirstPage(ctx, f, dir)
+	}
+	listing, err := o.fetchFirstPage(ctx, f, parent)
+	if err != nil {
+		return nil, err
+	}
+	if listing.lacks(dir.prefix) {
+		return &firstPage{stamp: listing.stamp, complete: true}, nil
+	}
+	return o.fetchFirstPage(ctx, f, dir)
+}
+
+// fetchFirstPage asks for the start of a listing, and remembers it.
+func (o *liveOrigin) fetchFirstPage(ctx context.Context, f freshness, dir directory) (*firstPage, error) {
+	first := &firstPage{}
+	// A whole page costs the origin no more than one key.
+	q := Query{Prefix: []byte(dir.prefix), Limit: listPageSize, Skipped: &first.skipped}
+	if !dir.recursive {
+		q.Delimiter = []byte("/")
+	}
+	var err error
+	first.stamp, err = o.browseWithMarkers(ctx, f, q, func(page []Item) bool {
+		first.items = append(first.items, page...)
+		return len(first.items) < listPageSize
+	})
+	if err != nil {
+		return nil, err
+	}
+	first.complete = len(first.items) < listPageSize
+	o.answers.addPage(dir, first)
+	return first, nil
+}
+
+// browse streams the origin's listing.
+func (o *liveOrigin) browse(ctx context.Context, f freshness, q Query, yield func([]Item) bool) error {
+	for {
+		listed := 0
+		more := true
+		_, err := o.browseWithMarkers(ctx, f, q, func(page []Item) bool {
+			if len(page) > 0 {
+				q.StartAfter = bytes.Clone(page[len(page)-1].Key)
+			}
+			listed += len(page)
+			more = yield(q.filter(page))
+			return more
+		})
+		// The limit only sizes the requests.
+		if err != nil || !more || q.Limit == 0 || listed < q.Limit {
+			return err
+		}
+	}
+}
+
+// browseWithMarkers asks the prefix's owner for the origin's listing, and returns the stamp of its
+// oldest page. If the node fails, another continues after the last key. The listing is also an answer
+// about each of its keys.
+func (o *liveOrigin) browseWithMarkers(
+	ctx context.Context, f freshness, q Query, yield func([]Item) bool,
+) (stamp, error) {
+	req := &kvdv1.BrowseRequest{
+		NamespaceId: o.cluster.Namespace().ID,
+		Prefix:      q.Prefix,
+		StartAfter:  q.StartAfter,
+		Delimiter:   q.Delimiter,
+	}
+	left := q.Limit
+	cutoff := f.cutoff(string(q.Prefix), forList)
+	asked := o.horizon.now()
+	oldest := asked
+	req.MaxAgeNs = int64(f.nodeAge(dirset.Dir(string(q.Prefix)), cutoff))
+	err := owner.Call(ctx, o.cluster, "list", q.Prefix, func(call *conn.CacheCall) error {
+		req.Limit = uint32(min(left, 1<<30))
+		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
+			if len(resp.GetItems()) == 0 && !resp.GetDone() {
+				return true // a heartbeat
+			}
+			age := time.Duration(resp.GetAgeNs())
+			listed := asked.backdate(age, cutoff)
+			oldest.sent = min(oldest.sent, listed.sent)
+			o.silence.observe(age)
+			q.Skipped.add(Skipped{resp.GetSkipped(), resp.GetSkippedExample()})
+			page := make([]Item, len(resp.GetItems()))
+			for i, it := range resp.GetItems() {
+				req.StartAfter = bytes.Clone(it.GetKey())
+				page[i] = browsedItem(it, listed)
+				if !it.GetIsPrefix() {
+					o.answers.addKey(string(it.GetKey()), page[i].answer())
+				}
+			}
+			left = max(left-len(page), 0)
+			return yield(page)
+		})
+	})
+	return oldest, err
+}
+
+func browsedItem(it *kvdv1.ListResponse_Item, listed stamp) Item {
+	item := listedItem(it)
+	if !item.IsPrefix {
+		item.Version = layout.ObjectVersion(item.originVersion, item.Size)
+		item.ETag = layout.OriginETag(item.originVersion, item.Size)
+		item.listed = listed
+	}
+	return item
+}
+
+// answer returns what an item of the origin's listing says about its key.
+func (it Item) answer() keyAnswer {
+	return keyAnswer{it.listed, layout.Description{Size: it.Size, ModTime: it.ModTime, Version: it.originVersion}}
+}

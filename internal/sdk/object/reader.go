@@ -1,0 +1,330 @@
+package object
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"slices"
+	"sync/atomic"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// A Reader reads one version of a value in bounded memory. It is safe for concurrent use.
+type Reader struct {
+	ns     *Namespace
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+	info   Info
+
+	object Object
+	stream *chunk.Stream // nil if the value is not stored as chunks
+	// contents, if set, takes the place of stream, and bypasses the cache of a direct namespace.
+	contents *origin.Contents
+	// moved continues for a Reader whose value's bytes have moved since it was opened; see follow.
+	moved atomic.Pointer[Reader]
+	// suffix, if set, lets HasPrefix recognize a large log of a direct namespace after it is replaced.
+	suffix atomic.Pointer[suffixDigest]
+}
+
+// Open returns a Reader of the key's current value, and keeps its chunks from being collected until the
+// Reader is closed or ctx is done.
+func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Consistency) (*Reader, error) {
+	o, err := ns.Lookup(ctx, bytes.Clone(key), read.Options{Consistency: consistency, Attributes: true})
+	if err != nil {
+		return nil, err
+	}
+	if ns.direct != nil {
+		retained, err := ns.retain(ctx, &o)
+		if err != nil {
+			return nil, err
+		}
+		o = *retained
+	}
+	info, err := ns.describe(ctx, &o, consistency)
+	if err != nil {
+		return nil, err
+	}
+	r := ns.newReader(ctx, o, info)
+	if m := r.manifest(); m != nil {
+		cluster := ns.layers.Cluster
+		ns.layers.Uploads.Hold(r.ctx, cluster.Namespace().StoredKey(o.Key), m.ID, cluster.Namespace().ChunkGrace)
+	}
+	return r, nil
+}
+
+func (ns *Namespace) newReader(ctx context.Context, o Object, info Info) *Reader {
+	r := &Reader{ns: ns, object: o, info: info}
+	r.ctx, r.cancel = context.WithCancelCause(ctx)
+	if o.Manifest != nil {
+		r.stream = chunk.NewStream(r.ctx, ns.chunks, ns.layers.ReadAhead, o.Key, o.Manifest)
+	}
+	if ns.direct != nil && o.Manifest != nil {
+		r.suffix.Store(ns.direct.annotate(originObject(o.Key, o.Manifest)).suffix)
+	}
+	return r
+}
+
+// space identifies a namespace among all clusters.
+type space struct {
+	cluster   string
+	namespace uint32
+}
+
+func (ns *Namespace) space() space {
+	return space{ns.layers.Cluster.ID(), ns.layers.Cluster.Namespace().ID}
+}
+
+// manifest returns the manifest of a replicated large value, and nil for any other value.
+func (r *Reader) manifest() *layout.Manifest {
+	if r.object.Manifest == nil || r.object.Manifest.Cached() {
+		return nil
+	}
+	return r.object.Manifest
+}
+
+// follow reports whether a read that has failed with err can continue with r.moved. The object that a
+// copy borrows may be deleted as soon as the origin has made the copy, and a value that has lost its pieces
+// becomes a stub if the origin has it.
+func (r *Reader) follow(ctx context.Context, err error) bool {
+	copied := errors.Is(err, conn.ErrChanged) && r.object.Manifest.OriginKey != ""
+	if !copied && !errors.Is(err, conn.ErrValueLost) {
+		return false
+	}
+	o, err := r.ns.Lookup(ctx, r.object.Key, read.Options{Consistency: read.Linearizable, OmitValue: true})
+	if err != nil || o.Version != r.object.Version || o.SameBytes(&r.object) {
+		return false
+	}
+	if moved := r.ns.newReader(r.ctx, o, r.info); !r.moved.CompareAndSwap(nil, moved) {
+		moved.Close()
+	}
+	return true
+}
+
+// noteError makes sure that the next lookup finds the current version, if the object's chunks are gone.
+func (r *Reader) noteError(ctx context.Context, err error) {
+	if errors.Is(err, conn.ErrChanged) {
+		r.ns.finder.invalidate(ctx, &r.object)
+	}
+}
+
+// Info returns the metadata of the value being read.
+func (r *Reader) Info() Info { return r.info }
+
+// Stat is like Info, but includes the attributes of an origin object.
+func (r *Reader) Stat(ctx context.Context) (Info, error) {
+	return r.ns.withOriginAttributes(ctx, &r.object, r.info)
+}
+
+// StatForWrite is like Stat, for a caller that passes the attributes on. It prefers the
+// origin's word to the cache's, and fails instead of leaving them unknown.
+func (r *Reader) StatForWrite(ctx context.Context) (Info, error) {
+	if !r.object.LacksAttributes() {
+		return r.info, nil
+	}
+	info, _, err := r.askOrigin(ctx)
+	return info, err
+}
+
+// askOrigin describes a value that is read from the origin, and reports whether that still has it.
+func (r *Reader) askOrigin(ctx context.Context) (info Info, current bool, err error) {
+	encoded, current, err := r.ns.originAttributes(ctx, &r.object, true)
+	if err != nil {
+		return Info{}, false, err
+	}
+	info = r.info
+	if r.object.LacksAttributes() {
+		info.setAttributes(encoded)
+	}
+	return info, current, nil
+}
+
+// Size returns the length of the value in bytes.
+func (r *Reader) Size() int64 { return r.info.Size }
+
+// Check returns an error unless a byte can be read at the given offset.
+func (r *Reader) Check(off int64) error {
+	switch {
+	case errors.Is(context.Cause(r.ctx), fs.ErrClosed):
+		return fs.ErrClosed
+	case off < 0:
+		return fmt.Errorf("%w: negative offset %d", conn.ErrInvalid, off)
+	case off >= r.info.Size:
+		return io.EOF
+	}
+	return nil
+}
+
+// ReadAt implements [io.ReaderAt]. It reads the chunks of the range in parallel.
+func (r *Reader) ReadAt(p []byte, off int64) (int, error) { return r.readAt(r.ctx, p, off) }
+
+// ReadAtContext is like ReadAt, but also fails when ctx is done. The Reader remains usable.
+func (r *Reader) ReadAtContext(ctx context.Context, p []byte, off int64) (int, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stop := context.AfterFunc(r.ctx, cancel)
+	defer stop()
+	return r.readAt(ctx, p, off)
+}
+
+func (r *Reader) readAt(ctx context.Context, p []byte, off int64) (int, error) {
+	if len(p) == 0 {
+		return 0, nil
+	}
+	if err := r.Check(off); err != nil {
+		return 0, err
+	}
+	if moved := r.moved.Load(); moved != nil {
+		return moved.readAt(ctx, p, off)
+	}
+	size := int(min(int64(len(p)), r.info.Size-off))
+	if r.contents != nil {
+		if err := r.contents.ReadAt(ctx, p[:size], off); err != nil {
+			return 0, fromOrigin(err)
+		}
+	} else if r.stream == nil {
+		copy(p, r.object.Data[off:])
+	} else if n, err := r.stream.ReadAt(ctx, p[:size], off); err != nil {
+		if r.follow(ctx, err) {
+			return r.readAt(ctx, p, off)
+		}
+		r.noteError(ctx, err)
+		return n, err
+	}
+	if size < len(p) {
+		return size, io.EOF
+	}
+	return size, nil
+}
+
+// HasPrefix reports whether r's value starts with all of prefix's, as it does if it was only appended
+// to since prefix was opened. It compares the bytes, except for those that both values share as chunks.
+func (r *Reader) HasPrefix(ctx context.Context, prefix *Reader) (bool, error) {
+	size := prefix.Size()
+	if size > r.Size() {
+		return false, nil
+	}
+	if prefix.ns.direct != nil && prefix.info.Digest != [16]byte{} { // nothing may have kept its bytes
+		digest, err := r.digest(ctx, 0, size)
+		return digest == prefix.info.Digest, err
+	}
+	if suffix := prefix.suffix.Load(); suffix != nil {
+		return r.extendsSuffix(ctx, suffix, size)
+	}
+	// Unrelated values nearly always differ at once, so the first read is small.
+	step := int64(4 << 10)
+	var ours, theirs []byte
+	for off := int64(0); off < size; {
+		if n := r.sharedAt(prefix, off); n > 0 {
+			off += n
+			continue
+		}
+		n := int(min(step, size-off))
+		ours = slices.Grow(ours[:0], n)[:n]
+		theirs = slices.Grow(theirs[:0], n)[:n]
+		if _, err := r.ReadAtContext(ctx, ours, off); err != nil {
+			return false, err
+		}
+		if _, err := prefix.ReadAtContext(ctx, theirs, off); err != nil {
+			return false, err
+		}
+		if !bytes.Equal(ours, theirs) {
+			return false, nil
+		}
+		off += int64(n)
+		step = layout.ChunkSize
+	}
+	return true, nil
+}
+
+// extendsSuffix reports whether r has the suffix of a value of the given size, at the same offset. The
+// client has never seen the bytes before that, and the bucket may no longer have them. If so, r gets a
+// suffix too, because another host may replace it before this one has appended.
+func (r *Reader) extendsSuffix(ctx context.Context, suffix *suffixDigest, size int64) (bool, error) {
+	digest, err := r.digest(ctx, suffix.offset, size)
+	if err != nil || digest != suffix.digest {
+		return false, err
+	}
+	extended, err := r.digest(ctx, suffix.offset, r.Size())
+	if err != nil {
+		return false, err
+	}
+	r.suffix.Store(&suffixDigest{suffix.offset, extended})
+	return true, nil
+}
+
+// digest returns the layout.Digest of the value's bytes from start up to end.
+func (r *Reader) digest(ctx context.Context, start, end int64) ([16]byte, error) {
+	hash := xxh3.New()
+	buf := make([]byte, min(end-start, moveBytes))
+	for off := start; off < end; off += int64(len(buf)) {
+		buf = buf[:min(end-off, moveBytes)]
+		if _, err := r.ReadAtContext(ctx, buf, off); err != nil {
+			return [16]byte{}, err
+		}
+		_, _ = hash.Write(buf)
+	}
+	return hash.Sum128().Bytes(), nil
+}
+
+// sharedAt returns a number of bytes at off for which both values refer to the same part of a chunk.
+func (r *Reader) sharedAt(other *Reader, off int64) int64 {
+	if r.manifest() == nil || other.manifest() == nil || r.ns.space() != other.ns.space() {
+		return 0
+	}
+	a := r.manifest().SpanAt(off)
+	b := other.manifest().SpanAt(off)
+	if a.ID != b.ID || a.Index != b.Index || a.Offset != b.Offset {
+		return 0
+	}
+	return int64(min(a.Length, b.Length))
+}
+
+// WriteRange passes the n bytes at offset off, or as many as the value has, to w without copying them.
+func (r *Reader) WriteRange(w io.Writer, off, n int64) (int64, error) {
+	switch err := r.Check(off); {
+	case err == io.EOF:
+		return 0, nil
+	case err != nil:
+		return 0, err
+	case n < 0:
+		return 0, fmt.Errorf("%w: negative length %d", conn.ErrInvalid, n)
+	}
+	end := off + min(n, r.info.Size-off)
+	if r.contents != nil {
+		return io.Copy(w, io.NewSectionReader(r, off, end-off))
+	}
+	if r.stream == nil {
+		return bytes.NewReader(r.object.Data[off:end]).WriteTo(w)
+	}
+	if moved := r.moved.Load(); moved != nil {
+		return moved.WriteRange(w, off, n)
+	}
+	written, err := r.stream.WriteRange(w, off, end)
+	if r.follow(r.ctx, err) {
+		rest, err := r.WriteRange(w, off+written, end-off-written)
+		return written + rest, err
+	}
+	r.noteError(r.ctx, err)
+	return written, err
+}
+
+// Close stops reading ahead and releases the Reader's memory.
+func (r *Reader) Close() {
+	r.cancel(fs.ErrClosed)
+	if r.stream != nil {
+		r.stream.Close()
+	}
+	if moved := r.moved.Load(); moved != nil {
+		moved.Close()
+	}
+}

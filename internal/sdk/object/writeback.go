@@ -1,0 +1,264 @@
+package object
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/write"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// WritesBack reports whether the client writes to an origin.
+func (ns *Namespace) WritesBack() bool {
+	return ns.direct != nil || (ns.hasQueue() && ns.Info().WritesBack)
+}
+
+// hasQueue reports whether the namespace can have dirty changes, by this client or by others.
+func (ns *Namespace) hasQueue() bool {
+	_, ok := ns.finder.(*liveFinder)
+	return ok
+}
+
+// Backlog describes all dirty writes and deletes.
+func (ns *Namespace) Backlog(ctx context.Context) (conn.Backlog, error) {
+	if !ns.hasQueue() {
+		return conn.Backlog{}, nil
+	}
+	b, err := ns.backlog(ctx, "get backlog", &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID})
+	return conn.BacklogOf(b), err
+}
+
+// Flush waits until the origin has the earlier changes under prefix, or one of them needs an operator.
+func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(conn.Backlog)) error {
+	namespace := ns.Info()
+	if namespace.Timeline != nil && !namespace.WritesBack {
+		return fmt.Errorf("flush: %w: %s is not the writable one that the client first opened, and writes "+
+			"may have been lost; restart the job from its last complete checkpoint",
+			conn.ErrFenced, objecturl.Describe(namespace.Name))
+	}
+	if !ns.hasQueue() {
+		return nil
+	}
+	req := &kvdv1.BacklogRequest{
+		NamespaceId: namespace.ID,
+		Prefix:      prefix,
+		Flush:       true,
+		Writer:      ns.layers.Cluster.Config().Writable,
+		Timeline:    namespace.Timeline,
+	}
+	return ns.flush(ctx, req, progress)
+}
+
+func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progress func(conn.Backlog)) error {
+	var began time.Time
+	var left conn.Backlog
+	var overlaps []uint32
+	for {
+		elapsed := time.Since(began)
+		b, err := ns.backlog(ctx, "flush", req)
+		switch {
+		case err != nil && left.Err != nil && ctx.Err() != nil:
+			return fmt.Errorf("flush: %w with %d changes left: %w", ctx.Err(), left.Changes, left.Err)
+		case err != nil:
+			return err
+		}
+		if b.GetChanges() == 0 && b.GetErrorAgeMs() >= time.Since(began).Milliseconds() {
+			b.Error = nil // of a change that was discarded before the call
+		}
+		left = conn.BacklogOf(b)
+		overlaps = append(overlaps, b.GetOverlaps()...)
+		if progress != nil {
+			progress(left)
+		}
+		if failure := errors.Join(left.Err, left.Loss); left.Changes == 0 && failure != nil {
+			return fmt.Errorf("flush: %w", failure)
+		}
+		if left.Changes == 0 {
+			return ns.flushOverlaps(ctx, req.GetPrefix(), overlaps, progress)
+		}
+		// An error from before the call may have been remedied since.
+		current := req.Wait && b.GetErrorAgeMs() < elapsed.Milliseconds()
+		if left.Err != nil && current && !conn.Retryable(left.Err) {
+			return fmt.Errorf("flush: %w", errors.Join(left.Err, left.Loss))
+		}
+		if !req.Wait {
+			began = time.Now()
+			req.Through = b.GetThrough()
+			req.Wait = true
+		}
+	}
+}
+
+// flushOverlaps flushes what other namespaces have written under a prefix of this one.
+func (ns *Namespace) flushOverlaps(
+	ctx context.Context, prefix []byte, overlaps []uint32, progress func(conn.Backlog),
+) error {
+	for _, other := range overlaps {
+		req := &kvdv1.BacklogRequest{NamespaceId: ns.Info().ID, Overlap: other, Prefix: prefix, Flush: true}
+		if err := ns.flush(ctx, req, progress); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (ns *Namespace) backlog(ctx context.Context, op string, req *kvdv1.BacklogRequest) (b *kvdv1.Backlog, err error) {
+	owner := cmp.Or(req.GetOverlap(), req.GetNamespaceId())
+	err = ns.callQueueOf(ctx, owner, op, func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
+		b, err = queue.GetBacklog(ctx, req)
+		return err
+	})
+	return b, err
+}
+
+// Resolve unblocks a key whose change cannot be uploaded.
+func (ns *Namespace) Resolve(ctx context.Context, key []byte, r kvdv1.ResolveRequest_Resolution) error {
+	req := &kvdv1.ResolveRequest{NamespaceId: ns.Info().ID, Key: key, Resolution: r}
+	var resp *kvdv1.ResolveResponse
+	err := ns.callQueue(ctx, "resolve", func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
+		resp, err = queue.Resolve(ctx, req)
+		return err
+	})
+	if err == nil && !resp.GetFound() {
+		return fmt.Errorf("resolve %q: %w: the key has no change to upload; kvctl flush URL shows which key is blocked",
+			key, conn.ErrNotFound)
+	}
+	return err
+}
+
+// Rollback is the plan of a rollback. Package client re-exports and documents it.
+type Rollback struct {
+	Changes int64             `json:"changes"`
+	Bytes   int64             `json:"bytes"`
+	Earlier int64             `json:"earlier_changes"`
+	Listed  []DiscardedChange `json:"listed"`
+
+	from, through uint64 // log indexes
+}
+
+// DiscardedChange is one of a Rollback's changes.
+type DiscardedChange struct {
+	Key    string `json:"key"`
+	Delete bool   `json:"delete"`
+	Size   int64  `json:"size"`
+	Lost   bool   `json:"lost"`
+}
+
+// PlanRollback describes the lost changes under the client's URL, and those that wait for them.
+func (ns *Namespace) PlanRollback(ctx context.Context) (Rollback, error) {
+	plan, err := ns.rollback(ctx, Rollback{})
+	r := Rollback{
+		Changes: plan.GetChanges(),
+		Bytes:   plan.GetBytes(),
+		Earlier: plan.GetEarlierChanges(),
+		from:    plan.GetFrom(),
+		through: plan.GetThrough(),
+	}
+	for _, c := range plan.GetListed() {
+		r.Listed = append(r.Listed,
+			DiscardedChange{Key: string(c.GetKey()), Delete: c.GetDelete(), Size: c.GetSize(), Lost: c.GetLost()})
+	}
+	return r, err
+}
+
+// rollbackInterval is how often RollBack asks whether the earlier changes of its keys have been uploaded.
+const rollbackInterval = 500 * time.Millisecond
+
+// RollBack discards the changes of a plan, once the origin has the earlier changes of their keys.
+func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
+	if r.from == 0 {
+		return nil
+	}
+	for {
+		plan, err := ns.rollback(ctx, r)
+		switch {
+		case err != nil, plan.GetDone():
+			return err
+		case plan.GetChanges() == 0:
+			return fmt.Errorf("roll back: %w: no change is lost any longer; kvctl flush URL shows what is left",
+				write.ErrConflict)
+		case plan.GetFrom() != r.from, plan.GetThrough() != r.through:
+			return fmt.Errorf("roll back: %w: the changes to discard are no longer those of the plan; make a new one",
+				write.ErrConflict)
+		}
+		if !syncutil.Sleep(ctx, rollbackInterval) {
+			return fmt.Errorf("roll back: earlier changes of the same keys must reach the bucket first: %w", ctx.Err())
+		}
+	}
+}
+
+// AcknowledgeLoss ends the reports of the losses under the client's URL.
+func (ns *Namespace) AcknowledgeLoss(ctx context.Context) error {
+	req := &kvdv1.AcknowledgeLossRequest{NamespaceId: ns.Info().ID, Prefix: []byte(ns.Info().Prefix)}
+	return ns.callQueue(ctx, "acknowledge the loss", func(ctx context.Context, queue kvdv1.WriteBackClient) error {
+		_, err := queue.AcknowledgeLoss(ctx, req)
+		return err
+	})
+}
+
+func (ns *Namespace) rollback(ctx context.Context, r Rollback) (plan *kvdv1.RollbackPlan, err error) {
+	req := &kvdv1.RollbackRequest{
+		NamespaceId: ns.Info().ID,
+		Prefix:      []byte(ns.Info().Prefix),
+		From:        r.from,
+		Through:     r.through,
+	}
+	err = ns.callQueue(ctx, "roll back", func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
+		plan, err = queue.Rollback(ctx, req)
+		return err
+	})
+	return plan, err
+}
+
+// callQueue sends an idempotent request to the node that leads the namespace's upload queue.
+func (ns *Namespace) callQueue(
+	ctx context.Context, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,
+) error {
+	return ns.callQueueOf(ctx, ns.Info().ID, op, rpc)
+}
+
+func (ns *Namespace) callQueueOf(
+	ctx context.Context, namespace uint32, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,
+) error {
+	if ns.direct != nil {
+		return fmt.Errorf("%s: %w", op, ErrNeedsCluster)
+	}
+	cluster := ns.layers.Cluster
+	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(namespace))
+	var originErr error // another node would not do better
+	err := cluster.CallLeader(ctx, op, shard, func(ctx context.Context, r *conn.Remote) error {
+		err := rpc(ctx, r.WriteBack)
+		if cause := conn.FromRPC(r.Addr, err); errors.Is(cause, conn.ErrOrigin) {
+			originErr = fmt.Errorf("%s: %w", op, cause)
+			return nil
+		}
+		return err
+	})
+	return cmp.Or(err, originErr)
+}
+
+// withUnwrittenVersion returns the condition, which may be nil, of a write that depends on the key's
+// current value. A shard knows nothing of the keys that only the origin has.
+func (ns *Namespace) withUnwrittenVersion(
+	ctx context.Context, key []byte, opts *WriteOptions,
+) (*kvdv1.Precondition, error) {
+	p := opts.precondition()
+	if !ns.hasQueue() {
+		return p, nil
+	}
+	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})
+	if err != nil && !errors.Is(err, conn.ErrNotFound) {
+		return nil, err
+	}
+	p = cmp.Or(p, &kvdv1.Precondition{})
+	p.UnwrittenVersion = o.Version
+	return ns.withAssumption(key, p), nil
+}

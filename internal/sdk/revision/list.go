@@ -1,0 +1,147 @@
+package revision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+)
+
+const (
+	// firstNotice is how long a listing runs before the client logs what it is waiting for, and
+	// noticeInterval is the time between later messages.
+	firstNotice    = 5 * time.Second
+	noticeInterval = 30 * time.Second
+	// maxNamed limits the stored revisions that a message names.
+	maxNamed = 3
+)
+
+// List returns the revision of a prefix from a listing of the origin that began after the call. If the
+// prefix has no objects, the result may have no ID and cover nothing. It passes the states of the job to
+// progress, or logs those of a long one if that is nil.
+//
+// Unless the consistency is linearizable, List needs a quorum only if no stored revision equals the listing.
+func (s *Store) List(
+	ctx context.Context, prefix string, consistency read.Consistency, progress func(*kvdv1.Job),
+) (*Snapshot, error) {
+	asked := time.Now()
+	if consistency != read.Linearizable {
+		consistency = read.Newest
+	}
+	c, err := s.Catalog(ctx, consistency)
+	if err != nil {
+		return nil, err
+	}
+	l := &lister{store: s, prefix: prefix, asked: asked, stored: nameStored(c, prefix), progress: progress}
+	l.nextNotice = asked.Add(firstNotice)
+	snapshot, err := l.list(ctx, consistency)
+	if errors.Is(err, conn.ErrOriginUnavailable) || conn.Retryable(err) || (err != nil && ctx.Err() != nil) {
+		return nil, fmt.Errorf("%w%s", err, l.remedy())
+	}
+	if err != nil {
+		return nil, err
+	}
+	snapshot.Hold()
+	return snapshot.Narrow(ctx, prefix)
+}
+
+// A lister holds the state of one call of List.
+type lister struct {
+	store      *Store
+	prefix     string
+	asked      time.Time
+	stored     []string // from nameStored
+	progress   func(*kvdv1.Job)
+	nextNotice time.Time
+}
+
+func (l *lister) list(ctx context.Context, consistency read.Consistency) (*Snapshot, error) {
+	s := l.store
+	if consistency != read.Linearizable && s.outage.Load() != nil {
+		if found, err := l.matchStored(ctx); found != nil || err != nil {
+			return found, err
+		}
+		// Wait here rather than in the job, to be able to say why.
+		l.warn("waiting for a quorum to store a new revision" + l.remedy())
+		if _, err := s.Head(ctx, read.Linearizable); err != nil {
+			return nil, fmt.Errorf("store a new revision of %s, which needs a quorum: %w", s.origin()+l.prefix, err)
+		}
+	}
+	id, err := l.run(ctx, &kvdv1.RunJobRequest{})
+	if err != nil {
+		return nil, err
+	}
+	if id == "" {
+		return s.empty(), nil
+	}
+	return s.openAdded(ctx, id)
+}
+
+// matchStored lists the origin without a quorum, and returns the stored revision that equals the result, or nil.
+func (l *lister) matchStored(ctx context.Context) (*Snapshot, error) {
+	if len(l.stored) == 0 {
+		return nil, nil
+	}
+	id, err := l.run(ctx, &kvdv1.RunJobRequest{DryRun: true})
+	if err != nil {
+		return nil, err
+	}
+	return l.store.search(ctx, id, l.prefix, read.Newest)
+}
+
+// run completes and sends the request for a listing, and returns the ID of the revision.
+func (l *lister) run(ctx context.Context, req *kvdv1.RunJobRequest) (string, error) {
+	req.NamespaceId = l.store.cluster.Namespace().ID
+	req.Job = &kvdv1.Job{Kind: kvdv1.Job_KIND_LIST, Prefix: []byte(l.prefix)}
+	j, err := l.store.runJob(ctx, "list", req, l.asked, l.observe)
+	return j.GetProgress().GetRevision(), err
+}
+
+func (l *lister) observe(j *kvdv1.Job) {
+	if l.progress != nil {
+		l.progress(j)
+	}
+	if time.Now().Before(l.nextNotice) {
+		return
+	}
+	l.nextNotice = time.Now().Add(noticeInterval)
+	switch objects := j.GetProgress().GetObjects(); {
+	case objects == 0 || j.GetError() != nil:
+		l.warn("waiting for a listing of the bucket" + l.remedy())
+	case l.progress == nil:
+		l.warn("still listing the dataset; to start at once next time, run kvctl tag on its URL "+
+			"and give that tag as the revision", "objects", objects)
+	}
+}
+
+func (l *lister) warn(message string, args ...any) {
+	args = append([]any{"url", l.store.origin() + l.prefix}, args...)
+	l.store.cluster.Config().Logger.Warn(message, args...)
+}
+
+// remedy returns the end of a message about an outage, which is empty if no revision is stored.
+func (l *lister) remedy() string {
+	if len(l.stored) == 0 {
+		return ""
+	}
+	return "; to start without a listing, name a stored revision with --revision, or revision= in Python: " +
+		strings.Join(l.stored, ", ")
+}
+
+// nameStored describes the latest revisions that contain a prefix.
+func nameStored(c *kvdv1.Catalog, prefix string) []string {
+	var names []string
+	for _, r := range slices.Backward(c.GetRevisions()) {
+		if len(names) < maxNamed && strings.HasPrefix(prefix, string(r.GetPrefix())) {
+			created := time.UnixMilli(r.GetCreatedUnixMs()).Format(time.DateTime)
+			names = append(names, fmt.Sprintf("%s (from %s)", r.GetId(), created))
+		}
+	}
+	return names
+}

@@ -1,0 +1,164 @@
+package revision
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/nodehealth"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+)
+
+const (
+	// copiesPerRound is the number of nodes that are asked for their copies at a time. The nodes pass
+	// newer copies among themselves, so asking all would add only load.
+	copiesPerRound = 3
+	// roundInterval is the pause between two rounds of an outage.
+	roundInterval = time.Second
+)
+
+// An outage is a time during which the catalog's shard does not answer. Reads then use the newest
+// state that the client has seen, without waiting. One goroutine keeps asking nodes for their copies,
+// and ends the outage when a quorum answers again.
+type outage struct {
+	// asked is notified after each round of requests to the nodes. failure is then the round's
+	// outcome, and nil before the first.
+	asked   syncutil.Notifier
+	failure atomic.Pointer[error]
+}
+
+// unanswered reports whether a brief read has failed for lack of a quorum or a replica.
+func unanswered(ctx context.Context, err error) bool {
+	return conn.Retryable(err) && ctx.Err() == nil
+}
+
+// beginOutage returns the current outage, and starts one if necessary.
+func (s *Store) beginOutage(cause error) *outage {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if o := s.outage.Load(); o != nil {
+		return o
+	}
+	o := &outage{}
+	s.outage.Store(o)
+	cfg := s.cluster.Config()
+	cfg.Logger.Warn("cannot reach a quorum; using the revisions and tags that the nodes know",
+		"namespace", cfg.Namespace, "cause", cause.Error())
+	s.cluster.Go(func() { s.runOutage(o) })
+	return o
+}
+
+// endOutage ends o, which may be nil or have ended.
+func (s *Store) endOutage(o *outage) {
+	if o == nil || !s.outage.CompareAndSwap(o, nil) {
+		return
+	}
+	cfg := s.cluster.Config()
+	cfg.Logger.Info("reached a quorum again", "namespace", cfg.Namespace)
+}
+
+func (s *Store) runOutage(o *outage) {
+	ctx := s.cluster.Context()
+	for failed := false; ; {
+		err := s.askMirrors(ctx, s.chooseNodes(failed))
+		failed = err != nil && !failed // every other round is for the connected nodes
+		o.failure.Store(&err)
+		o.asked.Notify()
+		if _, err := s.readCatalog(ctx, read.Newest); err == nil {
+			o.failure.Store(new(error))
+			o.asked.Notify()
+			s.endOutage(o)
+			return
+		}
+		if !s.cluster.Pause(ctx, roundInterval) {
+			return
+		}
+	}
+}
+
+// awaitCopy returns nil once the Store has a newest catalog and head, and the nodes have been asked.
+func (s *Store) awaitCopy(ctx context.Context, o *outage) error {
+	if settled, err := s.outcome(o); settled {
+		return err
+	}
+	ctx, cancel := s.cluster.WithDeadline(ctx)
+	defer cancel()
+	for {
+		asked := o.asked.Changed()
+		settled, err := s.outcome(o)
+		if settled {
+			return err
+		}
+		select {
+		case <-asked:
+			continue
+		case <-ctx.Done():
+		case <-s.cluster.Context().Done():
+		}
+		return s.cluster.AbortError(ctx, "read the catalog", "no quorum, and no node has a copy", err)
+	}
+}
+
+// outcome reports whether the rounds so far decide a read, and with which error. A client that already
+// has a catalog needs no node's answer, but respects a refusal.
+func (s *Store) outcome(o *outage) (settled bool, err error) {
+	failure := o.failure.Load()
+	switch {
+	case failure == nil:
+		return false, nil
+	case s.cluster.Permanent(*failure):
+		return true, *failure
+	case s.newestCatalog.Load() != nil:
+		return true, nil
+	}
+	return false, *failure
+}
+
+// askMirrors asks some nodes for their copies of the catalog. It returns nil if any has one.
+func (s *Store) askMirrors(ctx context.Context, nodes []*session.Node) error {
+	ctx, cancel := s.cluster.WithFallbackTimeout(ctx)
+	defer cancel()
+	succession := s.cluster.Succession()
+	req := &kvdv1.GetCatalogRequest{NamespaceId: s.cluster.Namespace().ID}
+	if newest := s.newestCatalog.Load(); newest != nil && newest.edition.succession == succession {
+		req.MinEdition = newest.edition.number + 1
+	}
+	failures := make([]error, len(nodes))
+	var calls sync.WaitGroup
+	for i, n := range nodes {
+		calls.Go(func() {
+			failures[i] = n.Try(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
+				resp, err := r.Revisions.GetCatalog(ctx, req)
+				if c := resp.GetCatalog(); c != nil {
+					s.noteCatalog(c, succession)
+				}
+				return conn.FromRPC(r.Addr, err)
+			})
+		})
+	}
+	calls.Wait()
+	if slices.Contains(failures, nil) {
+		return nil
+	}
+	return conn.Join(failures)
+}
+
+// chooseNodes returns a few random nodes. Unless anyNode is set, it prefers those that are connected and
+// healthy.
+func (s *Store) chooseNodes(anyNode bool) []*session.Node {
+	nodes := slices.DeleteFunc(slices.Clone(s.cluster.Members.All()), func(n *session.Node) bool {
+		return n.Live() == nil || n.Health() != nodehealth.Healthy
+	})
+	if anyNode || len(nodes) == 0 {
+		nodes = slices.Clone(s.cluster.Members.All())
+	}
+	rand.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
+	return nodes[:min(len(nodes), copiesPerRound)]
+}

@@ -1,0 +1,233 @@
+// Package revision reads the catalog and the indexes of a cache namespace, and asks nodes to change
+// the catalog.
+//
+// The catalog and the copy of its head are replicated values. If their shard does not answer, any node
+// supplies them (outage.go). A [Snapshot] reads neither of them, unless its index has gone.
+// Indexes are immutable, and are read from the nodes' caches like data (index.go).
+package revision
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/sdk/chunk"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// A Store forgets all its snapshots or open indexes when it has this many.
+	maxSnapshots = 64
+	maxIndexes   = 1024
+)
+
+// Store gives access to the revisions of one namespace. It is safe for concurrent use.
+type Store struct {
+	cluster *session.Cluster
+	records *read.Reader
+	chunks  *chunk.Reader // its own, so that indexes do not count as data in the client's statistics
+	blocks  *index.Cache
+	headKey []byte
+
+	lastHead      atomic.Pointer[Head]         // the record that was decoded last
+	newestHead    atomic.Pointer[Head]         // replaced under mu
+	newestCatalog atomic.Pointer[knownCatalog] // likewise
+	outage        atomic.Pointer[outage]       // nil while the catalog's shard answers
+
+	mu        sync.Mutex
+	snapshots map[string]*Snapshot
+	indexes   map[uint64]*index.Reader
+}
+
+// NewStore returns the Store of the cluster's namespace. It caches up to cacheBytes of its indexes.
+func NewStore(cluster *session.Cluster, records *read.Reader, cacheBytes int) *Store {
+	return &Store{
+		cluster:   cluster,
+		records:   records,
+		chunks:    chunk.NewReader(cluster),
+		blocks:    index.NewCache(cacheBytes),
+		headKey:   layout.HeadKey(cluster.Namespace().ID),
+		snapshots: map[string]*Snapshot{},
+		indexes:   map[uint64]*index.Reader{},
+	}
+}
+
+// Head is the part of a catalog that live reads need.
+type Head struct {
+	Invalidations []*kvdv1.Invalidation // see kvdv1.Head
+	// Written and External are as in kvdv1.Head.
+	Written, External dirset.Set
+	// Unconfirmed means that the head comes from a node's copy, because there is no quorum.
+	Unconfirmed bool
+
+	edition edition
+	version uint64 // of its record, if it comes from one
+}
+
+// After reports whether h is newer than other.
+func (h *Head) After(other *Head) bool { return other.edition.before(h.edition) }
+
+// SameCluster reports whether the editions of two heads' invalidations can be compared.
+func (h *Head) SameCluster(other *Head) bool { return h.edition.succession == other.edition.succession }
+
+// An edition orders the states of a catalog. Any state in a cluster's successor is the newer one.
+type edition struct {
+	succession uint32 // see session.Cluster.Succession
+	number     uint64 // see kvdv1.Head
+}
+
+func (e edition) before(other edition) bool {
+	return cmp.Or(cmp.Compare(e.succession, other.succession), cmp.Compare(e.number, other.number)) < 0
+}
+
+// Head reads the head. Unless the read is linearizable, it needs no quorum and never returns an older
+// head than before.
+func (s *Store) Head(ctx context.Context, consistency read.Consistency) (*Head, error) {
+	if consistency == read.Linearizable {
+		return s.readHead(ctx, consistency)
+	}
+	o := s.outage.Load()
+	if o == nil {
+		_, err := s.readHead(ctx, consistency)
+		if err == nil {
+			return s.newestHead.Load(), nil
+		}
+		if !unanswered(ctx, err) {
+			return nil, err
+		}
+		o = s.beginOutage(err)
+	}
+	if err := s.awaitCopy(ctx, o); err != nil {
+		return nil, err
+	}
+	if s.cluster.Namespace().WritesBack {
+		// The quorum may be back, and this job may have written to a new directory since the last round. The
+		// nodes hear of that before the write.
+		if err := s.askMirrors(ctx, s.chooseNodes(false)); err != nil {
+			return s.readHead(ctx, read.Linearizable)
+		}
+	}
+	head := *s.newestHead.Load()
+	head.Unconfirmed = s.outage.Load() != nil
+	return &head, nil
+}
+
+// Known returns the newest head that has been read, or nil.
+func (s *Store) Known() *Head { return s.newestHead.Load() }
+
+// readHead reads the head from its shard.
+func (s *Store) readHead(ctx context.Context, consistency read.Consistency) (*Head, error) {
+	succession := s.cluster.Succession()
+	record, err := s.get(ctx, s.headKey, consistency)
+	if err != nil {
+		return nil, err
+	}
+	if last := s.lastHead.Load(); last != nil && last.version == record.Version && last.edition.succession == succession {
+		return last, nil
+	}
+	var stored kvdv1.Head
+	if err := proto.Unmarshal(record.Data, &stored); err != nil {
+		return nil, fmt.Errorf("decode the namespace's head: %w: %w", conn.ErrCorrupt, err)
+	}
+	head := openHead(&stored, succession)
+	head.version = record.Version
+	s.noteHead(head)
+	s.lastHead.Store(head)
+	return head, nil
+}
+
+func openHead(stored *kvdv1.Head, succession uint32) *Head {
+	return &Head{
+		Invalidations: stored.GetInvalidations(),
+		Written:       stored.GetWritten(),
+		External:      stored.GetExternal(),
+		edition:       edition{succession, stored.GetEdition()},
+	}
+}
+
+// noteHead makes a head the newest one, unless it is older than that.
+func (s *Store) noteHead(head *Head) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if newest := s.newestHead.Load(); newest == nil || !head.edition.before(newest.edition) {
+		s.newestHead.Store(head)
+	}
+}
+
+// Catalog reads the catalog. The caller must not modify it. Unless the read is linearizable, it needs no
+// quorum, and the result may lack jobs.
+func (s *Store) Catalog(ctx context.Context, consistency read.Consistency) (*kvdv1.Catalog, error) {
+	o := s.outage.Load()
+	if o == nil || consistency == read.Linearizable {
+		c, err := s.readCatalog(ctx, consistency)
+		if consistency == read.Linearizable || !unanswered(ctx, err) {
+			return c, err
+		}
+		o = s.beginOutage(err)
+	}
+	if err := s.awaitCopy(ctx, o); err != nil {
+		return nil, err
+	}
+	return s.newestCatalog.Load().Catalog, nil
+}
+
+// readCatalog reads the catalog from its shard.
+func (s *Store) readCatalog(ctx context.Context, consistency read.Consistency) (*kvdv1.Catalog, error) {
+	succession := s.cluster.Succession()
+	record, err := s.get(ctx, layout.CatalogKey(s.cluster.Namespace().ID), consistency)
+	if err != nil {
+		return nil, err
+	}
+	c := &kvdv1.Catalog{}
+	if err := proto.Unmarshal(record.Data, c); err != nil {
+		return nil, fmt.Errorf("decode the namespace's catalog: %w: %w", conn.ErrCorrupt, err)
+	}
+	s.noteCatalog(c, succession)
+	return c, nil
+}
+
+// A knownCatalog is an immutable catalog and its place among the others.
+type knownCatalog struct {
+	*kvdv1.Catalog
+	edition edition
+}
+
+// noteCatalog makes a catalog and its head the newest ones, unless they are older than those.
+func (s *Store) noteCatalog(c *kvdv1.Catalog, succession uint32) {
+	head := openHead(c.GetHead(), succession)
+	s.noteHead(head)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if newest := s.newestCatalog.Load(); newest == nil || !head.edition.before(newest.edition) {
+		s.newestCatalog.Store(&knownCatalog{c, head.edition})
+	}
+}
+
+// get reads the head or the catalog, which are empty until the first job starts.
+func (s *Store) get(ctx context.Context, key []byte, consistency read.Consistency) (read.Record, error) {
+	opts := read.Options{Consistency: consistency, Brief: consistency != read.Linearizable}
+	opts.Unreported = consistency == read.Linearizable // waiters poll at this level, and must cause no RPCs
+	if consistency == read.Newest {
+		opts.Consistency = read.Linearizable
+	}
+	record, err := s.records.Get(ctx, key, nil, opts)
+	switch {
+	case errors.Is(err, conn.ErrNotFound):
+		return read.Record{}, nil
+	case errors.Is(err, conn.ErrUnavailable) && consistency == read.Linearizable:
+		return record, fmt.Errorf("read the catalog: %w; a linearizable read needs a quorum, "+
+			"but a stale read or one of a revision does not", err)
+	}
+	return record, err
+}

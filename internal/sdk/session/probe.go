@@ -1,0 +1,174 @@
+package session
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// NodeProbe holds the results of [Cluster.ProbeTransports] for one node.
+type NodeProbe struct {
+	NodeID   uint64
+	Address  string
+	SameHost bool // whether the node could be read through shared memory
+	// Transport is the transport currently used for reads, and Reason explains the choice. If there
+	// is no session with the node, both are empty and Err is set.
+	Transport string
+	Reason    string
+	Err       error
+	// Results has one entry per transport in order of preference, ending with gRPC.
+	Results []ProbeResult
+}
+
+// ProbeResult is the result of testing one transport to one node.
+type ProbeResult struct {
+	Transport string
+	// Usable reports whether the connection and all test reads succeeded.
+	Usable bool
+	// Reason is "none" for a usable transport. Otherwise it is "another_host", "two_sided" or one
+	// of the TransportFallback reasons, and Detail is a human-readable explanation.
+	Reason string
+	Detail string
+	// Confidential reports whether values are encrypted or never leave the host.
+	Confidential bool
+
+	Connect time.Duration // time taken to connect
+	Reads   int           // number of READs or RPCs measured
+	Bytes   int           // size of each READ
+	P50     time.Duration
+	P99     time.Duration
+
+	// Rails lists the working rails of an RDMA connection, and RailErr says why others failed.
+	Rails   []rdma.Rail
+	RailErr error
+}
+
+// probeTwoSided is the ProbeResult.Reason for a namespace that disables one-sided reads.
+const probeTwoSided = "two_sided"
+
+// ProbeTransports tests every transport to every known node. It times the given number of control
+// record READs on each, and a tenth as many RPCs on gRPC. It opens separate one-sided connections
+// and skips transports that Config.RequireTLS excludes.
+func (c *Cluster) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
+	var list []NodeProbe
+	nodes := c.Members.All()
+	connect(ctx, nodes)
+	for _, n := range nodes {
+		list = append(list, c.connector.probeNode(ctx, n, max(reads, 1)))
+	}
+	return list
+}
+
+func (c *connector) probeNode(ctx context.Context, n *Node, reads int) NodeProbe {
+	e := NodeProbe{NodeID: n.ID, Address: n.Addr()}
+	s := n.sess.Load()
+	if s == nil || s.ended.Load() {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		e.Err = n.mu.err
+		if e.Err == nil {
+			e.Err = fmt.Errorf("%w: node at %s did not respond in time", conn.ErrUnavailable, n.mu.addr)
+		}
+		return e
+	}
+	e.Address = s.remote.Addr
+	e.Transport = c.transports.names[s.Via]
+	e.Reason = s.note
+	e.SameHost = sameHost(c.cfg.HostID, s.stream.opened.GetHostId())
+	for i, t := range c.transports.list {
+		e.Results = append(e.Results, c.probeTransport(ctx, s, i, t, reads))
+	}
+	e.Results = append(e.Results, c.probeGRPC(ctx, s, max(reads/10, 1)))
+	return e
+}
+
+// probeTransport measures one transport on a temporary connection that shares the session's stream.
+func (c *connector) probeTransport(ctx context.Context, current *Session, i int, t *transport, reads int) ProbeResult {
+	result := ProbeResult{Transport: t.name, Confidential: !t.plain, Bytes: layout.RecordSize}
+	opened := current.stream.opened
+	unusable := func(reason, detail string) ProbeResult {
+		result.Reason, result.Detail = reason, detail
+		return result
+	}
+	switch {
+	case !opened.GetOneSided():
+		return unusable(probeTwoSided, "the namespace disables one-sided reads")
+	case !slices.Contains(opened.GetTransports(), t.name):
+		return unusable(pathNotServed.String(), "not served by the node")
+	case t.name == shmName && c.cfg.Transport != shmName && !sameHost(c.cfg.HostID, opened.GetHostId()):
+		return unusable(pathOtherHost.String(), "another host")
+	case t.plain && !c.transports.mayReadPlain():
+		return unusable(pathPlain.String(), plaintextReason)
+	}
+	began := time.Now()
+	s := c.newSession(current.remote, current.stream)
+	callCtx := ctx // a silent rail can take longer to fail than a connection may take to open
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
+	defer cancel()
+	if err := s.handshake(ctx, i); err != nil {
+		return unusable(classifyPath(err).String(), err.Error())
+	}
+	result.Connect = time.Since(began)
+	var times []time.Duration
+	err := func() error {
+		b := &rdma.Batch{Reads: []rdma.Read{{Region: rdma.ControlRegion, Dst: make([]byte, layout.RecordSize)}}}
+		for range reads + reads/10 {
+			b.Reset()
+			posted := time.Now()
+			s.Conn.Post(b)
+			if !b.Wait(ctx, c.cfg.StallTimeout) {
+				return fmt.Errorf("%w: READ did not complete", rdma.ErrTimeout)
+			}
+			if err := b.Err(); err != nil {
+				return err
+			}
+			times = append(times, time.Since(posted))
+		}
+		return nil
+	}()
+	if rails, ok := s.Conn.(rdma.Multirail); ok && err == nil {
+		result.RailErr = rails.AwaitRails(callCtx)
+		result.Rails = rails.Rails()
+	}
+	s.close()
+	if err != nil {
+		return unusable(classifyPath(err).String(), err.Error())
+	}
+	result.Usable = true
+	result.Reason = pathUsable.String()
+	result.setLatencies(times[reads/10:])
+	return result
+}
+
+// probeGRPC measures the latency of a small RPC.
+func (c *connector) probeGRPC(ctx context.Context, current *Session, calls int) ProbeResult {
+	result := ProbeResult{Transport: TransportGRPC, Confidential: c.cfg.TLS != nil}
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
+	defer cancel()
+	s := c.newSession(current.remote, current.stream)
+	var times []time.Duration
+	for range calls {
+		began := time.Now()
+		if err := s.FetchRoutes(ctx, []uint32{1}); err != nil {
+			result.Reason = classifyPath(err).String()
+			result.Detail = err.Error()
+			return result
+		}
+		times = append(times, time.Since(began))
+	}
+	result.Usable = true
+	result.Reason = pathUsable.String()
+	result.setLatencies(times)
+	return result
+}
+
+func (t *ProbeResult) setLatencies(times []time.Duration) {
+	slices.Sort(times)
+	t.Reads = len(times)
+	t.P50, t.P99 = times[len(times)/2], times[len(times)*99/100]
+}

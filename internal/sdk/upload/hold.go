@@ -1,0 +1,40 @@
+package upload
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Hold keeps a value readable until ctx is done, even if its key is overwritten or deleted. The
+// value must have been its key's current value a moment ago. grace is how long the cluster keeps a
+// replaced value without a hold, so Hold sends no request during the first half of that time.
+//
+// Hold does not block and reports no errors. If the hold expires, reads find the chunks missing.
+func (up *Uploader) Hold(ctx context.Context, key []byte, id layout.ValueID, grace time.Duration) {
+	if grace <= 0 {
+		return
+	}
+	timer := time.AfterFunc(grace/2, func() {
+		value := &kvdv1.UploadRequest{NamespaceId: up.Namespace, Key: key, Id: id[:]}
+		for {
+			resp, err := call(ctx, up, id.Shard(), kvdv1.UploadsClient.HoldValue, value)
+			if errors.Is(err, conn.ErrClosed) || resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
+				return
+			}
+			wait := grace / 16
+			if err == nil {
+				wait = time.Duration(resp.GetTtlMs()) * time.Millisecond / 4
+			}
+			if !syncutil.Sleep(ctx, wait) {
+				return
+			}
+		}
+	})
+	context.AfterFunc(ctx, func() { timer.Stop() })
+}

@@ -1,0 +1,113 @@
+package upload
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/session"
+)
+
+// writeTimeout limits a write to a holder whose connection is alive. It is longer than the holder's
+// own timeouts for its drive and for the second holder, so that a failure of the second holder is
+// not attributed to the first.
+const writeTimeout = time.Minute
+
+// holders sends the chunks of uploads to the nodes that store their pieces. clusterHolders
+// implements it.
+type holders interface {
+	// local returns the IDs of the nodes on this host.
+	local(ctx context.Context) []uint64
+	// newBuffer returns an empty buffer with a capacity of size bytes.
+	newBuffer(ctx context.Context, size int) *buffer
+	// write sends a batch of chunks, whose data begins at offset in b, to a piece's first holder.
+	// Its errors are those of conn.FromRPC.
+	write(ctx context.Context, node uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int) (
+		*kvdv1.WriteChunksResponse, error)
+	// permanent reports whether an error of write would recur on any node.
+	permanent(err error) bool
+	close()
+}
+
+// clusterHolders implements holders with a client's sessions.
+type clusterHolders struct {
+	cluster *session.Cluster
+	loan    loan
+}
+
+func (h *clusterHolders) local(ctx context.Context) (ids []uint64) {
+	for _, n := range h.cluster.Members.Local(ctx) {
+		ids = append(ids, n.ID)
+	}
+	return ids
+}
+
+func (h *clusterHolders) newBuffer(ctx context.Context, size int) *buffer {
+	canBorrow := func(n *session.Node) bool { return n.Live().CanLend() }
+	if slices.ContainsFunc(h.cluster.Members.Local(ctx), canBorrow) {
+		if b := h.loan.get(size); b != nil {
+			return b
+		}
+	}
+	return newHeapBuffer(size)
+}
+
+func (h *clusterHolders) write(
+	ctx context.Context, node uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int,
+) (resp *kvdv1.WriteChunksResponse, err error) {
+	n := h.cluster.Members.Node(node)
+	if n == nil {
+		return nil, fmt.Errorf("%w: node %d is not known to be a member", conn.ErrUnavailable, node)
+	}
+	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
+	defer cancel()
+	send := func(ctx context.Context, n *session.Node, r *conn.Remote) (err error) {
+		resp, err = sendBatch(ctx, n.Live(), r, batch, b, offset)
+		return conn.Idempotent(conn.FromRPC(r.Addr, err))
+	}
+	for delays := h.cluster.NewBackoff(0); ; {
+		err := n.TryBulk(ctx, send)
+		if !conn.Overloaded(err) || !h.cluster.Pause(ctx, conn.RetryAfter(err)+delays.Next()) {
+			return resp, err
+		}
+	}
+}
+
+// sendBatch sends a batch of chunks to a node. If b is in shared memory that the node can map, it
+// sends only the offset. Otherwise, or if the node fails to read the memory, it sends the data over
+// gRPC. s may be nil.
+func sendBatch(
+	ctx context.Context, s *session.Session, r *conn.Remote, batch *kvdv1.ChunkBatch, b *buffer, offset int,
+) (*kvdv1.WriteChunksResponse, error) {
+	if b.loan != nil && s.CanLend() {
+		if id, err := s.Lend(ctx, b.loan.memory); err == nil {
+			req := &kvdv1.WriteLentChunksRequest{Batch: batch, SessionId: id, Offset: uint64(b.offset + offset)}
+			if resp, err := r.Holder.WriteLent(ctx, req); !resp.GetUnread() {
+				return resp, err
+			}
+		}
+	}
+	req := &kvdv1.WriteChunksRequest{Batch: batch, Data: b.data[offset:][:batch.GetSize()]}
+	// The default codec copies the data, because gRPC may still be sending after the call has
+	// returned and the buffer has been reused.
+	codec := protoalias.Codec
+	if b.shared != nil && len(req.Data) == len(b.data) {
+		codec = protoalias.Lend(b.shared)
+	}
+	return r.Holder.Write(ctx, req, grpc.ForceCodecV2(codec))
+}
+
+func (h *clusterHolders) permanent(err error) bool {
+	if h.cluster.Context().Err() != nil {
+		return true
+	}
+	return conn.ReasonOf(err) != kvdv1.ErrorDetail_REASON_CORRUPT && h.cluster.Permanent(err)
+}
+
+func (h *clusterHolders) close() { h.loan.close() }

@@ -1,0 +1,281 @@
+package upload
+
+import (
+	"bytes"
+	"context"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/write"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const testChunkSize = 3
+
+// A pieceCluster models the leader and the holders of one upload. Requests are reordered, and holders fail.
+type pieceCluster struct {
+	kvdv1.UploadsClient
+	kvdv1.PiecesClient
+	t           *testing.T
+	pieceChunks int64
+	failureRate float64
+	writeTime   time.Duration // for which each write occupies the link
+	link        chan struct{} // has an element while it is occupied
+	loan        loan
+
+	mu     sync.Mutex
+	rng    *rand.Rand
+	pieces map[int64]*modelPiece // by first chunk
+}
+
+type modelPiece struct {
+	*kvdv1.Piece
+	chunks map[int64][]byte // those that both holders have
+	sealed []byte
+}
+
+func (c *pieceCluster) uploader() *Uploader {
+	return &Uploader{
+		MaxInline:   testChunkSize,
+		CallTimeout: 10 * time.Second,
+		Window:      write.NewWindow(machine.Size{}),
+		DirectoryOf: func([]byte) []byte { return nil },
+		ShardOf:     func([]byte) uint32 { return 1 },
+		CallLeader: func(ctx context.Context, _ uint32, rpc RPC) error {
+			return rpc(ctx, &conn.Remote{Uploads: c, Pieces: c})
+		},
+		holders: c,
+	}
+}
+
+// arrive delays a request, and returns a random number. The caller must unlock c.mu.
+func (c *pieceCluster) arrive(ctx context.Context) float64 {
+	c.mu.Lock()
+	delay := time.Duration(c.rng.IntN(1000)) * time.Microsecond
+	c.mu.Unlock()
+	syncutil.Sleep(ctx, delay) // a request that has been canceled may still take effect
+	c.mu.Lock()
+	return c.rng.Float64()
+}
+
+func (*pieceCluster) Begin(
+	context.Context, *kvdv1.BeginUploadRequest, ...grpc.CallOption,
+) (*kvdv1.UploadResponse, error) {
+	id := layout.ValueID{}.WithPieces()
+	return &kvdv1.UploadResponse{Id: id[:], TtlMs: 60_000}, nil
+}
+
+func (*pieceCluster) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
+	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
+}
+
+var conflict = &kvdv1.PieceResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}
+
+func (c *pieceCluster) Open(
+	ctx context.Context, req *kvdv1.OpenPieceRequest, _ ...grpc.CallOption,
+) (*kvdv1.PieceResponse, error) {
+	c.arrive(ctx)
+	defer c.mu.Unlock()
+	first := req.GetFirstChunk()
+	if old := c.pieces[first]; old != nil && (old.sealed != nil || old.GetAttempt() >= req.GetAttempt()) {
+		return conflict, nil
+	}
+	p := &kvdv1.Piece{
+		FirstChunk: first,
+		Attempt:    req.GetAttempt(),
+		MaxChunks:  uint32(min(c.pieceChunks, layout.PieceChunks-first%layout.PieceChunks)),
+		Copies:     []*kvdv1.PieceCopy{{Id: req.GetAttempt(), NodeId: 1 + uint64(len(req.GetSlowNodes()))}},
+	}
+	if req.GetMaxChunks() > 0 {
+		p.MaxChunks = min(p.MaxChunks, req.GetMaxChunks())
+	}
+	c.pieces[first] = &modelPiece{Piece: p, chunks: map[int64][]byte{}}
+	return &kvdv1.PieceResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Piece: p}, nil
+}
+
+func (c *pieceCluster) Seal(
+	ctx context.Context, req *kvdv1.SealPieceRequest, _ ...grpc.CallOption,
+) (*kvdv1.PieceResponse, error) {
+	c.arrive(ctx)
+	defer c.mu.Unlock()
+	p := c.pieces[req.GetFirstChunk()]
+	if p == nil || p.GetAttempt() != req.GetAttempt() {
+		return conflict, nil
+	}
+	assert.Nil(c.t, p.sealed)
+	if req.GetSize() == 0 {
+		delete(c.pieces, req.GetFirstChunk())
+	}
+	var sums []uint64
+	for i := p.GetFirstChunk(); int64(len(p.sealed)) < req.GetSize() && p.chunks[i] != nil; i++ {
+		p.sealed = append(p.sealed, p.chunks[i]...)
+		sums = append(sums, layout.ValueSum(p.chunks[i]))
+	}
+	assert.Equal(c.t, layout.PieceSum(sums), req.GetChecksum())
+	return &kvdv1.PieceResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
+}
+
+func (c *pieceCluster) write(
+	ctx context.Context, _ uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int,
+) (*kvdv1.WriteChunksResponse, error) {
+	c.link <- struct{}{}
+	syncutil.Sleep(ctx, c.writeTime)
+	<-c.link
+	luck := c.arrive(ctx)
+	defer c.mu.Unlock()
+	if luck < c.failureRate/2 {
+		return &kvdv1.WriteChunksResponse{FailedNode: 2, Failure: "its disk is full"}, nil
+	}
+	for _, p := range c.pieces {
+		if p.GetAttempt() != batch.GetCopyId() {
+			continue
+		}
+		index := batch.GetFirstChunk()
+		for chunk := range slices.Chunk(b.data[offset:][:batch.GetSize()], testChunkSize) {
+			assert.Less(c.t, uint64(index-p.GetFirstChunk()), uint64(p.GetMaxChunks()))
+			p.chunks[index] = bytes.Clone(chunk)
+			index++
+		}
+	}
+	if luck < c.failureRate {
+		return nil, conn.ErrUnavailable
+	}
+	return &kvdv1.WriteChunksResponse{}, nil
+}
+
+func (*pieceCluster) local(context.Context) []uint64                  { return nil }
+func (c *pieceCluster) newBuffer(_ context.Context, size int) *buffer { return c.loan.get(size) }
+func (*pieceCluster) permanent(error) bool                            { return false }
+func (c *pieceCluster) close()                                        { c.loan.close() }
+
+// contents returns the bytes of the sealed pieces, which must be adjacent, and the number of other pieces.
+func (c *pieceCluster) contents() (data []byte, unsealed int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, first := range slices.Sorted(maps.Keys(c.pieces)) {
+		p := c.pieces[first]
+		if p.sealed == nil {
+			unsealed++
+			continue
+		}
+		require.Len(c.t, data, int(first)*testChunkSize)
+		data = append(data, p.sealed...)
+	}
+	return data, unsealed
+}
+
+func (c *pieceCluster) requireValue(m layout.Manifest, want []byte) {
+	stored, _ := c.contents()
+	var got []byte
+	for s := range m.Spans(0, m.Size) {
+		got = append(got, stored[int(s.Index)*testChunkSize+s.Offset:][:s.Length]...)
+	}
+	require.Equal(c.t, string(want), string(got))
+}
+
+// withPieces calls f with an upload, and checks that it frees all buffers.
+func withPieces(t *testing.T, seed uint64, failureRate float64, f func(*pieceCluster, *Upload)) {
+	testutil.Bubble(t, func(t *testing.T) {
+		c := &pieceCluster{t: t, failureRate: failureRate, pieces: map[int64]*modelPiece{}}
+		c.link = make(chan struct{}, 1)
+		c.rng = rand.New(rand.NewPCG(seed, 1))
+		c.pieceChunks = []int64{1, 3, 8, layout.PieceChunks}[seed%4]
+		up := c.uploader()
+		u, err := up.Begin(t.Context(), nil, nil)
+		require.NoError(t, err)
+		f(c, u)
+		u.Close()
+		up.Close()
+		require.Len(t, c.loan.free, c.loan.buffers())
+	})
+}
+
+func TestPiecesCoverTheValue(t *testing.T) {
+	first := testutil.Seed(t)
+	for seed := first; seed < first+12; seed++ {
+		withPieces(t, seed, 0.05*float64(seed%3), func(c *pieceCluster, u *Upload) {
+			rng := rand.New(rand.NewPCG(seed, 2))
+			var value []byte
+			for range 30 {
+				data := make([]byte, 1+rng.IntN(30*testChunkSize))
+				for i := range data {
+					data[i] = byte('a' + rng.IntN(26))
+				}
+				_, err := u.Write(data)
+				require.NoError(c.t, err)
+				value = append(value, data...)
+				switch rng.IntN(10) {
+				case 0:
+					m, err := u.Rewind()
+					require.NoError(c.t, err)
+					c.requireValue(m, value)
+					value = nil
+				case 1:
+					time.Sleep(2 * idleTime)
+					_, unsealed := c.contents()
+					require.Zero(c.t, unsealed, "an idle upload has open pieces")
+				}
+			}
+			m, err := u.Finish()
+			require.NoError(c.t, err)
+			c.requireValue(m, value)
+		})
+	}
+}
+
+func TestUploadGivesUpOnHolders(t *testing.T) {
+	withPieces(t, 3, 2, func(c *pieceCluster, u *Upload) {
+		_, _ = u.Write(make([]byte, 100*testChunkSize)) // Finish returns the error too
+		_, err := u.Finish()
+		require.ErrorIs(c.t, err, conn.ErrUnavailable)
+		require.ErrorContains(c.t, err, "node 2 failed last: its disk is full")
+	})
+}
+
+// save uploads a value and checks the result. It returns the time taken, in whole seconds.
+func (c *pieceCluster) save(u *Upload, value []byte) time.Duration {
+	began := time.Now()
+	_, err := u.Write(value)
+	require.NoError(c.t, err)
+	m, err := u.Finish()
+	require.NoError(c.t, err)
+	c.requireValue(m, value)
+	return time.Since(began).Round(time.Second)
+}
+
+func TestWriterStaysIfAllHoldersAreSlow(t *testing.T) {
+	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+		c.writeTime = 10 * slowAfter
+		value := []byte("weights")
+		took := c.save(u, value)
+		require.Equal(c.t, maxSlowSets*slowAfter+c.writeTime, took)
+
+		require.Equal(c.t, []uint64{1, 2, 3}, u.up.slow.recent().nodes())
+		time.Sleep(slowMemory)
+		require.Empty(c.t, u.up.slow.recent())
+	})
+}
+
+func TestWriterStaysWhileItsBatchesQueue(t *testing.T) {
+	const largePieces = 3 // a seed with which all batches fit in one piece
+	withPieces(t, largePieces, 0, func(c *pieceCluster, u *Upload) {
+		c.writeTime = slowAfter - time.Second
+		value := bytes.Repeat([]byte("w"), maxBatches*layout.RunChunks*testChunkSize)
+		took := c.save(u, value)
+		require.Empty(c.t, u.up.slow.recent())
+		require.Equal(c.t, maxBatches*c.writeTime, took)
+	})
+}

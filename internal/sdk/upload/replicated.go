@@ -1,0 +1,71 @@
+package upload
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A replicatedSink stores each chunk as a key, through the Raft log of its shard.
+type replicatedSink struct {
+	ctx          context.Context // the upload's context
+	fail         func(error)
+	up           *Uploader
+	target       *kvdv1.UploadRequest
+	chunkSize    int
+	retryTimeout time.Duration
+	puts         *sync.WaitGroup
+}
+
+func newReplicatedSink(u *Upload) *replicatedSink {
+	return &replicatedSink{
+		ctx:          u.ctx,
+		fail:         u.fail,
+		up:           u.up,
+		target:       u.target,
+		chunkSize:    u.own.ChunkSize,
+		retryTimeout: u.retryTimeout(),
+		puts:         &u.tasks,
+	}
+}
+
+func (s *replicatedSink) newBuffer(int64) *buffer { return newHeapBuffer(s.chunkSize) }
+
+func (s *replicatedSink) store(index int64, b *buffer, _ bool, release func(error)) {
+	s.puts.Go(func() {
+		err := s.putChunk(index, b.share())
+		if err != nil {
+			s.fail(err)
+		}
+		b.free()
+		release(err)
+	})
+}
+
+func (s *replicatedSink) putChunk(index int64, chunk mem.Buffer) error {
+	ctx, cancel := context.WithTimeout(s.ctx, s.retryTimeout)
+	defer cancel()
+	req := &kvdv1.PutChunkRequest{
+		NamespaceId: s.target.GetNamespaceId(),
+		Id:          s.target.GetId(),
+		Index:       index,
+		Data:        chunk.ReadOnlyData(),
+	}
+	shard := s.up.ShardOf(layout.ChunkKey(layout.ValueID(req.GetId()), index))
+	resp, err := call(ctx, s.up, shard, kvdv1.UploadsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
+	if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		return fmt.Errorf("%w: chunk %d already exists with different contents", conn.ErrCorrupt, index)
+	}
+	return err
+}
+
+func (s *replicatedSink) drain() { s.puts.Wait() }
