@@ -186,6 +186,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Pieces_Seal_FullMethodName:      writers,
 	kvdv1.Holder_Write_FullMethodName:     writers,
 	kvdv1.Holder_WriteLent_FullMethodName: writers,
+	kvdv1.Holder_Progress_FullMethodName:  writers,
 	kvdv1.Holder_Forward_FullMethodName:   {whoNode},
 	kvdv1.Pieces_Locate_FullMethodName:    {whoNode},
 	kvdv1.Pieces_Report_FullMethodName:    {whoNode},
@@ -472,7 +473,8 @@ func callMethod(
 		kvdv1.Cleanup_GetActivity_FullMethodName, kvdv1.Cleanup_Trim_FullMethodName,
 		kvdv1.Cleanup_Erase_FullMethodName, kvdv1.Cleanup_Resume_FullMethodName,
 		kvdv1.Ownership_Change_FullMethodName, kvdv1.Ownership_Release_FullMethodName,
-		kvdv1.Ownership_FindWriters_FullMethodName, kvdv1.WriteBack_Depart_FullMethodName:
+		kvdv1.Ownership_FindWriters_FullMethodName, kvdv1.WriteBack_Depart_FullMethodName,
+		kvdv1.Holder_Progress_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})

@@ -350,6 +350,103 @@ func (x *WriteChunksResponse) GetDeparting() bool {
 	return false
 }
 
+type HolderProgressRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	CopyId        uint64                 `protobuf:"fixed64,2,opt,name=copy_id,json=copyId,proto3" json:"copy_id,omitempty"` // Of the first holder's copy.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HolderProgressRequest) Reset() {
+	*x = HolderProgressRequest{}
+	mi := &file_kvd_v1_holder_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HolderProgressRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HolderProgressRequest) ProtoMessage() {}
+
+func (x *HolderProgressRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_holder_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HolderProgressRequest.ProtoReflect.Descriptor instead.
+func (*HolderProgressRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_holder_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *HolderProgressRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *HolderProgressRequest) GetCopyId() uint64 {
+	if x != nil {
+		return x.CopyId
+	}
+	return 0
+}
+
+type HolderProgressResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The time since the piece's holders together last completed a full batch's worth of any writers' chunks.
+	StalledMs     int64 `protobuf:"varint,1,opt,name=stalled_ms,json=stalledMs,proto3" json:"stalled_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HolderProgressResponse) Reset() {
+	*x = HolderProgressResponse{}
+	mi := &file_kvd_v1_holder_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HolderProgressResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HolderProgressResponse) ProtoMessage() {}
+
+func (x *HolderProgressResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_holder_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HolderProgressResponse.ProtoReflect.Descriptor instead.
+func (*HolderProgressResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_holder_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *HolderProgressResponse) GetStalledMs() int64 {
+	if x != nil {
+		return x.StalledMs
+	}
+	return 0
+}
+
 var File_kvd_v1_holder_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_holder_proto_rawDesc = "" +
@@ -381,11 +478,18 @@ const file_kvd_v1_holder_proto_rawDesc = "" +
 	"\vfailed_node\x18\x02 \x01(\x04R\n" +
 	"failedNode\x12\x18\n" +
 	"\afailure\x18\x03 \x01(\tR\afailure\x12\x1c\n" +
-	"\tdeparting\x18\x04 \x01(\bR\tdeparting2\xda\x01\n" +
+	"\tdeparting\x18\x04 \x01(\bR\tdeparting\"S\n" +
+	"\x15HolderProgressRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
+	"\acopy_id\x18\x02 \x01(\x06R\x06copyId\"7\n" +
+	"\x16HolderProgressResponse\x12\x1d\n" +
+	"\n" +
+	"stalled_ms\x18\x01 \x01(\x03R\tstalledMs2\xa5\x02\n" +
 	"\x06Holder\x12@\n" +
 	"\x05Write\x12\x1a.kvd.v1.WriteChunksRequest\x1a\x1b.kvd.v1.WriteChunksResponse\x12H\n" +
 	"\tWriteLent\x12\x1e.kvd.v1.WriteLentChunksRequest\x1a\x1b.kvd.v1.WriteChunksResponse\x12D\n" +
-	"\aForward\x12\x1c.kvd.v1.ForwardChunksRequest\x1a\x1b.kvd.v1.WriteChunksResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\aForward\x12\x1c.kvd.v1.ForwardChunksRequest\x1a\x1b.kvd.v1.WriteChunksResponse\x12I\n" +
+	"\bProgress\x12\x1d.kvd.v1.HolderProgressRequest\x1a\x1e.kvd.v1.HolderProgressResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_holder_proto_rawDescOnce sync.Once
@@ -399,13 +503,15 @@ func file_kvd_v1_holder_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_holder_proto_rawDescData
 }
 
-var file_kvd_v1_holder_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_kvd_v1_holder_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_kvd_v1_holder_proto_goTypes = []any{
 	(*ChunkBatch)(nil),             // 0: kvd.v1.ChunkBatch
 	(*WriteChunksRequest)(nil),     // 1: kvd.v1.WriteChunksRequest
 	(*WriteLentChunksRequest)(nil), // 2: kvd.v1.WriteLentChunksRequest
 	(*ForwardChunksRequest)(nil),   // 3: kvd.v1.ForwardChunksRequest
 	(*WriteChunksResponse)(nil),    // 4: kvd.v1.WriteChunksResponse
+	(*HolderProgressRequest)(nil),  // 5: kvd.v1.HolderProgressRequest
+	(*HolderProgressResponse)(nil), // 6: kvd.v1.HolderProgressResponse
 }
 var file_kvd_v1_holder_proto_depIdxs = []int32{
 	0, // 0: kvd.v1.WriteChunksRequest.batch:type_name -> kvd.v1.ChunkBatch
@@ -414,11 +520,13 @@ var file_kvd_v1_holder_proto_depIdxs = []int32{
 	1, // 3: kvd.v1.Holder.Write:input_type -> kvd.v1.WriteChunksRequest
 	2, // 4: kvd.v1.Holder.WriteLent:input_type -> kvd.v1.WriteLentChunksRequest
 	3, // 5: kvd.v1.Holder.Forward:input_type -> kvd.v1.ForwardChunksRequest
-	4, // 6: kvd.v1.Holder.Write:output_type -> kvd.v1.WriteChunksResponse
-	4, // 7: kvd.v1.Holder.WriteLent:output_type -> kvd.v1.WriteChunksResponse
-	4, // 8: kvd.v1.Holder.Forward:output_type -> kvd.v1.WriteChunksResponse
-	6, // [6:9] is the sub-list for method output_type
-	3, // [3:6] is the sub-list for method input_type
+	5, // 6: kvd.v1.Holder.Progress:input_type -> kvd.v1.HolderProgressRequest
+	4, // 7: kvd.v1.Holder.Write:output_type -> kvd.v1.WriteChunksResponse
+	4, // 8: kvd.v1.Holder.WriteLent:output_type -> kvd.v1.WriteChunksResponse
+	4, // 9: kvd.v1.Holder.Forward:output_type -> kvd.v1.WriteChunksResponse
+	6, // 10: kvd.v1.Holder.Progress:output_type -> kvd.v1.HolderProgressResponse
+	7, // [7:11] is the sub-list for method output_type
+	3, // [3:7] is the sub-list for method input_type
 	3, // [3:3] is the sub-list for extension type_name
 	3, // [3:3] is the sub-list for extension extendee
 	0, // [0:3] is the sub-list for field type_name
@@ -435,7 +543,7 @@ func file_kvd_v1_holder_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_holder_proto_rawDesc), len(file_kvd_v1_holder_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

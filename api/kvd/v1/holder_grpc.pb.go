@@ -22,6 +22,7 @@ const (
 	Holder_Write_FullMethodName     = "/kvd.v1.Holder/Write"
 	Holder_WriteLent_FullMethodName = "/kvd.v1.Holder/WriteLent"
 	Holder_Forward_FullMethodName   = "/kvd.v1.Holder/Forward"
+	Holder_Progress_FullMethodName  = "/kvd.v1.Holder/Progress"
 )
 
 // HolderClient is the client API for Holder service.
@@ -38,6 +39,8 @@ type HolderClient interface {
 	WriteLent(ctx context.Context, in *WriteLentChunksRequest, opts ...grpc.CallOption) (*WriteChunksResponse, error)
 	// Forward passes chunks from the first holder to another. Only nodes may call it.
 	Forward(ctx context.Context, in *ForwardChunksRequest, opts ...grpc.CallOption) (*WriteChunksResponse, error)
+	// Progress tells a writer that waits for a piece's first holder whether the holders are busy or slow.
+	Progress(ctx context.Context, in *HolderProgressRequest, opts ...grpc.CallOption) (*HolderProgressResponse, error)
 }
 
 type holderClient struct {
@@ -78,6 +81,16 @@ func (c *holderClient) Forward(ctx context.Context, in *ForwardChunksRequest, op
 	return out, nil
 }
 
+func (c *holderClient) Progress(ctx context.Context, in *HolderProgressRequest, opts ...grpc.CallOption) (*HolderProgressResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(HolderProgressResponse)
+	err := c.cc.Invoke(ctx, Holder_Progress_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // HolderServer is the server API for Holder service.
 // All implementations must embed UnimplementedHolderServer
 // for forward compatibility.
@@ -92,6 +105,8 @@ type HolderServer interface {
 	WriteLent(context.Context, *WriteLentChunksRequest) (*WriteChunksResponse, error)
 	// Forward passes chunks from the first holder to another. Only nodes may call it.
 	Forward(context.Context, *ForwardChunksRequest) (*WriteChunksResponse, error)
+	// Progress tells a writer that waits for a piece's first holder whether the holders are busy or slow.
+	Progress(context.Context, *HolderProgressRequest) (*HolderProgressResponse, error)
 	mustEmbedUnimplementedHolderServer()
 }
 
@@ -110,6 +125,9 @@ func (UnimplementedHolderServer) WriteLent(context.Context, *WriteLentChunksRequ
 }
 func (UnimplementedHolderServer) Forward(context.Context, *ForwardChunksRequest) (*WriteChunksResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Forward not implemented")
+}
+func (UnimplementedHolderServer) Progress(context.Context, *HolderProgressRequest) (*HolderProgressResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Progress not implemented")
 }
 func (UnimplementedHolderServer) mustEmbedUnimplementedHolderServer() {}
 func (UnimplementedHolderServer) testEmbeddedByValue()                {}
@@ -186,6 +204,24 @@ func _Holder_Forward_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Holder_Progress_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(HolderProgressRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(HolderServer).Progress(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Holder_Progress_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(HolderServer).Progress(ctx, req.(*HolderProgressRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Holder_ServiceDesc is the grpc.ServiceDesc for Holder service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -204,6 +240,10 @@ var Holder_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Forward",
 			Handler:    _Holder_Forward_Handler,
+		},
+		{
+			MethodName: "Progress",
+			Handler:    _Holder_Progress_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

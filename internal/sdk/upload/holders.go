@@ -30,6 +30,9 @@ type holders interface {
 	// Its errors are those of conn.FromRPC.
 	write(ctx context.Context, node uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int) (
 		*kvdv1.WriteChunksResponse, error)
+	// stalled asks the node with an open piece's first copy how long the piece's holders have made no
+	// progress for any writer.
+	stalled(ctx context.Context, namespace uint32, first *kvdv1.PieceCopy) (time.Duration, error)
 	// permanent reports whether an error of write would recur on any node.
 	permanent(err error) bool
 	close()
@@ -61,9 +64,9 @@ func (h *clusterHolders) newBuffer(ctx context.Context, size int) *buffer {
 func (h *clusterHolders) write(
 	ctx context.Context, node uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int,
 ) (resp *kvdv1.WriteChunksResponse, err error) {
-	n := h.cluster.Members.Node(node)
-	if n == nil {
-		return nil, fmt.Errorf("%w: node %d is not known to be a member", conn.ErrUnavailable, node)
+	n, err := h.member(node)
+	if err != nil {
+		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 	defer cancel()
@@ -101,6 +104,27 @@ func sendBatch(
 		codec = protoalias.Lend(b.shared)
 	}
 	return r.Holder.Write(ctx, req, grpc.ForceCodecV2(codec))
+}
+
+func (h *clusterHolders) stalled(ctx context.Context, namespace uint32, first *kvdv1.PieceCopy) (time.Duration, error) {
+	n, err := h.member(first.GetNodeId())
+	if err != nil {
+		return 0, err
+	}
+	r, err := n.Remote()
+	if err != nil {
+		return 0, err
+	}
+	resp, err := r.Holder.Progress(ctx, &kvdv1.HolderProgressRequest{NamespaceId: namespace, CopyId: first.GetId()})
+	return time.Duration(resp.GetStalledMs()) * time.Millisecond, err
+}
+
+func (h *clusterHolders) member(id uint64) (*session.Node, error) {
+	n := h.cluster.Members.Node(id)
+	if n == nil {
+		return nil, fmt.Errorf("%w: node %d is not known to be a member", conn.ErrUnavailable, id)
+	}
+	return n, nil
 }
 
 func (h *clusterHolders) permanent(err error) bool {

@@ -224,8 +224,7 @@ func (s *pieceSink) step() error {
 		}
 		s.confirmFirst()
 	case <-slow:
-		s.up.slow.add(s.flights[0].piece.suspects)
-		return s.goBack()
+		return s.checkHolders(s.flights[0])
 	case <-drains:
 		s.endPieces()
 	case <-idle:

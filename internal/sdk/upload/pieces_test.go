@@ -34,6 +34,7 @@ type pieceCluster struct {
 	failureRate float64
 	writeTime   time.Duration // for which each write occupies the link
 	link        chan struct{} // has an element while it is occupied
+	othersUntil time.Time     // until when other writers make progress on the link
 	loan        loan
 
 	mu     sync.Mutex
@@ -154,6 +155,10 @@ func (c *pieceCluster) write(
 		return nil, conn.ErrUnavailable
 	}
 	return &kvdv1.WriteChunksResponse{}, nil
+}
+
+func (c *pieceCluster) stalled(context.Context, uint32, *kvdv1.PieceCopy) (time.Duration, error) {
+	return max(time.Since(c.othersUntil), 0), nil
 }
 
 func (*pieceCluster) local(context.Context) []uint64                  { return nil }
@@ -277,5 +282,23 @@ func TestWriterStaysWhileItsBatchesQueue(t *testing.T) {
 		took := c.save(u, value)
 		require.Empty(c.t, u.up.slow.recent())
 		require.Equal(c.t, maxBatches*c.writeTime, took)
+	})
+}
+
+func TestWriterStaysWhileOthersMakeProgress(t *testing.T) {
+	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+		c.writeTime = 10 * slowAfter
+		c.othersUntil = time.Now().Add(c.writeTime)
+		require.Equal(c.t, c.writeTime, c.save(u, []byte("weights")))
+		require.Empty(c.t, u.up.slow.recent())
+	})
+}
+
+func TestWriterLeavesOnceOthersStallToo(t *testing.T) {
+	withPieces(t, 3, 0, func(c *pieceCluster, u *Upload) {
+		const healthy = 7 * time.Second
+		c.writeTime = 10 * slowAfter
+		c.othersUntil = time.Now().Add(healthy)
+		require.Equal(c.t, healthy+maxSlowSets*slowAfter+c.writeTime, c.save(u, []byte("weights")))
 	})
 }

@@ -1,6 +1,7 @@
 package upload
 
 import (
+	"context"
 	"maps"
 	"slices"
 	"sync"
@@ -12,9 +13,11 @@ import (
 // # Slow holders
 //
 // A node with a degraded link answers every ping and fails no request, so only the writer notices
-// it. If none of an upload's flights succeeds for slowAfter, the writer leaves the piece as it does
-// after a failure, and asks the leader for other holders. The age of a flight would be a poor
-// signal, because on a busy link it includes the wait behind the upload's other flights.
+// it. If none of an upload's flights succeeds for slowAfter, the writer asks the first holder whether
+// other writers' have, since all ranks of a host queue for one link. Leaving a healthy partner has a
+// cost: once copies are outside their pairs, more failures of two hosts lose data. Only if the holders
+// have made no progress for anyone does the writer leave the piece, as it does after a failure, and
+// ask the leader for other holders.
 //
 // The writer cannot tell which holder is slow, or whether it is itself. So it suspects all that it
 // reaches over the network, and the leader prefers the nodes that have been suspected least often.
@@ -27,7 +30,28 @@ const (
 	slowAfter   = 3 * time.Second
 	slowMemory  = 2 * time.Minute
 	maxSlowSets = 3
+	// progressTimeout is how long a first holder that is not slow takes at most to report its progress.
+	progressTimeout = time.Second
 )
+
+// checkHolders is called when no flight has succeeded for slowAfter. It leaves the piece of the oldest
+// flight if its holders are slow.
+func (s *pieceSink) checkHolders(oldest *flight) error {
+	ctx, cancel := context.WithTimeout(s.ctx, progressTimeout)
+	defer cancel()
+	stalled, err := s.up.holders.stalled(ctx, s.target.GetNamespaceId(), oldest.piece.GetCopies()[0])
+	if err == nil && stalled < slowAfter {
+		s.slowTimer.Reset(slowAfter - stalled)
+		return nil
+	}
+	select {
+	case <-oldest.done: // The answer has arrived meanwhile.
+		return nil
+	default:
+	}
+	s.up.slow.add(oldest.piece.suspects)
+	return s.goBack()
+}
 
 // suspects are the IDs of the holders that may be the reason why a piece is slow, in ascending
 // order and followed by zeros.

@@ -30,6 +30,12 @@
 // leader has a third node read the piece from the first holder ([Service.Pull]) before it answers
 // the writer.
 //
+// # Sharing the link
+//
+// A job waits for its saves, but usually not for their upload to the origin, so uploads yield to the
+// batches that the node receives (activity.go). Writers queue behind each other, and one that has
+// waited long asks [Service.Progress] before it takes its holders for slow.
+//
 // # Reading
 //
 // A [Reader] finds a piece's holders and asks one after another for each chunk. It serves pulls,

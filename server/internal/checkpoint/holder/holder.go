@@ -15,7 +15,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/logutil"
-	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
@@ -83,6 +82,7 @@ type Service struct {
 	// writes counts the requests in progress that deliver chunks, whether a client sent them or
 	// another node forwarded them.
 	writes activity
+	chains chainProgress
 
 	departing atomic.Bool
 	stopping  atomic.Bool
@@ -125,6 +125,12 @@ type openCopy struct {
 // writer.
 func (c *openCopy) isFirst() bool { return c.piece.GetCopies()[0].GetId() == c.id.Copy }
 
+// lastHolder returns the ID of the node that receives the piece's chunks last.
+func (c *openCopy) lastHolder() uint64 {
+	copies := c.piece.GetCopies()
+	return copies[len(copies)-1].GetNodeId()
+}
+
 // New returns a Service.
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
@@ -157,17 +163,10 @@ func (s *Service) Drives() (drives []*kvdv1.WriteDrive) {
 	return drives
 }
 
-// commitTime is about how long a writer takes to have its data synced and its value committed after
-// its last chunk has arrived.
-const commitTime = 200 * time.Millisecond
-
-// AwaitWriters waits until this node is not receiving any chunks, or until ctx is done. If it had
-// to wait, it also waits for commitTime, so that the writers can finish.
-func (s *Service) AwaitWriters(ctx context.Context) {
-	if s.writes.awaitIdle(ctx) {
-		syncutil.Sleep(ctx, commitTime)
-	}
-}
+// YieldToWriters delays an upload of size bytes to the origin while writers keep this node's link or
+// drives busy. Uploads keep a share in proportion to what the node receives. It returns early if ctx
+// is done.
+func (s *Service) YieldToWriters(ctx context.Context, size int64) { s.writes.yield(ctx, size) }
 
 // parse validates a shard leader's instruction that this node store a copy of a piece, and returns
 // the ID of that file in piece.Store.

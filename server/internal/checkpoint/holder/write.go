@@ -75,7 +75,7 @@ func (s *Service) fromWriter(
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v has not opened this piece on this node", p)
 	}
 	s.writes.begin()
-	defer s.writes.end()
+	defer s.writes.end(d.batch.GetSize())
 	b, err := s.receive(ctx, d, s.buffer.fromWriters, from)
 	if err != nil {
 		return nil, err
@@ -98,6 +98,7 @@ func (s *Service) fromWriter(
 			return &kvdv1.WriteChunksResponse{FailedNode: other.GetNodeId(), Failure: rpcerr.Item(err).GetMessage()}, nil
 		}
 	}
+	s.chains.add(d.lastHolder(), batch.GetSize())
 	return &kvdv1.WriteChunksResponse{Departing: departing}, nil
 }
 
@@ -138,7 +139,7 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 		}
 	}
 	s.writes.begin()
-	defer s.writes.end()
+	defer s.writes.end(d.batch.GetSize())
 	b, err := s.receive(ctx, d, s.buffer.fromHolders, from)
 	if err != nil {
 		return nil, err
@@ -149,19 +150,29 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 	return &kvdv1.WriteChunksResponse{Unread: b == nil, Departing: d.departing.Load()}, nil
 }
 
-// newIncomingBatch checks that the caller may write to a batch's namespace, finds the open file
-// that the batch is for, and validates the batch's size.
-func (s *Service) newIncomingBatch(ctx context.Context, batch *kvdv1.ChunkBatch) (*incomingBatch, error) {
-	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, batch.GetNamespaceId())
+// findOpen checks that the caller may write to a namespace, and returns one of its open copies.
+func (s *Service) findOpen(
+	ctx context.Context, namespace uint32, copyID uint64,
+) (*openCopy, *kvdv1.NamespaceInfo, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, namespace)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	s.mu.Lock()
-	c := s.open[batch.GetCopyId()]
+	c := s.open[copyID]
 	s.mu.Unlock()
 	if c == nil || c.id.Namespace != ns.GetId() {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
-			"copy %016x is not open here; the node has restarted, or the upload has ended", batch.GetCopyId())
+		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
+			"copy %016x is not open here; the node has restarted, or the upload has ended", copyID)
+	}
+	return c, ns, nil
+}
+
+// newIncomingBatch finds the open copy that a batch is for, and validates the batch's size.
+func (s *Service) newIncomingBatch(ctx context.Context, batch *kvdv1.ChunkBatch) (*incomingBatch, error) {
+	c, ns, err := s.findOpen(ctx, batch.GetNamespaceId(), batch.GetCopyId())
+	if err != nil {
+		return nil, err
 	}
 	contents := piece.Contents{ChunkSize: int(c.piece.GetChunkSize()), Size: int64(batch.GetSize())}
 	if n := contents.Chunks(); n == 0 || n > layout.RunChunks || n != len(batch.GetChecksums()) {

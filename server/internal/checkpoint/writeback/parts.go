@@ -22,9 +22,8 @@ const (
 	// much sooner; see senders.isStraggler.
 	partTimeout = 30 * time.Second
 	timePerMiB  = 4 * time.Second
-	// maxYield is how long the upload of a part waits while its node is receiving chunks from
-	// writers. It covers the time between the first and the last rank of a host finishing their
-	// saves, and is limited so that writers that never pause cannot stop all uploads.
+	// maxYield limits how long the upload of a part yields to writers. Its share depends on their
+	// progress, so writers that wait for a hung drive would otherwise stop all uploads.
 	maxYield = 5 * time.Second
 )
 
@@ -93,7 +92,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	if err != nil {
 		return "", err
 	}
-	s.yieldToWriters(ctx)
+	s.yieldToWriters(ctx, m.Size)
 	source := valueRange{
 		reader:    s.cfg.Reader,
 		origin:    o,
@@ -112,8 +111,8 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 // yieldToWriters delays an upload to the origin by up to maxYield while this node is receiving data
 // from clients. A job waits for its writes to the cluster, but not for their upload. Without the
 // delay, uploading a checkpoint's first files would slow the writes of its last files.
-func (s *Service) yieldToWriters(ctx context.Context) {
+func (s *Service) yieldToWriters(ctx context.Context, size int64) {
 	ctx, cancel := context.WithTimeout(ctx, maxYield)
 	defer cancel()
-	s.cfg.Holder.AwaitWriters(ctx)
+	s.cfg.Holder.YieldToWriters(ctx, size)
 }

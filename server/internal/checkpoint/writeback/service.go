@@ -112,9 +112,9 @@ type Drives interface {
 
 // Holder is the part of this node that receives chunks from writers. holder.Service implements it.
 type Holder interface {
-	// AwaitWriters returns once no writer is waiting for this node's drives or network link, or ctx
+	// YieldToWriters returns once an upload of size bytes may use this node's drives and link, or ctx
 	// is done.
-	AwaitWriters(context.Context)
+	YieldToWriters(ctx context.Context, size int64)
 	// HasWriters reports whether a client that may write to a namespace is connected to this node.
 	HasWriters(namespace uint32) bool
 	// Depart makes the node tell leaders and writers that it is about to stop.
