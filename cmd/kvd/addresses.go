@@ -17,7 +17,8 @@ func (s *startSettings) deriveAddresses() error {
 	if splitErr != nil || err != nil {
 		return usageError{fmt.Errorf("--listen address %q must be HOST:PORT, such as 10.0.0.1:7400", s.ListenAddr)}
 	}
-	if s.tcpListen == "" {
+	// A listener on all interfaces would otherwise offer every address, and so every network of the host.
+	if tcpHost := hostOf(s.tcpListen); tcpHost == "" || net.ParseIP(tcpHost).IsUnspecified() {
 		s.tcpAdvertise = cmp.Or(s.tcpAdvertise, hostOf(s.AdvertiseAddr))
 	}
 	for _, addr := range []*string{&s.tcpListen, &s.Gossip.Listen, &s.httpListen} {

@@ -16,6 +16,7 @@ func TestDeriveAddresses(t *testing.T) {
 		"--listen :10 --advertise kvd-0:10":  {":11", ":12", ":13", "kvd-0"},
 		"--listen :10 --advertise [fd00::1]": {":11", ":12", ":13", "fd00::1"},
 		"--listen a:10 --gossip-listen off":  {"a:11", "", "a:13", ""},
+		"--advertise a --tcp-listen :1":      {":1", "127.0.0.1:7402", "127.0.0.1:7403", "a"},
 		"--advertise a --tcp-listen b:1":     {"b:1", "127.0.0.1:7402", "127.0.0.1:7403", ""},
 		"--listen a:65534":                   nil,
 		"--listen a":                         nil,

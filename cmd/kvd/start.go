@@ -98,7 +98,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"HOST[:PORT] advertised to peers and clients (default: --listen)")
 		fs.StringVar(&s.tcpListen, "tcp-listen", "", "listen address of the tcp transport (default: --listen, port + 1)")
 		fs.StringVar(&s.tcpAdvertise, "tcp-advertise", "",
-			"HOST[:PORT] advertised for the tcp transport (default: --tcp-listen if set, or the --advertise host)")
+			"HOST[:PORT] advertised for the tcp transport (default: the host of --tcp-listen or --advertise)")
 		fs.StringVar(&s.Gossip.Listen, "gossip-listen", "",
 			`UDP and TCP address for gossiping node liveness, or "off" (default: --listen, port + 2)`)
 	})
