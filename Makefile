@@ -391,7 +391,7 @@ bench-report: bench-report-env ## regenerate docs/performance.md from the saved 
 	$(VENV)/python python/tools/report.py
 
 bench-smoke: build bin/bench ## run the benchmarks that need no Python, at small sizes (run as root)
-	bin/bench hosts --scenarios epochs,cold-model,checkpoint --buckets fast --ranks 2 --samples 128 --model 4MiB --checkpoint 4MiB
+	bin/bench hosts --scenarios epochs,cold-model,checkpoint --topologies two --ranks 2 --samples 128 --model 4MiB --checkpoint 4MiB
 	bin/bench epoch --samples 1000 --rounds 1
 	bin/bench checkpoint --scenarios jobs --backlog 500
 	unshare --mount bin/bench mount --samples 100 --size 16MiB --rounds 1

@@ -6,7 +6,9 @@ loaders. The results have the format of Report in bench/internal/harness.
 """
 
 import argparse
+import functools
 import gc
+import io
 import itertools
 import json
 import multiprocessing
@@ -16,6 +18,7 @@ import random
 import re
 import statistics
 import subprocess
+import tarfile
 import tempfile
 import time
 import warnings
@@ -23,7 +26,7 @@ from concurrent.futures import ProcessPoolExecutor
 from importlib import metadata
 from pathlib import Path
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset, Subset
 
 import kvd
 import kvd.index
@@ -33,7 +36,11 @@ from cluster import dev_cluster, s3_server
 SAMPLE_SIZE, FILES, BATCH_SIZE, WORKERS = 110 << 10, 32, 64, 4
 TOKEN_FILES, TOKEN_FILE_SIZE, TOKEN_LENGTH, TOKEN_BATCH_SIZE = 4096, 1 << 30, 2048, 32
 BUCKET = "s3://bucket"
-PACKAGES = "torch", "webdataset", "litdata", "mosaicml-streaming", "lmdb"
+PACKAGES = "torch", "webdataset", "litdata", "mosaicml-streaming", "lmdb", "s3torchconnector"
+# A bucket like LikeS3 in bench/internal/harness.
+LIKE_S3 = {"Latency": 30_000_000, "BytesPerSecond": 90_000_000}
+# Without read-ahead, each sample takes a round trip, so the first epochs read only this many keys.
+FEW_KEYS = 1024
 
 
 def make_sample(number):
@@ -75,6 +82,29 @@ class LocalDataset:
     def __getitem__(self, number):
         key = f"{number:08}"
         return number_of_object(key, self._read(key))
+
+
+class TarStreams(IterableDataset):
+    """The samples of the tar files that another dataset yields, in their order."""
+
+    def __init__(self, files):
+        self._files = files
+
+    def __iter__(self):
+        for file in self._files:
+            with tarfile.open(fileobj=io.BytesIO(file.read())) as tar:
+                for _, members in itertools.groupby(tar, lambda m: m.name.partition(".")[0]):
+                    yield {m.name.partition(".")[2]: tar.extractfile(m).read() for m in members}
+
+
+def connector_options():
+    from s3torchconnector import S3ClientConfig
+
+    return {
+        "region": os.environ["AWS_REGION"],
+        "endpoint": os.environ["AWS_ENDPOINT_URL"],
+        "s3client_config": S3ClientConfig(force_path_style=True),
+    }
 
 
 class Loaders:
@@ -119,6 +149,29 @@ class Loaders:
         self._write_objects()
         dataset = kvd.torch.Dataset(f"{BUCKET}/objects", transform=number_of_object)
         return load(dataset, list, kvd.torch.DataLoader, shuffle=True)
+
+    def kvd_few_objects(self):
+        dataset = Subset(self.kvd_objects().dataset, range(min(FEW_KEYS, self._samples)))
+        return load(dataset, list, kvd.torch.DataLoader, shuffle=True)
+
+    def connector_few_objects(self):
+        from s3torchconnector import S3MapDataset
+
+        def decode(file):
+            return number_of_object(file.key, file.read())
+
+        self._write_objects()
+        url = f"{BUCKET}/objects/"
+        dataset = S3MapDataset.from_prefix(url, transform=decode, **connector_options())
+        return load(Subset(dataset, range(min(FEW_KEYS, len(dataset)))), list, shuffle=True)
+
+    def connector_tar(self):
+        from s3torchconnector import S3IterableDataset
+
+        self._write_tars()
+        url = f"{BUCKET}/tar/"
+        files = S3IterableDataset.from_prefix(url, enable_sharding=True, **connector_options())
+        return load(TarStreams(files), numbers_of)
 
     def files(self):
         directory = self._write_objects()
@@ -235,6 +288,32 @@ def compare(task, factory, args):
     return [result(task, system, "samples/s", *rates[system]) for system in rates] + mixing
 
 
+def time_epoch(loader):
+    """Read one epoch, including the start of the workers, and return the samples per second."""
+    start = time.perf_counter()
+    numbers = list(itertools.chain(*loader))
+    elapsed = time.perf_counter() - start
+    if sorted(numbers) != list(range(len(numbers))):
+        raise ValueError("a loader did not return each sample once")
+    return len(numbers) / elapsed
+
+
+def compare_new_jobs(layout, ours, connector, evict, rounds):
+    """Compare a new job's first epoch with that of s3torchconnector, which has no cache."""
+    print(f"New job, {layout}", flush=True)
+    cold, cached, direct = [], [], []
+    for _ in range(rounds):
+        gc.collect()  # stops earlier loaders, which read ahead into their next epoch
+        evict()
+        cold.append(time_epoch(ours()))
+        cached.append(time_epoch(ours()))
+        direct.append(time_epoch(connector()))
+    for cache, rates in ("cold", cold), ("cached", cached):
+        task = f"New job, {cache}, {layout}"
+        yield result(task, "kvd", "samples/s", *rates)
+        yield result(task, "s3torchconnector", "samples/s", *direct)
+
+
 def measure_loaders(directory, args):
     (directory / "bucket").mkdir()
     (directory / "local").mkdir()
@@ -247,8 +326,16 @@ def measure_loaders(directory, args):
             AWS_SECRET_ACCESS_KEY="bench",
         )
         factory = Loaders(directory, args.samples)
-        with dev_cluster(f"--store={s3.url}", f"--store=file://{directory}/local"):
+        with dev_cluster(f"--store={s3.url}", f"--store=file://{directory}/local") as cluster:
             results = compare(PACKED, factory, args) + compare(SEPARATE, factory, args)
+            s3.set_faults(**LIKE_S3)
+            evict = functools.partial(cluster.kvctl, "evict", BUCKET)
+            layouts = {
+                "many samples per file": (factory.kvd_tar, factory.connector_tar),
+                "one key per sample": (factory.kvd_few_objects, factory.connector_few_objects),
+            }
+            for layout, loaders in layouts.items():
+                results += compare_new_jobs(layout, *loaders, evict, args.rounds)
             gc.collect()  # stops the workers before the servers
             return results
 

@@ -42,10 +42,11 @@ class Comparison(NamedTuple):
     baseline: str
 
 
-def with_both_buckets(task):
+def on_hosts(task):
     return {
         "a slow bucket": Comparison("hosts", f"{task}, slow bucket", "direct S3"),
         "a fast one": Comparison("hosts", f"{task}, fast bucket", "direct S3"),
+        "with two networks": Comparison("hosts", f"{task}, two networks", "direct S3"),
     }
 
 
@@ -54,10 +55,12 @@ def against(section, task, *baselines):
 
 
 HEADLINE = {  # the rows of the README's table, and the label of each comparison in them
-    "First epoch": with_both_buckets("First epoch"),
-    "Later epoch": with_both_buckets("Later epoch"),
-    "Save a checkpoint": with_both_buckets("Save"),
-    "Save it and wait for the bucket": with_both_buckets("Save and flush"),
+    "First epoch": on_hosts("First epoch"),
+    "Later epoch": on_hosts("Later epoch"),
+    "First epoch with `local=True`": on_hosts("First epoch with local=True"),
+    "Later epoch with `local=True`": on_hosts("Later epoch with local=True"),
+    "Save a checkpoint": on_hosts("Save"),
+    "Save it and wait for the bucket": on_hosts("Save and flush"),
     "Shuffled epoch of cached tar files": against(
         "loader",
         "Cached epoch, many samples per file",
@@ -65,6 +68,14 @@ HEADLINE = {  # the rows of the README's table, and the label of each comparison
         "MosaicML Streaming",
         "WebDataset",
     ),
+    "A new job's first epoch of tar files": {
+        "s3torchconnector if cold": Comparison(
+            "loader", "New job, cold, many samples per file", "s3torchconnector"
+        ),
+        "if cached": Comparison(
+            "loader", "New job, cached, many samples per file", "s3torchconnector"
+        ),
+    },
     "Cached small files through a mount": against(
         "mount", "Cached small files, shuffled", "rclone", "JuiceFS"
     ),
@@ -124,7 +135,10 @@ def is_loss(speedup):
 
 
 def quantity(result):
-    return f"{number(median(result['rounds']))} {result['unit']}"
+    text = f"{number(median(result['rounds']))} {result['unit']}"
+    if "floor" in result:
+        text += f" (floor: {number(result['floor'])})"
+    return text
 
 
 def table(columns, rows):

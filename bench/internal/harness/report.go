@@ -21,6 +21,8 @@ type Result struct {
 	// Unit is "s" or "ms" for a time, and ends in "/s" for a rate. Only those are compared as speeds.
 	Unit   string    `json:"unit"`
 	Rounds []float64 `json:"rounds"`
+	// Floor, if known, is the result of doing only the unavoidable work.
+	Floor float64 `json:"floor,omitempty"`
 	// Details holds figures that help to explain the result, by name and unit.
 	Details map[string]float64 `json:"details,omitempty"`
 	// Doubtful means that something other than the intended bottleneck may have limited the result.
@@ -53,13 +55,17 @@ func (r *Report) write(w io.Writer, jsonFile string) error {
 	r.Seconds = time.Since(r.Time).Seconds()
 	t := table.NewWriter()
 	t.SetStyle(table.StyleLight)
-	t.AppendHeader(table.Row{"task", "system", "median", "unit", "range of rounds"})
+	t.AppendHeader(table.Row{"task", "system", "median", "unit", "range of rounds", "floor"})
 	for _, result := range r.Results {
 		spread := ""
 		if len(result.Rounds) > 1 {
 			spread = formatValue(slices.Min(result.Rounds)) + " to " + formatValue(slices.Max(result.Rounds))
 		}
-		t.AppendRow(table.Row{result.Task, result.System, formatValue(Median(result.Rounds)), result.Unit, spread})
+		floor := ""
+		if result.Floor > 0 {
+			floor = formatValue(result.Floor)
+		}
+		t.AppendRow(table.Row{result.Task, result.System, formatValue(Median(result.Rounds)), result.Unit, spread, floor})
 	}
 	fmt.Fprintf(w, "%s\nTook %.0f s at commit %s on %s\n", t.Render(), r.Seconds, r.Commit, r.Machine)
 	if jsonFile == "" {

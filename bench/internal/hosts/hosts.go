@@ -1,8 +1,8 @@
 // Package hosts measures a job on several simulated hosts whose links, rather than the CPUs, are the limit.
 //
 // A host is a set of Linux namespaces. It runs ranks, which are the job's processes, and the cache of the
-// system under test. A trial is one run of a scenario with one system and one rate of the bucket's link, on
-// new hosts. It consists of phases, each of which is timed once.
+// system under test. A trial is one run of a scenario with one system and one topology, on new hosts.
+// It consists of phases, each of which is timed once.
 package hosts
 
 import (
@@ -23,11 +23,8 @@ const (
 	samplesPerStep = 256
 )
 
-// bucketDivisor is the rate of all hosts' links together, divided by that of the bucket's.
-var bucketDivisor = map[string]int{"slow": 4, "fast": 1}
-
 type config struct {
-	systems, buckets     []string
+	systems, topologies  []string
 	hosts, ranks, shards int
 	rate                 int // of a host's link, in Mbit/s
 	samples              int
@@ -43,7 +40,7 @@ type benchmark struct {
 	measured map[phaseKey]usage
 }
 
-type phaseKey struct{ phase, bucket, system string }
+type phaseKey struct{ phase, topology, system string }
 
 // Command returns the command "bench hosts".
 func Command() *cobra.Command {
@@ -54,7 +51,7 @@ func Command() *cobra.Command {
 		Short: "How much faster are epochs, model loads and checkpoints on several hosts?",
 		Long: `Runs a job on simulated hosts with limited links, with kvd, direct S3 and rclone mount.
 Needs root, ip, tc and FUSE.`,
-		Example: "  bench hosts --scenarios warm-model --systems kvd --buckets slow --hosts 16 --rate 16",
+		Example: "  bench hosts --scenarios warm-model --systems kvd --topologies slow --hosts 16 --rate 16",
 		PreRunE: func(*cobra.Command, []string) error {
 			if b.hosts < minHosts || b.hosts > maxHosts {
 				return fmt.Errorf("--hosts %d: want %d to %d", b.hosts, minHosts, maxHosts)
@@ -64,13 +61,14 @@ Needs root, ip, tc and FUSE.`,
 	}
 	flags := cmd.Flags()
 	harness.ChoicesVar(flags, &b.systems, "systems", []string{systemKVD, systemS3, systemRclone}, "systems to measure")
-	harness.ChoicesVar(flags, &b.buckets, "buckets", []string{"slow", "fast"},
-		"links of the bucket: slow has a quarter of the rate of all hosts together, and fast all of it")
+	harness.ChoicesVar(flags, &b.topologies, "topologies", []string{"slow", "fast", "two"},
+		"a slow bucket has a quarter of the rate of all hosts together, and a fast one all of it; "+
+			"with two networks, each host has a separate link to the bucket, at a quarter of --rate")
 	harness.CountVar(flags, &b.hosts, "hosts", minHosts, "number of hosts")
 	harness.CountVar(flags, &b.ranks, "ranks", 4, "number of client processes per host")
-	harness.CountVar(flags, &b.rate, "rate", 64, "rate of each host's link in Mbit/s, in each direction")
+	harness.CountVar(flags, &b.rate, "rate", 64, "Mbit/s of a host's link to the others, each way; models get four times that")
 	harness.CountVar(flags, &b.samples, "samples", minHosts*samplesPerStep, "number of samples, of 55-165 KiB each")
-	harness.SizeVar(flags, &b.model.Size, "model", 32*harness.MiB, "size of the model")
+	harness.SizeVar(flags, &b.model.Size, "model", 256*harness.MiB, "size of the model")
 	harness.SizeVar(flags, &b.checkpointSize, "checkpoint", 24*harness.MiB, "size of each host's part of the checkpoint")
 	harness.CountVar(flags, &b.shards, "shards", harness.Shards, "number of shards")
 
@@ -84,11 +82,14 @@ Needs root, ip, tc and FUSE.`,
 
 func (b *benchmark) run(ctx context.Context, r *harness.Run, s scenario) error {
 	defer b.report(r, s)
-	for _, bucket := range b.buckets {
+	for _, topology := range b.topologies {
 		for _, system := range b.systems {
-			err := r.Sub(func(r *harness.Run) error { return b.runTrial(ctx, r, s, bucket, system) })
+			if system == systemRclone && topologyNamed(topology).twoNetworks {
+				continue // It has no use for the second, so this would repeat the slow bucket.
+			}
+			err := r.Sub(func(r *harness.Run) error { return b.runTrial(ctx, r, s, topology, system) })
 			if err != nil {
-				return fmt.Errorf("%s bucket, %s: %w", bucket, system, err)
+				return fmt.Errorf("%s, %s: %w", topologyNamed(topology).label, system, err)
 			}
 		}
 	}
@@ -96,7 +97,7 @@ func (b *benchmark) run(ctx context.Context, r *harness.Run, s scenario) error {
 }
 
 // runTrial measures those phases of a scenario whose work the system has not done before.
-func (b *benchmark) runTrial(ctx context.Context, r *harness.Run, s scenario, bucket, system string) (err error) {
+func (b *benchmark) runTrial(ctx context.Context, r *harness.Run, s scenario, topology, system string) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
 	var t *trial
@@ -104,13 +105,13 @@ func (b *benchmark) runTrial(ctx context.Context, r *harness.Run, s scenario, bu
 		if p.local && system != systemKVD {
 			continue
 		}
-		key := phaseKey{p.name, bucket, system}
-		if same, ok := b.measured[phaseKey{p.sameAs[system], bucket, system}]; ok {
+		key := phaseKey{p.name, topology, system}
+		if same, ok := b.measured[phaseKey{p.sameAs[system], topology, system}]; ok {
 			b.measured[key] = same
 			continue
 		}
 		if t == nil {
-			if t, err = startTrial(ctx, r, b.config, s, bucket, system); err != nil {
+			if t, err = startTrial(ctx, r, b.config, s, topologyNamed(topology), system); err != nil {
 				return err
 			}
 		}
@@ -118,7 +119,7 @@ func (b *benchmark) runTrial(ctx context.Context, r *harness.Run, s scenario, bu
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.name, err)
 		}
-		r.Logf("%s, %s bucket, %s: %.2f s", p.name, bucket, system, u.seconds)
+		r.Logf("%s, %s, %s: %.2f s", p.name, topologyNamed(topology).label, system, u.seconds)
 		b.measured[key] = u
 	}
 	return nil
@@ -126,12 +127,19 @@ func (b *benchmark) runTrial(ctx context.Context, r *harness.Run, s scenario, bu
 
 func (b *benchmark) report(r *harness.Run, s scenario) {
 	for _, p := range s.phases {
-		for _, bucket := range b.buckets {
+		for _, name := range b.topologies {
+			topology := topologyNamed(name)
 			for _, system := range b.systems {
-				if u, ok := b.measured[phaseKey{p.name, bucket, system}]; ok {
-					result := r.Add(fmt.Sprintf("%s, %s bucket", p.name, bucket), systemNames[system], "s", u.seconds)
-					result.Details = u.details
-					result.Doubtful = !u.limitedByLinks && !p.local
+				u, ok := b.measured[phaseKey{p.name, name, system}]
+				if !ok {
+					continue
+				}
+				result := r.Add(p.name+", "+topology.label, systemNames[system], "s", u.seconds)
+				result.Details = u.details
+				result.Doubtful = !u.limitedByLinks && !p.local
+				if system == systemKVD && p.transfers != nil {
+					transfers := p.transfers(float64(b.hosts), float64(s.size(b.config)))
+					result.Floor = topology.rates(b.config, s).floor(transfers).Seconds()
 				}
 			}
 		}

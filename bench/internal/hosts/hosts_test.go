@@ -34,7 +34,7 @@ func TestTrafficOfDirectS3(t *testing.T) {
 	cmd.SetOut(t.Output())
 	cmd.SetErr(t.Output())
 	cmd.SetArgs([]string{
-		"--systems=s3", "--scenarios=cold-model,warm-model", "--buckets=fast", "--ranks=2",
+		"--systems=s3", "--scenarios=cold-model,warm-model", "--topologies=fast", "--ranks=2",
 		fmt.Sprintf("--model=%dMiB", modelMiB), "--json", file, "--dir", t.TempDir(),
 	})
 	require.NoError(t, cmd.ExecuteContext(t.Context()))

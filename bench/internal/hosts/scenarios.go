@@ -3,19 +3,26 @@ package hosts
 import (
 	"context"
 	"fmt"
+	"maps"
+	"path/filepath"
 	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/bench/internal/dataset"
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/storage/piece"
 )
 
 type scenario struct {
 	name, summary string
 	// fill writes the bucket's files under a directory. If it is nil, the bucket is empty and writable.
-	fill   func(c config, dir string) error
-	phases []phase
+	fill func(c config, dir string) error
+	// size returns the bytes of the scenario's data.
+	size func(config) int64
+	// rateFactor, if set, multiplies the rates of all links.
+	rateFactor int
+	phases     []phase
 }
 
 type phase struct {
@@ -23,6 +30,8 @@ type phase struct {
 	prepare []step // not timed
 	run     []step
 	verify  []step // not timed
+	// transfers, if set, gives the traffic from which the floor of the phase follows.
+	transfers func(hosts, size float64) []transfer
 	// sameAs names, by system, an earlier phase that is the same work for it, because it lacks what makes
 	// the difference.
 	sameAs map[string]string
@@ -49,27 +58,39 @@ func forBaselines(phase string) map[string]string {
 	return map[string]string{systemS3: phase, systemRclone: phase}
 }
 
+// modelRateFactor shortens the loads of the model, which must be large for its chunks to spread evenly
+// over the hosts. Large reads need little CPU time.
+const modelRateFactor = 4
+
 var scenarios = []scenario{
 	{
 		name:    "epochs",
 		summary: "three shuffled epochs, the last of which begins as a host loses power",
 		fill:    writeSamples,
+		size:    samplesSize,
 		phases: []phase{
-			{name: firstEpoch, run: []step{(*trial).readEpoch}},
-			{name: laterEpoch, run: []step{(*trial).readEpoch}, sameAs: map[string]string{systemS3: firstEpoch}},
-			{name: "Epoch as a host dies", run: []step{(*trial).killLast, (*trial).readEpoch}},
+			{name: firstEpoch, transfers: firstEpochTransfers, run: []step{(*trial).readEpoch}},
+			{
+				name:      laterEpoch,
+				transfers: laterEpochTransfers,
+				run:       []step{(*trial).readEpoch},
+				sameAs:    map[string]string{systemS3: firstEpoch},
+			},
+			{name: "Epoch as a host dies", transfers: hostLossTransfers, run: []step{(*trial).killLast, (*trial).readEpoch}},
 		},
 	},
 	{
 		name:    "local-epochs",
 		summary: "epochs in the order of kvd.torch.DataLoader(local=True), which only kvd can use",
 		fill:    writeSamples,
+		size:    samplesSize,
 		phases: []phase{
 			{
-				name:    "First epoch with local=True",
-				prepare: []step{(*trial).planLocalEpochs},
-				run:     []step{(*trial).readEpoch},
-				sameAs:  forBaselines(firstEpoch),
+				name:      "First epoch with local=True",
+				transfers: localEpochTransfers,
+				prepare:   []step{(*trial).planLocalEpochs},
+				run:       []step{(*trial).readEpoch},
+				sameAs:    forBaselines(firstEpoch),
 			},
 			{
 				name:    "Later epoch with local=True",
@@ -80,11 +101,13 @@ var scenarios = []scenario{
 		},
 	},
 	{
-		name:    "cold-model",
-		summary: "every rank reads a file that only the bucket has, and then a new job reads it again",
-		fill:    writeModel,
+		name:       "cold-model",
+		summary:    "every rank reads a file that only the bucket has, and then a new job reads it again",
+		fill:       writeModel,
+		size:       modelSize,
+		rateFactor: modelRateFactor,
 		phases: []phase{
-			{name: coldModel, run: []step{(*trial).loadModel}},
+			{name: coldModel, transfers: coldModelTransfers, run: []step{(*trial).loadModel}},
 			{
 				name:    "Model again",
 				prepare: []step{(*trial).startRanks},
@@ -94,30 +117,36 @@ var scenarios = []scenario{
 		},
 	},
 	{
-		name:    "warm-model",
-		summary: "every rank reads that file after kvctl warm",
-		fill:    writeModel,
+		name:       "warm-model",
+		summary:    "every rank reads that file after kvctl warm",
+		fill:       writeModel,
+		size:       modelSize,
+		rateFactor: modelRateFactor,
 		phases: []phase{{
-			name:    "Warm model",
-			prepare: []step{(*trial).warm},
-			run:     []step{(*trial).loadModel},
-			sameAs:  forBaselines(coldModel),
+			name:      "Warm model",
+			transfers: warmModelTransfers,
+			prepare:   []step{(*trial).warm},
+			run:       []step{(*trial).loadModel},
+			sameAs:    forBaselines(coldModel),
 		}},
 	},
 	{
 		name:    "checkpoint",
 		summary: "each rank saves a file twice, the bucket gets it, and a new job reads it on the same host",
+		size:    checkpointSize,
 		phases: []phase{
 			{
-				name:   firstSave,
-				run:    []step{(*trial).save},
-				verify: []step{(*trial).raiseLimits, (*trial).flush, (*trial).verifyBucket},
+				name:      firstSave,
+				transfers: saveTransfers,
+				run:       []step{(*trial).save},
+				verify:    []step{(*trial).raiseLimits, (*trial).flush, (*trial).verifyBucket},
 			},
-			{name: "Save", run: []step{(*trial).save}, sameAs: forBaselines(firstSave)},
+			{name: "Save", transfers: saveTransfers, run: []step{(*trial).save}, sameAs: forBaselines(firstSave)},
 			{
 				name:      "Save and flush",
+				transfers: flushTransfers,
 				run:       []step{(*trial).flush},
-				verify:    []step{(*trial).verifyBucket},
+				verify:    []step{(*trial).verifyBucket, (*trial).verifyPairs},
 				continues: true,
 				sameAs:    forBaselines(firstSave),
 			},
@@ -135,6 +164,12 @@ func writeSamples(c config, dir string) error { return dataset.Write(dir, c.samp
 
 func writeModel(c config, dir string) error { return c.model.Create(dir) }
 
+func samplesSize(c config) int64 { return dataset.Size(c.samples) }
+
+func modelSize(c config) int64 { return c.model.Size }
+
+func checkpointSize(c config) int64 { return int64(c.hosts) * c.checkpointSize }
+
 // readEpoch reads the next planned epoch. Without a plan, it shuffles the samples regardless of where
 // they are.
 func (t *trial) readEpoch(context.Context) error {
@@ -150,7 +185,7 @@ func (t *trial) readEpoch(context.Context) error {
 // killLast cuts the link first, so that the other hosts hear nothing, not even a reset.
 func (t *trial) killLast(context.Context) error {
 	h := t.hosts[len(t.hosts)-1]
-	if err := h.SetLink(false); err != nil {
+	if err := h.peerLink.SetLink(false); err != nil {
 		return err
 	}
 	h.stop()
@@ -227,6 +262,31 @@ func (t *trial) verifyBucket(context.Context) error {
 		if err := f.VerifyObject(t.contents, f.Key); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// verifyPairs checks that each host shares pieces with only one other, as it does unless a writer has
+// taken a healthy partner for slow. With an odd number of hosts, some have two partners anyway.
+func (t *trial) verifyPairs(context.Context) error {
+	if len(t.hosts)%2 == 1 || !t.system.replicates() {
+		return nil
+	}
+	holders := map[piece.ID]string{} // the names of the hosts
+	for _, h := range t.hosts {
+		paths, err := filepath.Glob(filepath.Join(piece.Dir(h.dataDir(), "*"), "*"))
+		if err != nil {
+			return err
+		}
+		for _, path := range paths {
+			if f, ok := piece.ParseName(filepath.Base(path)); ok && f.Sealed() {
+				holders[piece.ID{Upload: f.Upload, First: f.First}] += " " + h.name
+			}
+		}
+	}
+	pairs := slices.Compact(slices.Sorted(maps.Values(holders)))
+	if len(pairs) != len(t.hosts)/2 {
+		return fmt.Errorf("copies have left their pairs: the holders are %q", pairs)
 	}
 	return nil
 }

@@ -146,7 +146,8 @@ func (s *kvdHosts) startNodes(ctx context.Context, r *harness.Run, hosts []*host
 	var nodes []*harness.Process
 	for _, h := range hosts {
 		args := []string{
-			"start", "--data-dir", filepath.Join(h.dir, "data"), "--listen", nodeAddress(h), "--shm-dir", h.temp,
+			"start", "--data-dir", h.dataDir(), "--shm-dir", h.temp,
+			"--listen=:7400", "--advertise", h.peerLink.Addr,
 			"--join", strings.Join(s.endpoints, ","), "--store", s.bucket.BucketURL(harness.Bucket),
 			fmt.Sprint("--bootstrap-expect=", len(hosts)), fmt.Sprint("--shards=", s.shards),
 			"--memory=1GiB", "--log-level=warn",
@@ -167,7 +168,9 @@ func (s *kvdHosts) startNodes(ctx context.Context, r *harness.Run, hosts []*host
 	return nodes, nil
 }
 
-func nodeAddress(h *host) string { return h.Addr + ":7400" }
+func (h *host) dataDir() string { return filepath.Join(h.dir, "data") }
+
+func nodeAddress(h *host) string { return h.peerLink.Addr + ":7400" }
 
 // dialNode connects to a node from its own host, so that calls do not cross a link.
 func dialNode(h *host) (*grpc.ClientConn, error) {

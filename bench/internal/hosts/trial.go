@@ -29,6 +29,8 @@ func hostName(i int) string { return fmt.Sprint("host", i+1) }
 // A host runs ranks and the server of the system under test.
 type host struct {
 	*netns.Host
+	peerLink *netns.Link // to the other hosts; with one network, it is also the link to the bucket
+
 	name  string
 	dir   string           // its disk
 	temp  string           // the same path on all hosts, but private to each
@@ -63,10 +65,10 @@ func (h *host) stop() {
 }
 
 type trial struct {
-	cfg        config
-	run        *harness.Run
-	bucketRate int // in Mbit/s
-	rng        *rand.Rand
+	cfg   config
+	run   *harness.Run
+	rates rates
+	rng   *rand.Rand
 
 	hosts      []*host
 	bucketHost *netns.Host
@@ -80,13 +82,15 @@ type trial struct {
 }
 
 // startTrial starts the bucket, the system and the ranks, which last until r ends. The links have no limits yet.
-func startTrial(ctx context.Context, r *harness.Run, cfg config, s scenario, bucket, system string) (*trial, error) {
+func startTrial(
+	ctx context.Context, r *harness.Run, cfg config, s scenario, topology topology, system string,
+) (*trial, error) {
 	t := &trial{
-		cfg:        cfg,
-		run:        r,
-		bucketRate: cfg.hosts * cfg.rate / bucketDivisor[bucket],
-		rng:        rand.New(rand.NewPCG(harness.Seed, 0)),
-		contents:   new(s3test.Memory),
+		cfg:      cfg,
+		run:      r,
+		rates:    topology.rates(cfg, s),
+		rng:      rand.New(rand.NewPCG(harness.Seed, 0)),
+		contents: new(s3test.Memory),
 	}
 	if s.fill != nil {
 		dir := filepath.Join(r.Dir, "bucket")
@@ -108,6 +112,11 @@ func startTrial(ctx context.Context, r *harness.Run, cfg config, s scenario, buc
 	}
 	if err := t.addHosts(network); err != nil {
 		return nil, err
+	}
+	if topology.twoNetworks {
+		if err := t.addSecondNetwork(); err != nil {
+			return nil, err
+		}
 	}
 	switch system {
 	case systemKVD:
@@ -137,8 +146,23 @@ func (t *trial) addHosts(network *netns.Network) (err error) {
 		if err := h.Isolate(h.name, h.temp); err != nil {
 			return err
 		}
+		h.peerLink = h.Link
 		t.hosts = append(t.hosts, h)
 		t.run.Cleanup(h.stop)
+	}
+	return nil
+}
+
+func (t *trial) addSecondNetwork() error {
+	network, err := netns.New()
+	if err != nil {
+		return err
+	}
+	t.run.Cleanup(network.Close)
+	for i, h := range t.hosts {
+		if h.peerLink, err = network.Attach(h.Host, fmt.Sprint("10.78.0.", i+1)); err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -232,9 +256,12 @@ func (t *trial) begin(ctx context.Context) (err error) {
 // limit sets each link to a multiple of its rate.
 func (t *trial) limit(factor int) error {
 	var g errgroup.Group
-	g.Go(func() error { return t.bucketHost.Limit(factor * t.bucketRate) })
+	g.Go(func() error { return t.bucketHost.Limit(factor * t.rates.bucket) })
 	for _, h := range t.hosts {
-		g.Go(func() error { return h.Limit(factor * t.cfg.rate) })
+		g.Go(func() error { return h.Limit(factor * t.rates.first) })
+		if t.rates.second > 0 {
+			g.Go(func() error { return h.peerLink.Limit(factor * t.rates.second) })
+		}
 	}
 	return g.Wait()
 }

@@ -10,19 +10,14 @@ import (
 
 func busierDirection(t netns.Traffic) float64 { return float64(max(t.Sent, t.Received)) }
 
-// transferTime returns the time that TCP needs for some bytes on a link of the given Mbit/s.
-func transferTime(bytes float64, rate int) time.Duration {
-	bytesPerSecond := float64(rate) * 1e6 / 8 * netns.Goodput
-	return time.Duration(bytes / bytesPerSecond * float64(time.Second))
-}
-
 // counters is a snapshot of everything that a trial counts.
 type counters struct {
 	at       time.Time
 	machine  harness.MachineTicks
 	requests int64
 	bucket   netns.Traffic
-	hosts    []netns.Traffic
+	hosts    []netns.Traffic // of the links to the first network
+	peers    []netns.Traffic // of the links between hosts, which may be the same
 }
 
 // readCounters fails if a cache has exited, which kvd's clients would otherwise hide.
@@ -36,7 +31,11 @@ func (t *trial) readCounters() (c counters, err error) {
 		return c, err
 	}
 	c.hosts = make([]netns.Traffic, len(t.hosts))
+	c.peers = make([]netns.Traffic, len(t.hosts))
 	for i, h := range t.hosts {
+		if c.peers[i], err = h.peerLink.Traffic(); err != nil {
+			return c, err
+		}
 		if c.hosts[i], err = h.Traffic(); err != nil {
 			return c, err
 		}
@@ -69,26 +68,37 @@ func (t *trial) usageUntil(end counters, runs int) usage {
 	took := end.at.Sub(t.began.at)
 	idlePercent := end.machine.IdlePercent(t.began.machine)
 	bucket := end.bucket.Sub(t.began.bucket)
-	busiest := transferTime(busierDirection(bucket), t.bucketRate)
-	var allHosts netns.Traffic
-	for i, total := range end.hosts {
-		link := total.Sub(t.began.hosts[i])
-		allHosts.Sent += link.Sent
-		allHosts.Received += link.Received
-		busiest = max(busiest, transferTime(busierDirection(link), t.cfg.rate))
-	}
+	first, busiest := sumLinks(t.began.hosts, end.hosts, t.rates.first)
+	busiest = max(busiest, transferTime(busierDirection(bucket), t.rates.bucket))
 	n := float64(runs)
+	details := map[string]float64{
+		"MiB between hosts":      float64(betweenHosts(first, bucket)) / harness.MiB / n,
+		"MiB of the bucket":      busierDirection(bucket) / harness.MiB / n,
+		"requests to the bucket": float64(end.requests-t.began.requests) / n,
+		"idle CPU %":             idlePercent,
+	}
+	if t.rates.second > 0 {
+		second, busiestSecond := sumLinks(t.began.peers, end.peers, t.rates.second)
+		busiest = max(busiest, busiestSecond)
+		details["MiB between hosts on the second network"] = float64(second.Sent) / harness.MiB / n
+	}
+	details["busiest link %"] = 100 * busiest.Seconds() / took.Seconds()
 	return usage{
 		seconds:        took.Seconds() / n,
 		limitedByLinks: took >= minDuration && idlePercent >= minIdlePercent,
-		details: map[string]float64{
-			"MiB between hosts":      float64(betweenHosts(allHosts, bucket)) / harness.MiB / n,
-			"MiB of the bucket":      busierDirection(bucket) / harness.MiB / n,
-			"requests to the bucket": float64(end.requests-t.began.requests) / n,
-			"busiest link %":         100 * busiest.Seconds() / took.Seconds(),
-			"idle CPU %":             idlePercent,
-		},
+		details:        details,
 	}
+}
+
+// sumLinks returns the traffic of some links between two readings, and the time that the busiest needed.
+func sumLinks(began, end []netns.Traffic, rate int) (sum netns.Traffic, busiest time.Duration) {
+	for i, total := range end {
+		link := total.Sub(began[i])
+		sum.Sent += link.Sent
+		sum.Received += link.Received
+		busiest = max(busiest, transferTime(busierDirection(link), rate))
+	}
+	return sum, busiest
 }
 
 // betweenHosts returns the bytes that hosts have sent to each other. What the bridge drops or still queues

@@ -105,7 +105,7 @@ var allowed = map[string][]string{
 
 	"cmd": {"..."},
 	"bench": {"bench/...", "client/...", "internal/ops/devcluster",
-		"internal/test/netns", "internal/test/s3test"},
+		"internal/test/netns", "internal/test/s3test", "storage/piece"},
 	"demo": {"client/...", "internal/ops/devcluster", "internal/test/s3test"},
 	"jepsen": {"api/...", "client/...", "jepsen/...", "internal/ops/health",
 		"internal/test/corrupt", "internal/test/faults", "internal/test/netns", "internal/test/s3test",
@@ -120,7 +120,9 @@ func matches(pkg string, patterns ...string) bool {
 }
 
 // pieceImporters may use the files in which pieces are stored. Package salvage reads those of stopped nodes.
-var pieceImporters = []string{"server/internal/checkpoint/...", "server/internal/store/salvage", "internal/test/..."}
+var pieceImporters = []string{
+	"server/internal/checkpoint/...", "server/internal/store/salvage", "internal/test/...", "bench/...",
+}
 
 // layerOf returns the entry of layers[dir] that contains a package, or "" if the package is not below dir.
 func layerOf(dir, pkg string) string {

@@ -15,19 +15,29 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A Network is a bridge with its hosts. Add and Close must not be called concurrently.
+// A Network is a bridge with its hosts. Its methods must not be called concurrently.
 type Network struct {
 	bridge *Thread
 	hosts  []*Host
+	ports  int
 }
 
-// A Host is a simulated machine. Its thread starts processes and opens sockets there.
+// A Host is a simulated machine. Its thread starts processes and opens sockets there. Its Link is
+// the first one, eth0.
 type Host struct {
 	*Thread
+	*Link
+
+	links int
+}
+
+// A Link connects a host to a network.
+type Link struct {
 	Addr string
 
-	bridge *Thread
-	port   string // the bridge's end of the link; the host's end is eth0
+	host, bridge *Thread
+	device       string // the host's end
+	port         string // the bridge's end
 }
 
 func newNamespace() (*Thread, error) {
@@ -63,15 +73,28 @@ func (n *Network) Add(addr string) (*Host, error) {
 	if err != nil {
 		return nil, err
 	}
-	h := &Host{Thread: thread, Addr: addr, bridge: n.bridge, port: fmt.Sprint("p", len(n.hosts)+1)}
+	h := &Host{Thread: thread}
 	n.hosts = append(n.hosts, h)
-	if err := n.bridge.ip("link add %s up master br0 type veth peer name eth0 netns %d", h.port, h.id); err != nil {
-		return nil, err
-	}
-	if err := h.ip("addr add %s/24 dev eth0\nlink set eth0 up\nlink set lo up", addr); err != nil {
+	if h.Link, err = n.Attach(h, addr); err != nil {
 		return nil, err
 	}
 	return h, nil
+}
+
+// Attach gives a host, which another network may have created, a link with the given IPv4 address.
+func (n *Network) Attach(h *Host, addr string) (*Link, error) {
+	n.ports++
+	l := &Link{Addr: addr, host: h.Thread, bridge: n.bridge}
+	l.device = fmt.Sprint("eth", h.links)
+	l.port = fmt.Sprint("p", n.ports)
+	h.links++
+	if err := n.bridge.ip("link add %s up master br0 type veth peer name %s netns %d", l.port, l.device, h.id); err != nil {
+		return nil, err
+	}
+	if err := h.ip("addr add %s/24 dev %s\nlink set %s up\nlink set lo up", addr, l.device, l.device); err != nil {
+		return nil, err
+	}
+	return l, nil
 }
 
 // Close kills the hosts' processes and removes the network.
@@ -111,28 +134,28 @@ func (h *Host) Isolate(name, dir string) error {
 }
 
 // SetLink connects or disconnects the host.
-func (h *Host) SetLink(up bool) error {
+func (l *Link) SetLink(up bool) error {
 	if up {
-		return h.bridge.ip("link set %s up", h.port)
+		return l.bridge.ip("link set %s up", l.port)
 	}
-	return h.bridge.ip("link set %s down", h.port)
+	return l.bridge.ip("link set %s down", l.port)
 }
 
 // Goodput is the share of a link's rate that TCP has for data. Headers take the rest.
 const Goodput = 1448.0 / 1514
 
-// Limit sets the rate of the host's link in each direction. Each end queues up to 200 ms of packets
+// Limit sets the rate of the link in each direction. Each end queues up to 200 ms of packets
 // and drops the rest.
-func (h *Host) Limit(megabitsPerSecond int) error {
+func (l *Link) Limit(megabitsPerSecond int) error {
 	limit := func(t *Thread, device string) error {
 		const command = "qdisc replace dev %s root tbf rate %dmbit burst 256k latency 200ms"
 		_, err := t.Run("", "tc", strings.Fields(fmt.Sprintf(command, device, megabitsPerSecond))...)
 		return err
 	}
-	if err := limit(h.Thread, "eth0"); err != nil {
+	if err := limit(l.host, l.device); err != nil {
 		return err
 	}
-	return limit(h.bridge, h.port)
+	return limit(l.bridge, l.port)
 }
 
 // Traffic holds the bytes that have crossed a host's link. Packets that the bridge drops count as sent,
@@ -147,19 +170,19 @@ func (t Traffic) Sub(earlier Traffic) Traffic {
 	return Traffic{Sent: t.Sent - earlier.Sent, Received: t.Received - earlier.Received}
 }
 
-// Traffic returns the totals since the host was created.
-func (h *Host) Traffic() (Traffic, error) {
-	text, err := os.ReadFile(h.procPath("net/dev"))
+// Traffic returns the totals since the link was created.
+func (l *Link) Traffic() (Traffic, error) {
+	text, err := os.ReadFile(l.host.procPath("net/dev"))
 	if err != nil {
 		return Traffic{}, err
 	}
 	// Eight counters of each direction follow the name, and the first is the bytes. See proc_net(5).
-	_, counters, _ := strings.Cut(string(text), "eth0:")
+	_, counters, _ := strings.Cut(string(text), l.device+":")
 	var t Traffic
 	var other int64
 	_, err = fmt.Sscan(counters, &t.Received, &other, &other, &other, &other, &other, &other, &other, &t.Sent)
 	if err != nil {
-		return Traffic{}, fmt.Errorf("parse the counters of host %s: %w", h.Addr, err)
+		return Traffic{}, fmt.Errorf("parse the counters of host %s: %w", l.Addr, err)
 	}
 	return t, nil
 }
