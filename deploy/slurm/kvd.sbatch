@@ -13,7 +13,8 @@
 #   MOUNT         1 to mount the namespaces on $DATASET_DIR and $CHECKPOINT_DIR, which needs FUSE
 #   REVISION      a tag, ID or file for $DATASET_REVISION (a listing from the start of the job)
 #   CACHE_MEMORY  kvd's memory on each host (16GiB)
-#   CACHE_DIR     a directory on each host's own disk (/tmp)
+#   CACHE_DIR     a directory on each of a host's own drives, separated by commas (/tmp)
+#   HOST_SUFFIX   what turns a host's name into its name on a faster network, such as -ib
 #   SERVERS       how many hosts run servers, 3 or 5; the others run cache nodes (5 from 32 hosts on)
 #   STATE         a URL at which the dataset's tags outlive the job, for one job at a time
 #   TAGS_FROM     such a URL, from which any number of jobs copy the tags
@@ -39,8 +40,11 @@ fi
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 restarts=${SLURM_RESTART_COUNT:-0}
 owner=${RESUME_JOB:-$SLURM_JOB_ID}
-# Each host keeps its node's data and its mount points here.
-scratch=${CACHE_DIR:-/tmp}/kvd-$owner
+suffix=${HOST_SUFFIX:-}
+# Each host keeps its node's data in these directories, and its mount points in the first.
+IFS=, read -ra drives <<<"${CACHE_DIR:-/tmp}"
+drives=("${drives[@]/%//kvd-$owner}")
+scratch=${drives[0]}
 # Other users can reach the nodes, so each cluster has its own CA and token, which are kept here.
 # So are the namespaces and tags, from which the cluster of a requeued job starts.
 state=$PWD/.kvd-$owner
@@ -75,33 +79,37 @@ serve() {
 
 run_node() {
 	local role=cache
-	if [[ ,$KVD_ENDPOINTS, == *,$SLURMD_NODENAME:7400,* ]]; then
+	if [[ ,$KVD_ENDPOINTS, == *,$SLURMD_NODENAME$suffix:7400,* ]]; then
 		role=server
 	fi
-	serve start --advertise "$SLURMD_NODENAME" --role "$role" "$@"
+	serve start --advertise "$SLURMD_NODENAME$suffix" --role "$role" "$@"
 	local status=$?
 	if [ -n "$order" ]; then
 		remove_mount_points
 	fi
 	if [ "$order" = delete ]; then
-		rm -rf "$scratch"/data-* "$scratch/shm"
-		rmdir "$scratch"
+		for drive in "${drives[@]}"; do
+			rm -rf "$drive"/data-* "$drive/shm"
+			rmdir "$drive"
+		done
 	fi
 	return "$status"
 }
 
 # near runs a client that knows its host's node, so that it can start even if no server answers.
 near() {
-	export KVD_ENDPOINTS=$SLURMD_NODENAME:7400,$KVD_ENDPOINTS
+	export KVD_ENDPOINTS=$SLURMD_NODENAME$suffix:7400,$KVD_ENDPOINTS
 	"$@"
 }
 
 prepare_host() {
-	mkdir -p -m 700 "$scratch" || return
-	if [ ! -O "$scratch" ] || [ -L "$scratch" ]; then
-		echo "$scratch on $SLURMD_NODENAME belongs to another user; set CACHE_DIR" >&2
-		return 1
-	fi
+	for drive in "${drives[@]}"; do
+		mkdir -p -m 700 "$drive" || return
+		if [ ! -O "$drive" ] || [ -L "$drive" ]; then
+			echo "$drive on $SLURMD_NODENAME belongs to another user; set CACHE_DIR" >&2
+			return 1
+		fi
+	done
 	remove_mount_points
 }
 
@@ -113,7 +121,7 @@ remove_mount_points() {
 	done 2>/dev/null
 }
 
-remote="$(declare -p scratch && declare -f serve run_node near prepare_host remove_mount_points)"$'\n"$@"'
+remote="$(declare -p scratch drives suffix && declare -f serve run_node near prepare_host remove_mount_points)"$'\n"$@"'
 
 # on_members [SRUN_OPTION...] -- COMMAND... runs a program, or one of the functions above, on the hosts
 # of the cluster. --overlap shares the CPUs with the job's command. --propagate=NONE keeps the login
@@ -203,12 +211,17 @@ despite_signals() {
 
 # start_nodes [KVD_OPTION...] starts a node on each member.
 start_nodes() {
-	KVD_ENDPOINTS=$(commas "${servers[@]/%/:7400}")
+	KVD_ENDPOINTS=$(commas "${servers[@]/%/$suffix:7400}")
 	export KVD_ENDPOINTS KVD_CA=$state/$cluster/ca.crt KVD_TOKEN_FILE=$state/$cluster/root.token
+	local drive_options=()
+	if ((${#drives[@]} > 1)); then
+		drive_options+=(--write-dir "$(commas "${drives[@]/%//data-$cluster/writes}")")
+		drive_options+=(--disk-cache-dir "$(commas "${drives[@]/%//data-$cluster/cache}")")
+	fi
 	# Without a memory budget, kvd would size itself to the memory limit of the whole job.
 	start_step node -- run_node --listen :7400 --join "$KVD_ENDPOINTS" --credentials "$state/$cluster/node" \
 		--data-dir "$scratch/data-$cluster" --shm-dir "$scratch/shm" --memory "${CACHE_MEMORY:-16GiB}" \
-		"${stores[@]}" "$@"
+		"${drive_options[@]}" "${stores[@]}" "$@"
 	await_step node kvctl namespace ls
 	# A node that joins later takes over chunks that are already cached, but the job can do without it.
 	local deadline=$((SECONDS + 30))
@@ -223,7 +236,7 @@ start_nodes() {
 start_cluster() {
 	cluster=$1
 	shift
-	kvctl cert node --dir "$state/$cluster" "${members[@]}" >/dev/null
+	kvctl cert node --dir "$state/$cluster" "${members[@]/%/$suffix}" >/dev/null
 	servers=("${members[@]:0:server_count}")
 	start_nodes --bootstrap-expect "${#servers[@]}" --bootstrap-delay 1ms --replication "$server_count" "$@"
 }
@@ -285,7 +298,7 @@ create_cluster() {
 		printf '%s\n' "$cluster" "${#servers[@]}" "${members[@]}" >"$record.new"
 		mv "$record.new" "$record"
 	fi
-	on_members -- find "$scratch" -mindepth 1 -maxdepth 1 -name 'data-*' ! -name "data-$cluster" -exec rm -rf {} +
+	on_members -- find "${drives[@]}" -mindepth 1 -maxdepth 1 -name 'data-*' ! -name "data-$cluster" -exec rm -rf {} +
 }
 
 # take_over deals with the cluster that an earlier run has left. It leaves it running if all of its
@@ -353,7 +366,7 @@ finish() {
 	fi
 	local lines
 	mapfile -t lines <"$record"
-	say "some checkpoints may not have reached their origin, so the data is kept in $scratch; to upload them," \
+	say "some checkpoints may not have reached their origin, so the data is kept in ${drives[*]}; to upload them," \
 		"submit this script again with RESUME_JOB=$owner and --nodelist=$(commas "${lines[@]:2}")"
 	stop_step node keep
 	exit $((status == 0 ? 1 : status))

@@ -4,6 +4,7 @@ data-dir: /var/lib/kvd
 shm-dir: /run/kvd
 
 # To form a cluster, set these before the first start. Only advertise differs between nodes.
+# If the hosts have two networks, use their names on the faster one.
 #listen: ":7400"
 #advertise: kvd1
 #join: [kvd1, kvd2, kvd3]
@@ -14,6 +15,10 @@ shm-dir: /run/kvd
 # A directory from `kvctl cert node`, owned by the user kvd. It enables TLS and tokens.
 # Without it, a node that has a store stays on loopback, and admits only root and the user kvd.
 #credentials: /etc/kvd/credentials
+
+# A directory on each drive, owned by the user kvd. A save gets half of the rate of those in write-dir.
+#disk-cache-dir: [/mnt/nvme0/kvd/cache, /mnt/nvme1/kvd/cache]
+#write-dir: [/mnt/nvme0/kvd/writes, /mnt/nvme1/kvd/writes]
 
 #memory: 64GiB
 #store: ["s3://my-bucket"]
