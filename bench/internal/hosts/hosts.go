@@ -84,10 +84,7 @@ func (b *benchmark) run(ctx context.Context, r *harness.Run, s scenario) error {
 	defer b.report(r, s)
 	for _, topology := range b.topologies {
 		for _, system := range b.systems {
-			if system == systemRclone && topologyNamed(topology).twoNetworks {
-				continue // It has no use for the second, so this would repeat the slow bucket.
-			}
-			err := r.Sub(func(r *harness.Run) error { return b.runTrial(ctx, r, s, topology, system) })
+			err := r.Sub(func(r *harness.Run) error { return b.runTrial(ctx, r, s, measuredOn(topology, system), system) })
 			if err != nil {
 				return fmt.Errorf("%s, %s: %w", topologyNamed(topology).label, system, err)
 			}
@@ -106,6 +103,9 @@ func (b *benchmark) runTrial(ctx context.Context, r *harness.Run, s scenario, to
 			continue
 		}
 		key := phaseKey{p.name, topology, system}
+		if _, ok := b.measured[key]; ok {
+			continue
+		}
 		if same, ok := b.measured[phaseKey{p.sameAs[system], topology, system}]; ok {
 			b.measured[key] = same
 			continue
@@ -130,7 +130,7 @@ func (b *benchmark) report(r *harness.Run, s scenario) {
 		for _, name := range b.topologies {
 			topology := topologyNamed(name)
 			for _, system := range b.systems {
-				u, ok := b.measured[phaseKey{p.name, name, system}]
+				u, ok := b.measured[phaseKey{p.name, measuredOn(name, system), system}]
 				if !ok {
 					continue
 				}

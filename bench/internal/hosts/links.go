@@ -28,6 +28,16 @@ func topologyNamed(name string) topology {
 	return topologies[slices.IndexFunc(topologies, func(t topology) bool { return t.name == name })]
 }
 
+// measuredOn returns the topology whose measurements stand for a system's on the named one. Only kvd has
+// a use for a second network. For the others, the slow bucket has the same total rate, and is the better
+// case: their hundreds of connections lose so many packets on a slow link that they leave it mostly idle.
+func measuredOn(name, system string) string {
+	if system != systemKVD && topologyNamed(name).twoNetworks {
+		return "slow"
+	}
+	return name
+}
+
 // rates holds the rates of a trial's links, in Mbit/s.
 type rates struct {
 	bucket int // of the bucket's link

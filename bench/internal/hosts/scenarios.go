@@ -2,6 +2,7 @@ package hosts
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"path/filepath"
@@ -185,7 +186,7 @@ func (t *trial) readEpoch(context.Context) error {
 // killLast cuts the link first, so that the other hosts hear nothing, not even a reset.
 func (t *trial) killLast(context.Context) error {
 	h := t.hosts[len(t.hosts)-1]
-	if err := h.peerLink.SetLink(false); err != nil {
+	if err := errors.Join(h.peerLink.SetLink(false), h.SetLink(false)); err != nil {
 		return err
 	}
 	h.stop()

@@ -224,7 +224,11 @@ func (t *trial) measure(ctx context.Context, p phase) (usage, error) {
 	if err := errors.Join(runErr, err); err != nil {
 		return usage{}, err
 	}
-	return t.usageUntil(end, runs), t.runSteps(ctx, p.verify)
+	u := t.usageUntil(end, runs)
+	if err := u.checkNetworks(); err != nil {
+		return usage{}, err
+	}
+	return u, t.runSteps(ctx, p.verify)
 }
 
 func (t *trial) runSteps(ctx context.Context, steps []step) error {

@@ -63,6 +63,24 @@ type usage struct {
 	limitedByLinks bool
 }
 
+// The names of the details about traffic.
+const (
+	onFirstNetwork  = "MiB between hosts"
+	onSecondNetwork = "MiB between hosts on the second network"
+	withBucket      = "MiB of the bucket"
+)
+
+// checkNetworks returns an error if hosts that have a second network have used the first to reach each
+// other. The allowance is for the bucket's packets that were dropped or still queued.
+func (u usage) checkNetworks() error {
+	_, twoNetworks := u.details[onSecondNetwork]
+	allowance := 1 + u.details[withBucket]/50
+	if stray := u.details[onFirstNetwork]; twoNetworks && stray > allowance {
+		return fmt.Errorf("%.1f MiB between hosts have crossed the bucket's network", stray)
+	}
+	return nil
+}
+
 // usageUntil returns the mean usage of the runs in the current measurement.
 func (t *trial) usageUntil(end counters, runs int) usage {
 	took := end.at.Sub(t.began.at)
@@ -72,15 +90,15 @@ func (t *trial) usageUntil(end counters, runs int) usage {
 	busiest = max(busiest, transferTime(busierDirection(bucket), t.rates.bucket))
 	n := float64(runs)
 	details := map[string]float64{
-		"MiB between hosts":      float64(betweenHosts(first, bucket)) / harness.MiB / n,
-		"MiB of the bucket":      busierDirection(bucket) / harness.MiB / n,
+		onFirstNetwork:           float64(betweenHosts(first, bucket)) / harness.MiB / n,
+		withBucket:               busierDirection(bucket) / harness.MiB / n,
 		"requests to the bucket": float64(end.requests-t.began.requests) / n,
 		"idle CPU %":             idlePercent,
 	}
 	if t.rates.second > 0 {
 		second, busiestSecond := sumLinks(t.began.peers, end.peers, t.rates.second)
 		busiest = max(busiest, busiestSecond)
-		details["MiB between hosts on the second network"] = float64(second.Sent) / harness.MiB / n
+		details[onSecondNetwork] = float64(second.Sent) / harness.MiB / n
 	}
 	details["busiest link %"] = 100 * busiest.Seconds() / took.Seconds()
 	return usage{
