@@ -24,7 +24,7 @@ ip link add slurm up address 02:00:00:00:74:01 type bridge
 ip address add 10.74.0.100/24 dev slurm
 printf '%s\n' '127.0.0.1 localhost' '10.74.0.100 login' >/run/hosts.txt
 for i in 1 2 3 4 5; do
-	echo "10.74.0.$i gpu$i" >>/run/hosts.txt
+	echo "10.74.0.$i gpu$i gpu$i-ib" >>/run/hosts.txt
 done
 mount --bind /run/hosts.txt /etc/hosts
 
